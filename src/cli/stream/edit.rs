@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::client::proto::{Limits, Stream, StreamSpec};
+use crate::client::wire::stream_options;
 use crate::client::{Client, ClientError};
 use crate::output::Format;
 
@@ -43,18 +44,14 @@ impl Metadata {
 impl Edit {
     /// Returns the limits that result from applying the edit to the current limits.
     pub(super) fn limits(&self, now: Limits) -> Limits {
-        let mut limits = now;
-        let new = self.spec.limits.unwrap_or_default();
-        for path in &self.paths {
-            match path.as_str() {
-                "limits.max_age_us" => limits.max_age_us = new.max_age_us,
-                "limits.max_bytes" => limits.max_bytes = new.max_bytes,
-                "limits.max_messages" => limits.max_messages = new.max_messages,
-                "limits.discard" => limits.discard = new.discard,
-                _ => {}
-            }
+        let mut spec = StreamSpec {
+            limits: Some(now),
+            ..StreamSpec::default()
+        };
+        for option in self.paths.iter().filter_map(|path| stream_options::find(path)) {
+            option.copy(&self.spec, &mut spec);
         }
-        limits
+        spec.limits.unwrap_or_default()
     }
 
     pub(super) fn changes_limits(&self) -> bool {

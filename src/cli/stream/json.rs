@@ -1,56 +1,27 @@
 //! JSON output of `mainstem stream`. Scripts depend on the field names.
 
-use std::collections::BTreeMap;
-
 use serde::Serialize;
+use serde_json::json;
 
 use super::roles::Roles;
 use super::show::{group, partitioning, state, total};
-use crate::client::model::limits::DUPLICATE_IDS_DEFAULT;
-use crate::client::proto::{
-    DiscardPolicy, GetReportResponse, GroupReport, Limits, Placement, Replica, Shard, Stream, StreamSource,
-    SubjectTransform,
-};
+use crate::client::proto::{DiscardPolicy, GetReportResponse, GroupReport, Replica, Shard, Stream, StreamSpec};
+use crate::client::wire::stream_options::{OPTIONS, Value};
 use crate::scheduled::{Scheduled, ScheduledJson};
 
 /// A stream's settings and shards.
 #[derive(Debug, Serialize)]
 pub(super) struct StreamJson {
-    name: String,
-    namespace: String,
+    #[serde(flatten)]
+    options: serde_json::Value,
     stream_id: String,
     epoch: u64,
     revision: u64,
     state: &'static str,
     removed_until_us: Option<u64>,
     created_us: u64,
-    description: String,
-    subjects: Vec<String>,
     partition_by: String,
-    partitioning: String,
-    replicas: u32,
-    retention: &'static str,
-    max_per_subject: u32,
-    discard_new_per_subject: bool,
-    first_sequence: u64,
-    counters: bool,
-    transform: Option<TransformJson>,
-    sealed: bool,
-    deny_delete: bool,
-    deny_purge: bool,
-    allow_rollup: bool,
-    allow_ttl: bool,
-    delete_marker_ttl_us: Option<u64>,
-    allow_schedules: bool,
     written_in: String,
-    sources: Vec<SourceJson>,
-    placement: Option<PlacementJson>,
-    durability: &'static str,
-    dedicated: bool,
-    limits: LimitsJson,
-    duplicate_window_us: Option<u64>,
-    duplicate_ids_max: u32,
-    metadata: BTreeMap<String, String>,
     messages: u64,
     bytes: u64,
     shards: Vec<ShardJson>,
@@ -60,41 +31,15 @@ pub(super) fn stream_json(stream: &Stream) -> StreamJson {
     let spec = stream.spec.clone().unwrap_or_default();
     let (messages, bytes) = total(stream);
     StreamJson {
-        name: spec.name.clone(),
-        namespace: spec.namespace.clone(),
+        options: options_json(&spec),
         stream_id: stream.stream_id.clone(),
         epoch: stream.epoch,
         revision: stream.revision,
         state: state(stream),
         removed_until_us: stream.removed_until_us,
         created_us: stream.created_us,
-        description: spec.description.clone(),
-        subjects: spec.subjects.clone(),
         partition_by: partitioning(spec.partitioning.as_ref()),
-        partitioning: partitioning(spec.partitioning.as_ref()),
-        replicas: spec.replicas,
-        retention: spec.retention().as_str_name(),
-        max_per_subject: spec.max_per_subject,
-        discard_new_per_subject: spec.discard_new_per_subject,
-        first_sequence: spec.first_sequence.max(1),
-        counters: spec.counters,
-        transform: spec.transform.as_ref().map(transform_json),
-        sealed: spec.sealed,
-        deny_delete: spec.deny_delete,
-        deny_purge: spec.deny_purge,
-        allow_rollup: spec.allow_rollup,
-        allow_ttl: spec.allow_ttl,
-        delete_marker_ttl_us: spec.delete_marker_ttl_us,
-        allow_schedules: spec.allow_schedules,
         written_in: stream.written_in.clone(),
-        sources: spec.sources.iter().map(source_json).collect(),
-        placement: spec.placement.as_ref().map(placement_json),
-        durability: spec.durability().as_str_name(),
-        dedicated: spec.dedicated,
-        limits: limits_json(spec.limits.unwrap_or_default()),
-        duplicate_window_us: spec.duplicate_window_us,
-        duplicate_ids_max: spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT),
-        metadata: spec.metadata.clone(),
         messages,
         bytes,
         shards: stream.shards.iter().map(shard_json).collect(),
@@ -140,69 +85,34 @@ pub(super) fn info_json(
     }
 }
 
-#[derive(Debug, Serialize)]
-struct TransformJson {
-    filter: String,
-    subject: String,
-}
-
-fn transform_json(transform: &SubjectTransform) -> TransformJson {
-    TransformJson {
-        filter: transform.filter.clone(),
-        subject: transform.subject.clone(),
+/// Returns an object with each option at its field path.
+fn options_json(spec: &StreamSpec) -> serde_json::Value {
+    let mut object = json!({});
+    // The key `shards` holds the list of shards instead of their number.
+    for option in OPTIONS.iter().filter(|option| option.path != "shards") {
+        let slot = option.path.split('.').fold(&mut object, |parent, key| &mut parent[key]);
+        *slot = match option.value(spec) {
+            Value::Switch(is_on) => json!(is_on),
+            Value::Number { value, .. } => json!(value),
+            Value::Text(text) => json!(text),
+            Value::Subjects(subjects) => json!(subjects),
+            Value::Pairs(pairs) => json!(pairs),
+            Value::Discard(DiscardPolicy::Unspecified | DiscardPolicy::Old) => json!("old"),
+            Value::Discard(DiscardPolicy::New) => json!("new"),
+            Value::Durability(level) => json!(level.as_str_name()),
+            Value::Retention(policy) => json!(policy.as_str_name()),
+            Value::Partitioning(by) => json!(partitioning(by)),
+            Value::Placement(placement) => placement.map(|p| json!({"zones": p.zones, "tags": p.tags})).into(),
+            Value::Sources(sources) => sources
+                .iter()
+                .map(|s| json!({"cluster": s.cluster, "stream": s.stream, "filter": s.filter, "subject": s.subject}))
+                .collect(),
+            Value::Transform(transform) => transform
+                .map(|t| json!({"filter": t.filter, "subject": t.subject}))
+                .into(),
+        };
     }
-}
-
-#[derive(Debug, Serialize)]
-struct SourceJson {
-    cluster: String,
-    stream: String,
-    filter: String,
-    subject: String,
-}
-
-fn source_json(source: &StreamSource) -> SourceJson {
-    SourceJson {
-        cluster: source.cluster.clone(),
-        stream: source.stream.clone(),
-        filter: source.filter.clone(),
-        subject: source.subject.clone(),
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct PlacementJson {
-    zones: Vec<String>,
-    tags: BTreeMap<String, String>,
-}
-
-fn placement_json(placement: &Placement) -> PlacementJson {
-    PlacementJson {
-        zones: placement.zones.clone(),
-        tags: placement.tags.clone(),
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct LimitsJson {
-    max_age_us: Option<u64>,
-    max_bytes: Option<u64>,
-    max_messages: Option<u64>,
-    max_message_bytes: Option<u32>,
-    discard: &'static str,
-}
-
-fn limits_json(limits: Limits) -> LimitsJson {
-    LimitsJson {
-        max_age_us: limits.max_age_us,
-        max_bytes: limits.max_bytes,
-        max_messages: limits.max_messages,
-        max_message_bytes: limits.max_message_bytes,
-        discard: match limits.discard() {
-            DiscardPolicy::Unspecified | DiscardPolicy::Old => "old",
-            DiscardPolicy::New => "new",
-        },
-    }
+    object
 }
 
 #[derive(Debug, Serialize)]

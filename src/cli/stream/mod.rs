@@ -11,7 +11,6 @@ mod recreate;
 mod removal;
 mod report;
 mod roles;
-mod schedule;
 mod show;
 mod spec;
 mod subjects;

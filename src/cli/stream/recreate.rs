@@ -3,7 +3,8 @@
 use clap::Args;
 
 use super::show::partitioning;
-use crate::client::proto::{DiscardPolicy, Limits, Placement, RetentionPolicy, StreamSpec};
+use crate::client::proto::{DiscardPolicy, Placement, RetentionPolicy, StreamSpec};
+use crate::client::wire::stream_options::{OPTIONS, StreamOption, Unit, Value};
 use crate::client::{Client, DUPLICATE_WINDOW_DEFAULT_US};
 use crate::failure::Failure;
 use crate::output::shell_word;
@@ -92,126 +93,75 @@ fn duration(us: u64) -> String {
     show_duration_us(us).replace(' ', "")
 }
 
+/// Returns the flags that reproduce one option of `spec`.
+fn flags_of(option: &StreamOption, spec: &StreamSpec) -> Vec<String> {
+    let value = option.value(spec);
+    let (Some(name), true) = (option.flag, value.is_set()) else {
+        return Vec::new();
+    };
+    let arguments = match value {
+        Value::Switch(_) => return vec![format!("--{name}")],
+        Value::Number {
+            value: Some(us),
+            unit: Unit::Micros,
+            ..
+        } => vec![duration(us)],
+        Value::Number { .. } | Value::Durability(_) | Value::Transform(_) | Value::Placement(None) => {
+            vec![value.to_string()]
+        }
+        Value::Text(text) => vec![text.to_owned()],
+        Value::Subjects(subjects) => subjects.iter().map(|subject| subject.replace(',', "\\,")).collect(),
+        Value::Pairs(pairs) => pairs.iter().map(|(key, value)| format!("{key}={value}")).collect(),
+        Value::Discard(DiscardPolicy::Unspecified | DiscardPolicy::Old) => vec!["old".into()],
+        Value::Discard(DiscardPolicy::New) if spec.discard_new_per_subject => vec!["new-per-subject".into()],
+        Value::Discard(DiscardPolicy::New) => vec!["new".into()],
+        Value::Retention(RetentionPolicy::Unspecified | RetentionPolicy::Limits) => vec!["limits".into()],
+        Value::Retention(RetentionPolicy::Interest) => vec!["interest".into()],
+        Value::Retention(RetentionPolicy::WorkQueue) => vec!["work-queue".into()],
+        Value::Partitioning(by) => vec![partitioning(by)],
+        Value::Placement(Some(Placement { zones, tags })) => {
+            let tags = tags.iter().map(|(key, value)| format!("tag:{key}={value}"));
+            zones.iter().map(|zone| format!("zone={zone}")).chain(tags).collect()
+        }
+        Value::Sources(sources) => sources.iter().map(ToString::to_string).collect(),
+    };
+    arguments.iter().map(|argument| flag(name, argument)).collect()
+}
+
+/// The options that are printed first. The others follow in the order of the table, with switches last.
+const LEADING: &[&str] = &[
+    "subjects",
+    "description",
+    "replicas",
+    "retention",
+    "max_per_subject",
+    "first_sequence",
+    "duplicate_ids_max",
+    "delete_marker_ttl_us",
+];
+
 impl Flags {
-    /// Converts a spec to flags. The spec is destructured without `..`, so that adding a setting causes a compile error
-    /// here.
     fn from_spec(spec: &StreamSpec) -> Self {
-        let StreamSpec {
-            // The namespace and name identify the stream, and are not settings.
-            namespace: _,
-            name: _,
-            // There is only one durability level, so it has no flag.
-            durability: _,
-            // Set by `stream seal`; a sealed stream gets no import steps.
-            sealed: _,
-            description,
-            subjects,
-            partitioning: partition_by,
-            shards,
-            replicas,
-            limits,
-            duplicate_window_us,
-            duplicate_ids_max,
-            metadata,
-            dedicated,
-            placement,
-            sources,
-            retention: _,
-            max_per_subject,
-            deny_delete,
-            deny_purge,
-            discard_new_per_subject,
-            first_sequence,
-            counters,
-            transform,
-            allow_ttl,
-            delete_marker_ttl_us,
-            allow_rollup,
-            allow_schedules,
-        } = spec;
-        let Limits {
-            max_age_us,
-            max_bytes,
-            max_messages,
-            max_message_bytes,
-            discard,
-        } = limits.unwrap_or_default();
-        let Placement { zones, tags } = placement.clone().unwrap_or_default();
-
-        let mut create = Vec::new();
-        create.extend(
-            subjects
-                .iter()
-                .map(|subject| flag("subject", subject.replace(',', "\\,"))),
-        );
-        create.extend((!description.is_empty()).then(|| flag("description", description)));
-        create.extend((*replicas > 1).then(|| flag("replicas", replicas)));
-        create.extend(match spec.retention() {
-            RetentionPolicy::Unspecified | RetentionPolicy::Limits => None,
-            RetentionPolicy::Interest => Some(flag("retention", "interest")),
-            RetentionPolicy::WorkQueue => Some(flag("retention", "work-queue")),
+        let window = spec.duplicate_window_us.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US);
+        let mut flags = Flags {
+            shards: spec.shards.to_string(),
+            partition_by: partitioning(spec.partitioning.as_ref()),
+            create: Vec::new(),
+            after_import: vec![flag("duplicate-window", duration(window))],
+        };
+        let mut options: Vec<_> = OPTIONS.iter().collect();
+        options.sort_by_key(|option| {
+            let rank = LEADING.iter().take_while(|path| **path != option.path).count();
+            (rank, matches!(option.value(spec), Value::Switch(_)))
         });
-        create.extend((*max_per_subject > 0).then(|| flag("max-per-subject", max_per_subject)));
-        create.extend((*first_sequence > 1).then(|| flag("first-sequence", first_sequence)));
-        create.extend(duplicate_ids_max.map(|ids| flag("duplicate-ids", ids)));
-        create.extend(delete_marker_ttl_us.map(|us| flag("delete-marker-ttl", duration(us))));
-        create.extend(
-            metadata
-                .iter()
-                .map(|(key, value)| flag("metadata", format!("{key}={value}"))),
-        );
-        create.extend(zones.iter().map(|zone| flag("placement", format!("zone={zone}"))));
-        create.extend(
-            tags.iter()
-                .map(|(key, value)| flag("placement", format!("tag:{key}={value}"))),
-        );
-        create.extend(sources.iter().map(|source| flag("source", source)));
-        create.extend(transform.iter().map(|transform| {
-            let filter = if transform.filter.is_empty() {
-                ">"
-            } else {
-                &transform.filter
-            };
-            flag("subject-transform", format!("{filter}={}", transform.subject))
-        }));
-        let switches = [
-            (dedicated, "--dedicated"),
-            (deny_delete, "--deny-delete"),
-            (deny_purge, "--deny-purge"),
-            (counters, "--counters"),
-            (allow_ttl, "--allow-ttl"),
-            (allow_rollup, "--allow-rollup"),
-            (allow_schedules, "--allow-schedules"),
-        ];
-        create.extend(
-            switches
-                .iter()
-                .filter(|(is_on, _)| **is_on)
-                .map(|(_, name)| (*name).to_owned()),
-        );
-
-        let window = duplicate_window_us.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US);
-        let mut after_import = vec![flag("duplicate-window", duration(window))];
-        after_import.extend(max_age_us.map(|us| flag("max-age", duration(us))));
-        after_import.extend(max_bytes.map(|bytes| flag("max-bytes", bytes)));
-        after_import.extend(max_messages.map(|messages| flag("max-messages", messages)));
-        after_import.extend(max_message_bytes.map(|bytes| flag("max-message-size", bytes)));
-        if discard == i32::from(DiscardPolicy::New) {
-            after_import.push(flag(
-                "discard",
-                if *discard_new_per_subject {
-                    "new-per-subject"
-                } else {
-                    "new"
-                },
-            ));
+        for option in options {
+            match option.path {
+                "shards" | "partitioning" | "duplicate_window_us" => {}
+                path if path.starts_with("limits.") => flags.after_import.extend(flags_of(option, spec)),
+                _ => flags.create.extend(flags_of(option, spec)),
+            }
         }
-        Flags {
-            shards: shards.to_string(),
-            partition_by: partitioning(partition_by.as_ref()),
-            create,
-            after_import,
-        }
+        flags
     }
 
     fn for_create(&self) -> String {

@@ -1,12 +1,12 @@
 //! Human-readable output of `mainstem stream`.
 
 use super::roles::Roles;
-use super::schedule;
 
 use crate::client::proto::{
     DiscardPolicy, GetReportResponse, GroupReport, Partitioning, Placement, Replica, RetentionPolicy, Shard, Stream,
     StreamState, partitioning::By,
 };
+use crate::client::wire::stream_options::{self, Section, Unit, Value};
 use crate::cluster::{last_quorum_ack, led_for, quorum};
 use crate::output::{self, Table};
 use crate::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
@@ -51,14 +51,19 @@ pub(super) fn partitioning(p: Option<&Partitioning>) -> String {
 }
 
 fn placement(placement: Option<&Placement>) -> String {
-    let Some(Placement { zones, tags }) = placement.filter(|p| !p.zones.is_empty() || !p.tags.is_empty()) else {
-        return "any node".to_owned();
-    };
-    let mut parts: Vec<_> = tags.iter().map(|(key, value)| format!("tag:{key}={value}")).collect();
-    if !zones.is_empty() {
-        parts.insert(0, format!("zone={}", zones.join(",")));
+    match placement.filter(|p| !p.zones.is_empty() || !p.tags.is_empty()) {
+        None => "any node".to_owned(),
+        Some(_) => Value::Placement(placement).to_string(),
     }
-    parts.join(" ")
+}
+
+fn number(value: u64, unit: Unit) -> String {
+    match unit {
+        Unit::Plain => value.to_string(),
+        Unit::Messages => show_count(value),
+        Unit::Bytes => show_size(value),
+        Unit::Micros => show_duration_us(value),
+    }
 }
 
 pub(super) fn total(stream: &Stream) -> (u64, u64) {
@@ -108,16 +113,14 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     let spec = stream.spec.clone().unwrap_or_default();
     let limits = spec.limits.unwrap_or_default();
     let (messages, bytes) = total(stream);
-    let unlimited = || "no limit".to_owned();
     let retention = match spec.retention() {
         RetentionPolicy::Unspecified | RetentionPolicy::Limits => None,
         RetentionPolicy::Interest => Some("interest: until all consumers have acknowledged"),
         RetentionPolicy::WorkQueue => Some("work queue: until one consumer has acknowledged"),
     };
-    let timed = schedule::pairs(&spec);
     let mut pairs = vec![
-        ("name", spec.name),
-        ("namespace", spec.namespace),
+        ("name", spec.name.clone()),
+        ("namespace", spec.namespace.clone()),
         (
             "id",
             format!(
@@ -131,7 +134,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         pairs.push(("kept until", show_time_us(until)));
     }
     if !spec.description.is_empty() {
-        pairs.push(("description", spec.description));
+        pairs.push(("description", spec.description.clone()));
     }
     pairs.extend([
         ("created", show_time_us(stream.created_us)),
@@ -144,31 +147,9 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         ("placement", placement(spec.placement.as_ref())),
         ("messages", show_count(messages)),
         ("size", show_size(bytes)),
-        (
-            "max age",
-            limits.max_age_us.map(show_duration_us).unwrap_or_else(unlimited),
-        ),
-        (
-            "max bytes",
-            limits
-                .max_bytes
-                .map(|b| format!("{} per shard", show_size(b)))
-                .unwrap_or_else(unlimited),
-        ),
-        (
-            "max messages",
-            limits
-                .max_messages
-                .map(|n| format!("{} per shard", show_count(n)))
-                .unwrap_or_else(unlimited),
-        ),
-        (
-            "max message size",
-            limits
-                .max_message_bytes
-                .map(|b| show_size(b.into()))
-                .unwrap_or_else(|| "the server's limit".to_owned()),
-        ),
+    ]);
+    pairs.extend(stream_options::lines(&spec, Section::InfoLimits, number));
+    pairs.extend([
         (
             "when full",
             match limits.discard() {
@@ -202,33 +183,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     if !stream.written_in.is_empty() {
         pairs.push(("written in", roles.writer(stream)));
     }
-    if spec.max_per_subject > 0 {
-        pairs.push(("max per subject", format!("{} messages", spec.max_per_subject)));
-    }
-    if let Some(transform) = &spec.transform {
-        let (filter, subject) = (&transform.filter, &transform.subject);
-        pairs.push(("subject transform", format!("{filter} is stored as {subject}")));
-    }
-    if spec.counters {
-        pairs.push(("counters", "each message adds to the total of its subject".to_owned()));
-    }
-    if spec.allow_rollup {
-        pairs.push(("roll-ups", "messages may replace earlier ones".to_owned()));
-    }
-    if spec.sealed {
-        pairs.push((
-            "sealed",
-            "no message is added or removed; the limits have no effect".to_owned(),
-        ));
-    }
-    let denied = [
-        (spec.deny_purge, "purges"),
-        (spec.deny_delete, "deleting single messages"),
-    ];
-    for (_, what) in denied.into_iter().filter(|(is_denied, _)| *is_denied) {
-        pairs.push(("not allowed", what.to_owned()));
-    }
-    pairs.extend(timed);
+    pairs.extend(stream_options::lines(&spec, Section::InfoFeatures, number));
     if let Some(retention) = retention {
         pairs.push(("retention", retention.to_owned()));
     }

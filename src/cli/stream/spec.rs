@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::Args;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use super::edit::{Edit, Metadata};
-
 use super::recreate::ImmutableSettings;
-use super::schedule::ScheduleSettings;
 use crate::client::model::micros;
 use crate::client::proto::{
     self, DiscardPolicy, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec, SubjectTransform,
     partitioning::By,
 };
+use crate::client::wire::stream_options::OPTIONS;
 use crate::failure::Failure;
 use crate::output::{Format, FormatArg};
 use crate::units::{self, Subjects};
@@ -21,6 +21,9 @@ use crate::units::{self, Subjects};
 /// Settings that can be edited after creation.
 #[derive(Debug, Default, Args)]
 struct Settings {
+    // Must come first, because parsing the other fields removes their flags from the matches.
+    #[command(flatten)]
+    mask: Mask,
     /// Subjects that the stream accepts, with wildcards; comma-separated or repeated (`\,` is a literal comma)
     /// [default: NAME and NAME.>]
     #[arg(long, visible_alias = "subjects", value_name = "FILTER", value_parser = units::subjects)]
@@ -71,8 +74,46 @@ struct Settings {
     /// `"orders orders.*=eu.*"`; repeatable. `none` removes all sources
     #[arg(long, value_name = "SOURCE", value_parser = source)]
     source: Vec<Source>,
-    #[command(flatten)]
-    timed: ScheduleSettings,
+    /// Allow per-message TTLs (`mainstem pub --ttl`). `false` does not affect stored messages
+    #[arg(long, alias = "allow-msg-ttl", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    allow_ttl: Option<bool>,
+    /// When the last message of a subject expires, store a delete marker for this long so that readers notice; `none`
+    /// disables markers
+    #[arg(long, alias = "subject-del-markers-ttl", value_name = "DURATION", value_parser = maybe_duration)]
+    delete_marker_ttl: Option<OrNone>,
+    /// Allow scheduled messages (`mainstem pub --delay`, `--at` and `--every`). `false` does not cancel existing
+    /// schedules
+    #[arg(long, alias = "allow-msg-schedules", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    allow_schedules: Option<bool>,
+}
+
+/// The field paths of the editable options whose flags were given. It defines no flag of its own.
+#[derive(Debug, Default)]
+struct Mask(Vec<String>);
+
+impl FromArgMatches for Mask {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_given = |flag: &str| matches.value_source(&flag.replace('-', "_")) == Some(ValueSource::CommandLine);
+        let given = OPTIONS
+            .iter()
+            .filter(|option| option.is_editable && option.flag.is_some_and(is_given));
+        Ok(Self(given.map(|option| option.path.to_owned()).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for Mask {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
 }
 
 /// The value of one `--source`; `None` for `none`.
@@ -235,7 +276,7 @@ pub(super) struct EditArgs {
 
 /// A flag value that is either a number or `none`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct OrNone(pub(super) Option<u64>);
+struct OrNone(Option<u64>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Discard {
@@ -255,7 +296,7 @@ fn maybe(text: &str, read: impl Fn(&str) -> Result<u64, String>) -> Result<OrNon
     }
 }
 
-pub(super) fn maybe_duration(text: &str) -> Result<OrNone, String> {
+fn maybe_duration(text: &str) -> Result<OrNone, String> {
     maybe(text, |t| units::duration(t).map(micros))
 }
 
@@ -310,91 +351,50 @@ fn narrow(value: u64, what: &str) -> Result<u32, Failure> {
 impl Settings {
     /// Returns a spec with the given settings, and the field mask that names them.
     fn read(self, name: String) -> Result<(StreamSpec, Vec<String>), Failure> {
-        let mut paths = Vec::new();
-        let mut named = |path: &str| paths.push(path.to_owned());
+        let number = |flag: Option<OrNone>| flag.and_then(|OrNone(number)| number);
+        let message_size = number(self.max_message_size).map(|bytes| narrow(bytes, "a message size"));
+        let discard = match self.discard {
+            None => DiscardPolicy::Unspecified,
+            Some(Discard::Old) => DiscardPolicy::Old,
+            Some(Discard::New | Discard::NewPerSubject) => DiscardPolicy::New,
+        };
         let mut spec = StreamSpec {
             name,
+            subjects: self.subject.concat(),
+            description: self.description.unwrap_or_default(),
+            limits: Some(Limits {
+                max_age_us: number(self.max_age),
+                max_bytes: number(self.max_bytes),
+                max_messages: number(self.max_messages),
+                max_message_bytes: message_size.transpose()?,
+                discard: discard.into(),
+            }),
+            deny_delete: self.deny_delete,
+            deny_purge: self.deny_purge,
+            allow_rollup: self.allow_rollup.unwrap_or_default(),
+            duplicate_window_us: self.duplicate_window.map(micros),
+            duplicate_ids_max: self.duplicate_ids.map(|n| narrow(n, "a number of ids")).transpose()?,
+            metadata: unique_keys(self.metadata)?,
+            sources: self.source.into_iter().flatten().collect(),
+            allow_ttl: self.allow_ttl.unwrap_or_default(),
+            delete_marker_ttl_us: number(self.delete_marker_ttl),
+            allow_schedules: self.allow_schedules.unwrap_or_default(),
             ..StreamSpec::default()
         };
-        let mut limits = Limits::default();
-        if !self.subject.is_empty() {
-            named("subjects");
-            spec.subjects = self.subject.concat();
-        }
-        if let Some(text) = self.description {
-            named("description");
-            spec.description = text;
-        }
-        if let Some(OrNone(age)) = self.max_age {
-            named("limits.max_age_us");
-            limits.max_age_us = age;
-        }
-        if let Some(OrNone(bytes)) = self.max_bytes {
-            named("limits.max_bytes");
-            limits.max_bytes = bytes;
-        }
-        if let Some(OrNone(messages)) = self.max_messages {
-            named("limits.max_messages");
-            limits.max_messages = messages;
-        }
-        if let Some(OrNone(bytes)) = self.max_message_size {
-            named("limits.max_message_bytes");
-            limits.max_message_bytes = bytes.map(|b| narrow(b, "a message size")).transpose()?;
-        }
-        if let Some(discard) = self.discard {
-            named("limits.discard");
-            limits.set_discard(match discard {
-                Discard::Old => DiscardPolicy::Old,
-                Discard::New | Discard::NewPerSubject => DiscardPolicy::New,
-            });
-            if discard == Discard::NewPerSubject {
-                named("discard_new_per_subject");
-                spec.discard_new_per_subject = true;
+        for part in self.placement.into_iter().flatten() {
+            let Placement { zones, tags } = spec.placement.get_or_insert_default();
+            match part {
+                // An empty placement allows any node.
+                Constraint::Any => {}
+                Constraint::Zones(names) => zones.extend(names),
+                Constraint::Tag(key, value) => drop(tags.insert(key, value)),
             }
         }
-        if self.deny_delete {
-            named("deny_delete");
-            spec.deny_delete = true;
+        let Mask(mut paths) = self.mask;
+        if self.discard == Some(Discard::NewPerSubject) {
+            spec.discard_new_per_subject = true;
+            paths.push("discard_new_per_subject".to_owned());
         }
-        if self.deny_purge {
-            named("deny_purge");
-            spec.deny_purge = true;
-        }
-        if let Some(allowed) = self.allow_rollup {
-            named("allow_rollup");
-            spec.allow_rollup = allowed;
-        }
-        if let Some(window) = self.duplicate_window {
-            named("duplicate_window_us");
-            spec.duplicate_window_us = Some(micros(window));
-        }
-        if let Some(ids) = self.duplicate_ids {
-            named("duplicate_ids_max");
-            spec.duplicate_ids_max = Some(narrow(ids, "a number of ids")?);
-        }
-        if !self.metadata.is_empty() {
-            named("metadata");
-            spec.metadata = unique_keys(self.metadata)?;
-        }
-        if !self.placement.is_empty() {
-            named("placement");
-            let mut placement = Placement::default();
-            for part in self.placement.into_iter().flatten() {
-                match part {
-                    // An empty placement allows any node.
-                    Constraint::Any => {}
-                    Constraint::Zones(zones) => placement.zones.extend(zones),
-                    Constraint::Tag(key, value) => drop(placement.tags.insert(key, value)),
-                }
-            }
-            spec.placement = Some(placement);
-        }
-        if !self.source.is_empty() {
-            named("sources");
-            spec.sources = self.source.into_iter().flatten().collect();
-        }
-        spec.limits = Some(limits);
-        self.timed.read(&mut spec, &mut paths);
         Ok((spec, paths))
     }
 }
@@ -443,10 +443,7 @@ impl EditArgs {
         if metadata.set.is_empty() && !metadata.removed.is_empty() {
             paths.push("metadata".to_owned());
         }
-        if let Some(replicas) = self.replicas {
-            spec.replicas = replicas;
-            paths.push("replicas".to_owned());
-        }
+        spec.replicas = self.replicas.unwrap_or_default();
         if paths.is_empty() {
             return Err(
                 Failure::usage("no setting to change was given").hint("pass a setting, such as --max-age 7days")
@@ -495,6 +492,33 @@ mod tests {
     }
 
     #[test]
+    fn every_flag_in_the_table_exists() {
+        for augment in [CreateArgs::augment_args, EditArgs::augment_args] {
+            let command = augment(Command::new("stream"));
+            for flag in OPTIONS.iter().filter_map(|option| option.flag) {
+                assert!(
+                    command.get_arguments().any(|arg| arg.get_long() == Some(flag)),
+                    "{flag}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn every_editable_flag_sets_its_option_and_no_other() {
+        for option in OPTIONS.iter().filter(|option| option.is_editable) {
+            let Some(flag) = option.flag else { continue };
+            let parse = |value| Line::try_parse_from(["edit", "s", &format!("--{flag}{value}")]).ok();
+            let line = ["", "=5s", "=5", "=new", "=zone=a"].into_iter().find_map(parse);
+            let mut edit = line.expect(flag).args.change().unwrap();
+            edit.spec.metadata = edit.metadata.set;
+            let set = OPTIONS.iter().filter(|option| option.value(&edit.spec).is_set());
+            assert_eq!(set.map(|option| option.path).collect::<Vec<_>>(), ["name", option.path]);
+            assert_eq!(edit.paths, [option.path]);
+        }
+    }
+
+    #[test]
     fn subjects_are_a_list_or_repeated() {
         let line = r"edit s --subjects a.>,b --subject c\,d --metadata k=v,w";
         let edit = Line::try_parse_from(line.split(' ')).unwrap().args.change().unwrap();
@@ -515,7 +539,7 @@ mod tests {
         let edit = Line::try_parse_from(line.split(' ')).unwrap().args.change().unwrap();
         assert!(edit.moves_replicas());
         let (spec, paths) = (edit.spec, edit.paths);
-        assert_eq!(paths, ["placement", "replicas"]);
+        assert_eq!(paths, ["replicas", "placement"]);
         let placement = spec.placement.unwrap();
         assert_eq!(
             (placement.zones, spec.replicas),

@@ -2,6 +2,7 @@
 
 mod code;
 mod convert_partition;
+pub mod stream_options;
 mod version;
 
 pub use code::code_name;

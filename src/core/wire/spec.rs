@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use super::internal::v1 as pb;
+use super::stream_options::{self, OPTIONS, Value};
 use super::v1::partitioning::By;
 use super::v1::{
     DiscardPolicy, Durability, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec,
@@ -25,50 +26,10 @@ use crate::model::transform::Transform;
 pub use constraints::{changes_rules, permanent_setting_error, transform_text};
 pub use ids::{for_level, ids_max, keeping_ids_max};
 pub use mainstem_client::wire::newer_settings;
+pub use mainstem_client::wire::stream_options::UPDATABLE;
 
 /// The namespace used when a request specifies none.
 pub const DEFAULT_NAMESPACE: &str = "default";
-
-/// The field paths that an update may change.
-pub const UPDATABLE: &[&str] = &[
-    "description",
-    "subjects",
-    "limits",
-    "limits.max_age_us",
-    "limits.max_bytes",
-    "limits.max_messages",
-    "limits.max_message_bytes",
-    "limits.discard",
-    "duplicate_window_us",
-    "duplicate_ids_max",
-    "metadata",
-    "replicas",
-    "placement",
-    "sources",
-    "sealed",
-    "deny_delete",
-    "deny_purge",
-    "discard_new_per_subject",
-    "allow_ttl",
-    "delete_marker_ttl_us",
-    "allow_rollup",
-    "allow_schedules",
-];
-
-/// Fields that are immutable after a stream is created.
-const FIXED: &[&str] = &[
-    "namespace",
-    "name",
-    "partitioning",
-    "shards",
-    "durability",
-    "dedicated",
-    "retention",
-    "max_per_subject",
-    "first_sequence",
-    "counters",
-    "transform",
-];
 
 /// A validation error for one field of a spec.
 ///
@@ -343,50 +304,15 @@ pub(super) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), 
 
 /// Returns each user-visible field of a normalised spec as text.
 fn fields(spec: &StreamSpec) -> Vec<(&'static str, String)> {
-    let limits = spec.limits.unwrap_or_default();
-    let number = |value: Option<u64>| value.map_or("none".to_string(), |value| value.to_string());
-    vec![
-        ("namespace", format!("{:?}", spec.namespace)),
-        ("name", format!("{:?}", spec.name)),
-        ("description", format!("{:?}", spec.description)),
-        ("subjects", spec.subjects.join(",")),
-        ("partitioning", partitioning_text(spec)),
-        ("shards", spec.shards.to_string()),
-        ("replicas", spec.replicas.to_string()),
-        ("limits.max_age_us", number(limits.max_age_us)),
-        ("limits.max_bytes", number(limits.max_bytes)),
-        ("limits.max_messages", number(limits.max_messages)),
-        (
-            "limits.max_message_bytes",
-            number(limits.max_message_bytes.map(u64::from)),
-        ),
-        ("limits.discard", limits.discard().as_str_name().to_string()),
-        ("duplicate_window_us", number(spec.duplicate_window_us)),
-        ("duplicate_ids_max", ids_max(spec).to_string()),
-        ("metadata", format!("{:?}", spec.metadata)),
-        ("durability", spec.durability().as_str_name().to_string()),
-        ("dedicated", spec.dedicated.to_string()),
-        ("placement", placement_text(spec.placement.as_ref())),
-        ("sources", sources_text(&spec.sources)),
-        ("retention", spec.retention().as_str_name().to_string()),
-        ("max_per_subject", spec.max_per_subject.to_string()),
-        ("sealed", spec.sealed.to_string()),
-        ("deny_delete", spec.deny_delete.to_string()),
-        ("deny_purge", spec.deny_purge.to_string()),
-        ("discard_new_per_subject", spec.discard_new_per_subject.to_string()),
-        ("first_sequence", spec.first_sequence.max(1).to_string()),
-        ("counters", spec.counters.to_string()),
-        ("transform", transform_text(spec.transform.as_ref())),
-        ("allow_ttl", spec.allow_ttl.to_string()),
-        ("delete_marker_ttl_us", number(spec.delete_marker_ttl_us)),
-        ("allow_rollup", spec.allow_rollup.to_string()),
-        ("allow_schedules", spec.allow_schedules.to_string()),
-    ]
+    OPTIONS
+        .iter()
+        .map(|option| (option.path, option.value(spec).to_string()))
+        .collect()
 }
 
-/// Formats sources in command-line notation, such as "eu:orders orders.*=eu.*, us:orders".
-fn sources_text(sources: &[StreamSource]) -> String {
-    sources.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+/// Returns whether `path` names an option that is immutable after a stream is created.
+fn is_fixed(path: &str) -> bool {
+    stream_options::find(path).is_some_and(|option| !option.is_editable)
 }
 
 fn normalise_sources(name: &str, sources: &[StreamSource]) -> Result<Vec<StreamSource>, SpecError> {
@@ -416,24 +342,7 @@ fn normalise_sources(name: &str, sources: &[StreamSource]) -> Result<Vec<StreamS
 
 /// Formats a placement in command-line notation, such as "zone=a,b tag:disk=ssd", or "any".
 pub fn placement_text(placement: Option<&Placement>) -> String {
-    let Some(Placement { zones, tags }) = placement else {
-        return "any".into();
-    };
-    let zones = (!zones.is_empty()).then(|| format!("zone={}", zones.join(",")));
-    let tags = tags.iter().map(|(key, value)| format!("tag:{key}={value}"));
-    zones.into_iter().chain(tags).collect::<Vec<_>>().join(" ")
-}
-
-fn partitioning_text(spec: &StreamSpec) -> String {
-    match spec
-        .partitioning
-        .as_ref()
-        .and_then(|partitioning| partitioning.by.as_ref())
-    {
-        None | Some(By::Subject(_)) => "by subject".into(),
-        Some(By::SubjectTokens(tokens)) => format!("by subject tokens {:?}", tokens.positions),
-        Some(By::Key(_)) => "by key".into(),
-    }
+    Value::Placement(placement).to_string()
 }
 
 /// Truncates a value for an error message.
@@ -475,7 +384,7 @@ pub fn changes(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
 
 /// Like [`difference`], but compares only the immutable fields.
 pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String> {
-    differing(current, requested, |name| FIXED.contains(&name))
+    differing(current, requested, is_fixed)
 }
 
 /// Returns the normalised spec `current` with the fields in `paths` taken from `wanted`. The result is validated and
@@ -493,41 +402,20 @@ pub fn apply_mask<S: AsRef<str>>(
     let mut keeps_discard = false;
     for path in paths {
         named = true;
-        let limits = spec.limits.get_or_insert_default();
-        match path.as_ref() {
-            "description" => spec.description = wanted.description.clone(),
-            "subjects" => spec.subjects = wanted.subjects.clone(),
-            "limits" => {
-                *limits = wanted_limits;
+        match (path.as_ref(), stream_options::find(path.as_ref())) {
+            ("limits", _) => {
+                spec.limits = Some(wanted_limits);
                 spec.discard_new_per_subject &= keeps_discard || wanted_limits.discard() == DiscardPolicy::New;
             }
-            "limits.max_age_us" => limits.max_age_us = wanted_limits.max_age_us,
-            "limits.max_bytes" => limits.max_bytes = wanted_limits.max_bytes,
-            "limits.max_messages" => limits.max_messages = wanted_limits.max_messages,
-            "limits.max_message_bytes" => limits.max_message_bytes = wanted_limits.max_message_bytes,
-            "limits.discard" => {
-                limits.discard = wanted_limits.discard;
-                spec.discard_new_per_subject &= keeps_discard;
+            (path, Some(option)) if option.is_editable => {
+                option.copy(wanted, &mut spec);
+                keeps_discard |= path == "discard_new_per_subject";
+                if path == "limits.discard" {
+                    spec.discard_new_per_subject &= keeps_discard;
+                }
             }
-            "duplicate_window_us" => spec.duplicate_window_us = wanted.duplicate_window_us,
-            "duplicate_ids_max" => spec.duplicate_ids_max = wanted.duplicate_ids_max,
-            "metadata" => spec.metadata = wanted.metadata.clone(),
-            "replicas" => spec.replicas = wanted.replicas,
-            "placement" => spec.placement = wanted.placement.clone(),
-            "sources" => spec.sources = wanted.sources.clone(),
-            "sealed" => spec.sealed = wanted.sealed,
-            "deny_delete" => spec.deny_delete = wanted.deny_delete,
-            "deny_purge" => spec.deny_purge = wanted.deny_purge,
-            "discard_new_per_subject" => {
-                spec.discard_new_per_subject = wanted.discard_new_per_subject;
-                keeps_discard = true;
-            }
-            "allow_ttl" => spec.allow_ttl = wanted.allow_ttl,
-            "delete_marker_ttl_us" => spec.delete_marker_ttl_us = wanted.delete_marker_ttl_us,
-            "allow_rollup" => spec.allow_rollup = wanted.allow_rollup,
-            "allow_schedules" => spec.allow_schedules = wanted.allow_schedules,
-            other => {
-                let why = if FIXED.contains(&other.split('.').next().unwrap_or(other)) {
+            (other, _) => {
+                let why = if is_fixed(other.split('.').next().unwrap_or(other)) {
                     "it is immutable after the stream is created"
                 } else {
                     "there is no such field"

@@ -3,6 +3,7 @@
 use super::SpecError;
 use crate::model::Filter;
 use crate::model::transform::Transform;
+use crate::wire::stream_options::Value;
 use crate::wire::v1::partitioning::By;
 use crate::wire::v1::{DiscardPolicy, RetentionPolicy, StreamSpec, SubjectTransform};
 
@@ -154,11 +155,7 @@ pub(super) fn normalise_transform(transform: Option<&SubjectTransform>) -> Resul
 
 /// Formats a transform in command-line notation, such as "orders.*=eu.orders.*", or "none".
 pub fn transform_text(transform: Option<&SubjectTransform>) -> String {
-    match transform {
-        None => "none".into(),
-        Some(SubjectTransform { filter, subject }) if filter.is_empty() => format!(">={subject}"),
-        Some(SubjectTransform { filter, subject }) => format!("{filter}={subject}"),
-    }
+    Value::Transform(transform).to_string()
 }
 
 #[cfg(test)]

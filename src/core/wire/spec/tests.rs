@@ -28,7 +28,10 @@ fn defaults_are_as_documented() {
     assert_eq!((normal.duplicate_ids_max, ids_max(&normal)), (None, 8_000_000));
     assert_eq!(normal.durability(), Durability::QuorumSynced);
     assert_eq!(normal.limits.expect("filled in").discard(), DiscardPolicy::Old);
-    assert_eq!(partitioning_text(&normal), "by subject");
+    assert_eq!(
+        Value::Partitioning(normal.partitioning.as_ref()).to_string(),
+        "by subject"
+    );
     assert_eq!(normalise(&normal), Ok(normal.clone()));
     // The order and repetition of subjects do not matter.
     let twice = normalise(&spec(|s| {

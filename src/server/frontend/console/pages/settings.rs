@@ -8,6 +8,7 @@ use super::super::call::{Call, Outcome};
 use super::super::view::format;
 use super::super::view::ui::{self, property};
 use super::stream::{Selected, Tab};
+use crate::wire::stream_options::{self, Section, Unit};
 use crate::wire::v1::{self, partitioning::By};
 
 pub async fn show(call: &Call) -> Outcome {
@@ -57,8 +58,13 @@ pub fn limit(value: Option<u64>, format: fn(u64) -> String) -> String {
     value.map_or_else(|| "unlimited".to_owned(), format)
 }
 
-fn allowed(is_allowed: bool) -> &'static str {
-    if is_allowed { "allowed" } else { "not allowed" }
+fn options(spec: &v1::StreamSpec, section: Section) -> Markup {
+    let lines = stream_options::lines(spec, section, |number, unit| match unit {
+        Unit::Plain | Unit::Messages => format::count(number),
+        Unit::Bytes => format::bytes(number),
+        Unit::Micros => format::exact_duration(number),
+    });
+    html! { @for (label, text) in lines { (property(label, text)) } }
 }
 
 fn placement(spec: &v1::StreamSpec) -> Markup {
@@ -89,34 +95,25 @@ fn retention(spec: &v1::StreamSpec) -> Markup {
     let limits = spec.limits.unwrap_or_default();
     let per_subject = Some(u64::from(spec.max_per_subject)).filter(|max| *max > 0);
     let rejects = limits.discard() == v1::DiscardPolicy::New;
+    let effective = v1::StreamSpec {
+        deny_purge: spec.deny_purge || spec.sealed,
+        deny_delete: spec.deny_delete || spec.sealed,
+        ..spec.clone()
+    };
     html! {
         (property("Policy", format::words(spec.retention().as_str_name(), "RETENTION_POLICY_", "limits")))
-        (property("Maximum age", limit(limits.max_age_us, format::exact_duration)))
-        (property("Size per shard", limit(limits.max_bytes, format::bytes)))
-        (property("Messages per shard", limit(limits.max_messages, format::count)))
+        (options(spec, Section::ConsoleLimits))
         (property("Messages per subject", html! {
             (limit(per_subject, format::count)) @if spec.discard_new_per_subject { ", then reject" }
         }))
         (property("At a limit", if rejects { "reject new messages" } else { "delete the oldest messages" }))
-        (property("Purging", allowed(!spec.deny_purge && !spec.sealed)))
-        (property("Deleting messages", allowed(!spec.deny_delete && !spec.sealed)))
+        (options(&effective, Section::ConsoleRemoval))
     }
 }
 
 fn publishing(spec: &v1::StreamSpec) -> Markup {
-    let message_bytes = spec.limits.and_then(|limits| limits.max_message_bytes);
     html! {
-        (property(
-            "Maximum message size",
-            message_bytes.map_or_else(|| "the server's limit".to_owned(), |max| format::bytes(max.into())),
-        ))
-        (property("Deduplication window", format::optional(spec.duplicate_window_us, format::exact_duration)))
-        (property("Message TTLs", allowed(spec.allow_ttl)))
-        @if let Some(ttl) = spec.delete_marker_ttl_us { (property("Delete marker TTL", format::exact_duration(ttl))) }
-        (property("Rollups", allowed(spec.allow_rollup)))
-        (property("Schedules", allowed(spec.allow_schedules)))
-        @if spec.counters { (property("Counters", "each subject is a counter")) }
-        @if spec.first_sequence > 1 { (property("First sequence", format::count(spec.first_sequence))) }
+        (options(spec, Section::ConsolePublishing))
         @if let Some(transform) = &spec.transform {
             (property("Subject transform", html! {
                 code {
