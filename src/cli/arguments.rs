@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::failure::Failure;
-use super::{api_key, nats_hints, suggest};
+use super::{api_key, help, nats_hints, suggest};
 use crate::client::model::access::contains_key;
 
 /// IDs of the arguments that accept an empty string, either as a valid value or because other code validates them.
@@ -41,6 +41,12 @@ pub fn with_shorthands(command: Command) -> Command {
 /// Prints a parse error, or the help or version. If an unknown flag or command exists in NATS, the error names its
 /// Mainstem equivalent.
 pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
+    if matches!(
+        error.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    ) {
+        error = help::with_layout(tree).try_get_matches().err().unwrap_or(error);
+    }
     let context = |kind| error.get(kind).map(ToString::to_string);
     let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
     let unknown = context(ContextKind::InvalidArg).or_else(|| context(ContextKind::InvalidSubcommand));

@@ -18,6 +18,7 @@ mod counter;
 mod failure;
 mod flag_names;
 mod gateway;
+mod help;
 mod import;
 mod info;
 mod input;

@@ -5,6 +5,7 @@ mod cli_reference;
 mod docs_sync;
 mod errors_documented;
 mod golden_api;
+mod help;
 mod paths;
 mod released;
 mod tidy;

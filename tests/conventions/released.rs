@@ -24,7 +24,7 @@ fn named(line: &str) -> Option<&str> {
 }
 
 /// Returns the command tree, assembled from the same argument types as in `main.rs`.
-fn command_tree() -> Command {
+pub(super) fn command_tree() -> Command {
     let mut tree = cli::Command::augment_subcommands(Command::new("mainstem")).subcommands([
         DevArgs::augment_args(Command::new("dev")),
         ServerArgs::augment_args(Command::new("server")),

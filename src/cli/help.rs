@@ -1,0 +1,106 @@
+//! The layout of `mainstem --help` and `mainstem dev --help`.
+//!
+//! The layout is applied only to print help. Parsing, completions, man pages and the reference use the unchanged
+//! command tree, so they include every flag.
+
+use clap::{Arg, Command};
+
+/// The top-level commands, by task.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Server commands", &["dev", "server"]),
+    ("Messaging commands", &["stream", "pub", "sub", "consumer", "consume"]),
+    ("Key-value commands", &["kv", "counter", "lock"]),
+    ("Cluster commands", &["info", "cluster", "node", "shard"]),
+    ("Multi-region commands", &["gateway", "mirror", "region", "certs"]),
+    (
+        "Backup and recovery commands",
+        &["backup", "import", "rescue", "quarantine"],
+    ),
+    (
+        "Access control commands",
+        &["access", "user", "role", "grant", "revoke", "key", "quota"],
+    ),
+    ("Other commands", &["context", "bench", "completions", "help"]),
+];
+
+const DEV_EXAMPLES: &str = "  \
+  mainstem dev                  One node, with its data in ./mainstem-data
+  mainstem dev --ephemeral      One node whose data is removed on exit
+  mainstem dev --nodes 3        A cluster of three nodes
+  mainstem dev --regions eu,us  Two linked clusters
+  mainstem dev --nats           One node that also serves NATS clients";
+
+/// The flags of `mainstem server` that `mainstem dev --help` shows, with the defaults of `mainstem dev`.
+const DEV_SETTINGS: &[(&str, &str)] = &[
+    (
+        "data-dir",
+        "Data directory [default: ./mainstem-data, or a temporary directory for several nodes]",
+    ),
+    (
+        "listen",
+        "Address for clients and the console [default: 127.0.0.1:7411]",
+    ),
+    (
+        "monitor-listen",
+        "Address for the health checks and metrics of a single node [default: 127.0.0.1:7413]",
+    ),
+    (
+        "log-level",
+        "Log filter: off, error, warn, info, debug or trace [default: warn for a single node]",
+    ),
+];
+
+/// Returns a copy of the command tree that prints help in this layout.
+pub(super) fn with_layout(tree: &Command) -> Command {
+    // Building the tree adds the `help` command.
+    let mut built = tree.clone();
+    built.build();
+    let groups: String = GROUPS
+        .iter()
+        .map(|(title, names)| group(&built, title, names))
+        .collect();
+    let header = tree.get_styles().get_header();
+    tree.clone()
+        .help_template(format!(
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{header}Options:{header:#}\n{{options}}{{after-help}}"
+        ))
+        .after_help("Start with `mainstem dev`. Run `mainstem COMMAND --help` for details.")
+        .mut_subcommands(|command| match (command.get_name(), tree.find_subcommand("server")) {
+            ("dev", Some(server)) => dev(command, server),
+            _ => command,
+        })
+}
+
+/// Renders a group as the help of a command of its own, because clap supports only one heading for subcommands.
+fn group(tree: &Command, title: &'static str, names: &[&str]) -> String {
+    let commands = names.iter().filter_map(|name| tree.find_subcommand(name)).enumerate();
+    let help = Command::new(title)
+        .subcommands(commands.map(|(index, command)| command.clone().display_order(index)))
+        .subcommand_help_heading(title)
+        .disable_help_flag(true)
+        .disable_help_subcommand(true)
+        .max_term_width(110)
+        .help_template("{all-args}")
+        .render_help();
+    format!("{}\n", help.ansi())
+}
+
+fn dev(command: Command, server: &Command) -> Command {
+    let shorten = |arg: Arg| {
+        if let Some((_, help)) = DEV_SETTINGS.iter().find(|(flag, _)| arg.get_long() == Some(flag)) {
+            arg.help(*help).help_heading(None)
+        } else if server.get_arguments().any(|shared| shared.get_id() == arg.get_id()) {
+            arg.hide(true)
+        } else {
+            arg
+        }
+    };
+    let header = *command.get_styles().get_header();
+    command
+        .mut_args(shorten)
+        .help_template(format!(
+            "{{about}}\n\n{header}Examples:{header:#}\n{DEV_EXAMPLES}\n\n\
+             {{usage-heading}} {{usage}}\n\n{{all-args}}{{after-help}}"
+        ))
+        .after_help("`mainstem dev` also accepts the options that `mainstem server --help` lists.")
+}
