@@ -10,6 +10,9 @@
 //! On other threads, such as RocksDB's, the functions behave normally but never wake a runtime. The simulation blocks
 //! on every result that it needs from them (see `base::blocking`), so their timing has no effect. The server code
 //! therefore runs deterministically without knowing about the simulation.
+//!
+//! `gettimeofday` and `time` must not be replaced. RocksDB compares their results between threads, and aborts an open
+//! if the opening thread's clock is behind that of a task that its timer thread is running.
 #![allow(unsafe_code)] // Overrides libc functions and makes raw system calls.
 
 use std::cell::{Cell, RefCell};
@@ -369,31 +372,19 @@ pub fn overwrite(path: &Path, content: &[u8]) -> std::io::Result<()> {
         .write_all_at(content, 0)
 }
 
+/// Reports a constant 16 GiB of free space. The real amount depends on other processes, and would affect log purges
+/// and the size of node reports.
+///
 /// # Safety
 /// Same contract as the libc function.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn gettimeofday(out: *mut libc::timeval, _zone: *mut c_void) -> c_int {
-    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `now` is a valid local, and the caller passes a valid `out`.
-    unsafe {
-        clock_gettime(libc::CLOCK_REALTIME, &raw mut now);
-        (*out).tv_sec = now.tv_sec;
-        (*out).tv_usec = now.tv_nsec / 1_000;
-    }
+pub unsafe extern "C" fn statvfs(_path: *const libc::c_char, out: *mut libc::statvfs) -> c_int {
+    // SAFETY: the caller passes a valid pointer, and the structure consists of integers.
+    let out = unsafe {
+        out.write_bytes(0, 1);
+        &mut *out
+    };
+    (out.f_bsize, out.f_frsize) = (4096, 4096);
+    (out.f_blocks, out.f_bfree, out.f_bavail) = (4 << 20, 4 << 20, 4 << 20);
     0
-}
-
-/// # Safety
-/// Same contract as the libc function.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn time(out: *mut libc::time_t) -> libc::time_t {
-    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `now` is a valid local, and the caller passes a valid or null `out`.
-    unsafe {
-        clock_gettime(libc::CLOCK_REALTIME, &raw mut now);
-        if !out.is_null() {
-            *out = now.tv_sec;
-        }
-    }
-    now.tv_sec
 }
