@@ -1,6 +1,7 @@
 //! `mainstem backup` with a directory. The tests with an S3 server are in `tests/backup`.
 
 mod failures;
+mod golden;
 mod point_in_time;
 mod reporting;
 mod round_trip;

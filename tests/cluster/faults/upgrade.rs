@@ -23,6 +23,13 @@ fn released() -> PathBuf {
         .into()
 }
 
+/// Returns the cluster version of a node that runs the released binary.
+async fn released_version(node: &Node) -> u32 {
+    let info = node.api().await.info().await.unwrap();
+    let has_version_2 = info.features.iter().any(|feature| feature == VERSION_2);
+    info.cluster_version.max(if has_version_2 { 2 } else { 1 })
+}
+
 /// Runs a CLI command that must succeed, and returns its stdout.
 #[track_caller]
 fn ok(server: &str, line: &str) -> String {
@@ -81,21 +88,25 @@ async fn lead_catalog(cluster: &Cluster, i: usize) {
     .await;
 }
 
-/// Checks that a command of the next version is refused while node `old`, which runs the released binary, leads the
-/// catalog, and that the catalog keeps working.
+/// Checks that the catalog works while node `old`, which runs the released binary, leads it. Commands of a later
+/// cluster version must be refused.
 async fn administer_under_old_leader(cluster: &Cluster, old: usize, name: &str) {
     lead_catalog(cluster, old).await;
     let upgraded = &cluster[(old + 1) % 3];
-    let refused = upgraded.cli_output("user create anna");
-    assert!(
-        refused.contains("mainstem cluster upgrade") && !refused.contains("mst_"),
-        "{refused}"
-    );
-    let refused = upgraded.cli_output("cluster upgrade --finish");
-    assert!(
-        refused.contains(&format!("node-{} runs an older binary", old + 1)),
-        "{refused}"
-    );
+    if released_version(&cluster[old]).await == CLUSTER_VERSION {
+        ok(&upgraded.client_addr(), &format!("user create {name}"));
+    } else {
+        let refused = upgraded.cli_output("user create anna");
+        assert!(
+            refused.contains("mainstem cluster upgrade") && !refused.contains("mst_"),
+            "{refused}"
+        );
+        let refused = upgraded.cli_output("cluster upgrade --finish");
+        assert!(
+            refused.contains(&format!("node-{} runs an older binary", old + 1)),
+            "{refused}"
+        );
+    }
     administer(cluster, name).await;
 }
 
@@ -144,12 +155,7 @@ async fn cluster_is_upgraded_node_by_node() {
     let crowd = Crowd::start(&history, &cluster.addresses(), &streams, seed);
     let more = async || history.wait_acked(history.acked_batches() + 100).await;
     more().await;
-    let info = cluster[0].api().await.info().await.unwrap();
-    let released_version = if info.features.iter().any(|feature| feature == VERSION_2) {
-        2
-    } else {
-        1
-    };
+    let released_version = released_version(&cluster[0]).await;
     let has_consumers = released_version >= 2;
     if has_consumers {
         create_consumer_and_bucket(&cluster);
@@ -158,7 +164,7 @@ async fn cluster_is_upgraded_node_by_node() {
     for (i, program) in [(0, None), (1, None), (1, Some(released.clone())), (1, None)] {
         restart_with(&mut cluster, i, program).await;
         if i == 0 {
-            // Only this node can store the hold. The others receive it when they are upgraded.
+            // Nodes whose binary does not support holds receive this one when they are upgraded.
             ok(&cluster[0].client_addr(), "cluster upgrade --hold");
         }
         more().await;
@@ -224,9 +230,7 @@ async fn standalone_node_returns_to_the_released_binary() {
         ..Options::plain()
     };
     let mut node = Node::start(options).await;
-    let info = node.api().await.info().await.unwrap();
-    // Binaries of cluster version 1 do not compare the active version with their own at startup.
-    let checks_version = info.features.iter().any(|feature| feature == VERSION_2);
+    let released_version = released_version(&node).await;
     ok(&node.client_addr(), "stream create orders");
     for (round, program) in [None, Some(released()), None].into_iter().enumerate() {
         ok(&node.client_addr(), &format!("pub orders {round} --msg-id {round} -q"));
@@ -245,14 +249,19 @@ async fn standalone_node_returns_to_the_released_binary() {
     );
     assert!(ok(&node.client_addr(), "cluster upgrade").contains("and held"));
 
-    // After the upgrade is finished, the released binary does not start.
+    // After the upgrade is finished, the released binary starts only if it supports the active version.
     ok(&node.client_addr(), "cluster upgrade --finish");
     node.term();
     node.wait_exit().await;
-    if checks_version {
+    // Binaries of cluster version 1 do not compare the active version with their own at startup.
+    if released_version >= 2 {
         node.options.program = Some(released());
         node.launch();
-        assert!(node.try_ready().await.is_err(), "{}", node.log());
+        let has_started = node.try_ready().await.is_ok();
+        assert_eq!(has_started, released_version == CLUSTER_VERSION, "{}", node.log());
+        if has_started {
+            node.kill9().await;
+        }
     }
     node.options.program = None;
     node.restart().await;
@@ -292,8 +301,7 @@ async fn regions_upgrade_in_either_order_with_released_clients() {
             let (node, gateway) = (Node::start(options).await, own_address());
             regions.push(Region { node, gateway });
         }
-        let info = regions[0].node.api().await.info().await.unwrap();
-        let follows_redirects = info.features.iter().any(|feature| feature == VERSION_2);
+        let follows_redirects = released_version(&regions[0].node).await >= 2;
         old_client(&regions[0], "stream create orders").unwrap();
         old_client(&regions[0], "pub orders before").unwrap();
         for at in order {

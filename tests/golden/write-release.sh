@@ -1,0 +1,68 @@
+#!/usr/bin/env bash
+# Writes the golden archive of a release: write-release.sh BINARY ARCHIVE
+#
+# The archive holds the directory of a killed node (data/), its incremental backup (vault/), the keys of its users, and
+# the messages that it served (STREAM.jsonl). tests/cluster/backup/golden.rs reads it. A committed archive must not change.
+set -euo pipefail
+
+binary=$(realpath "$1")
+archive=$(realpath "$2")
+work=$(mktemp -d)
+trap 'jobs -p | xargs -r kill -KILL; rm -rf "$work"' EXIT
+cd "$work"
+export XDG_CONFIG_HOME=$work MAINSTEM_SERVER
+
+mainstem() { "$binary" "$@"; }
+
+start() {
+    "$binary" server --data-dir data --name golden --cluster-name golden --listen 127.0.0.1:0 --monitor-listen 127.0.0.1:0 \
+        --ports-file ports.json --storage-payload-min 0 --storage-min-blob 256 --storage-flush-interval 1h &
+    until [[ -e ports.json ]]; do
+        kill -0 $!
+        sleep 0.1
+    done
+    MAINSTEM_SERVER=$(sed -nE 's/.*"client": *"([^"]+)".*/\1/p' ports.json)
+}
+
+fill() {
+    seq -f "$1-%040g" 50 | mainstem pub orders --subject 'orders.{n}' --msg-id "$1-{n}" -H "Round:$1"
+    mainstem consume orders billing --ack --count 20
+    seq -f "$1-%g" 3 | mainstem pub jobs
+    mainstem consume jobs worker --ack --count 2
+    mainstem kv put config color "$1"
+    mainstem counter add hits hits.home 21
+    mainstem pub logs "$1" --namespace team
+    mainstem backup run nightly --to vault --all-namespaces --users
+}
+
+start
+mainstem stream create orders --shards 2
+mainstem consumer create orders billing
+mainstem stream create jobs --retention work-queue --first-sequence 100
+mainstem consumer create jobs worker
+mainstem stream create hits --counters
+mainstem stream create timers --allow-schedules
+mainstem pub timers later --at 2100-01-01T00:00:00Z
+mainstem stream create logs --namespace team
+mainstem quota set team --streams 1
+mainstem kv create config --history 5
+mainstem role create analysts --read orders
+mainstem user create root --role admin --key-out root.key
+fill first
+
+# The shutdown flushes the first round. The second round exists only in the log.
+kill $!
+wait $!
+start
+mainstem user create maria --role analysts --key-out maria.key
+export MAINSTEM_KEY_FILE=root.key
+mainstem access close --yes
+fill second
+for stream in orders jobs hits timers KV_config; do
+    mainstem sub "$stream" --jsonl | LC_ALL=C sort >"$stream.jsonl"
+done
+kill -KILL $!
+wait $! || true
+
+tar --sort=name --owner=0 --group=0 --numeric-owner --mtime=2000-01-01 --exclude=LOCK --exclude='LOG*' \
+    -czf "$archive" data vault ./*.key ./*.jsonl
