@@ -80,8 +80,8 @@ impl ShardMachine {
             ..self.record()
         };
         hash.update(&record.encode_to_vec());
-        self.producers.digest(&mut hash);
-        self.ids.digest(&mut hash);
+        self.dedup.producers().digest(&mut hash);
+        self.dedup.ids().digest(&mut hash);
         self.consumers.values().for_each(|state| state.digest(&mut hash));
         hash.digest()
     }
@@ -157,7 +157,7 @@ impl ShardMachine {
     }
 
     fn write_adopted(&self, sink: &mut dyn ShardSink) {
-        sink.put_shard(self.shard, self.group, &self.record().encode_to_vec());
+        sink.put_shard(self.store.shard(), self.group, &self.record().encode_to_vec());
     }
 
     fn adopted(

@@ -2,7 +2,7 @@
 //!
 //! The first shard of a stream holds the authoritative list of the stream's consumers.
 
-mod cleanup;
+mod finished;
 mod standby;
 pub(crate) mod table;
 
@@ -11,9 +11,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::ShardMachine;
-use super::lookup::cache::MessageLocation;
-use super::retention::purge::AffectedBatch;
-use super::retention::trim::{Rule, WorkBudget};
+use super::budget::WorkBudget;
 use crate::machine::LoadError;
 use crate::machine::consumer::{Consumed, ConsumerState, Finished};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -70,12 +68,18 @@ impl ShardMachine {
             }
             self.drop_consumer(sink, other.id);
         }
-        let (id, shard) = (consumer.id, self.shard);
+        let (id, shard) = (consumer.id, self.store.shard());
         // If this shard was lagging at a forced promotion, the start can lie among the new writer's messages.
-        let latest = self.epochs.start(consumer.starts_before_epoch).unwrap_or(self.tail);
+        let latest = self
+            .mirror
+            .epochs()
+            .start(consumer.starts_before_epoch)
+            .unwrap_or(self.store.tail());
         let begin = match set.next {
-            0 => self.tail,
-            next => Sequence::new(next).min(latest).clamp(self.floor, self.tail),
+            0 => self.store.tail(),
+            next => Sequence::new(next)
+                .min(latest)
+                .clamp(self.store.floor(), self.store.tail()),
         };
         match self.consumers.get_mut(id) {
             // This revision or a newer one was already applied, so there is nothing to do.
@@ -85,13 +89,13 @@ impl ShardMachine {
             Some(state) if state.consumer().reset_revision < consumer.reset_revision => {
                 sink.drop_consumer(shard, id);
                 state.reset(consumer, begin);
-                state.add_earlier(set, self.floor);
+                state.add_earlier(set, self.store.floor());
                 may_free = true;
             }
             Some(state) => state.update(consumer),
             None => {
                 let mut state = ConsumerState::new(consumer, begin);
-                state.add_earlier(set, self.floor);
+                state.add_earlier(set, self.store.floor());
                 self.consumers.insert(state);
             }
         }
@@ -123,7 +127,7 @@ impl ShardMachine {
         }
         let existed = self.consumers.remove(id);
         if existed {
-            sink.drop_consumer(self.shard, id);
+            sink.drop_consumer(self.store.shard(), id);
         }
         existed
     }
@@ -137,7 +141,7 @@ impl ShardMachine {
         level: u32,
         consume: &pb::Consume,
     ) -> Result<Option<Consumed>, ViewError> {
-        let (floor, tail, has_schedules) = (self.floor, self.tail, self.has_schedules());
+        let (floor, tail, has_schedules) = (self.store.floor(), self.store.tail(), self.has_schedules());
         let Some(state) = self.consumers.get_mut(consume.consumer) else {
             return Ok(None);
         };
@@ -153,106 +157,28 @@ impl ShardMachine {
         } = done;
         let gone = match self.config.retention() {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
-            RetentionPolicy::WorkQueue => self.matching_consumer(view, consume.consumer, acknowledged)?,
+            RetentionPolicy::WorkQueue => {
+                self.consumers
+                    .matching_consumer(view, &self.store, consume.consumer, acknowledged)?
+            }
             RetentionPolicy::Interest => {
-                self.finished_by_all(view, acknowledged.into_iter().chain(passed).collect())?
+                self.consumers
+                    .finished_by_all(view, &self.store, acknowledged.into_iter().chain(passed).collect())?
             }
         };
         // Consumers of a mirror never delete messages.
         if !gone.is_empty() && !self.config.follows {
-            let gone = self.without_scheduled(view, gone)?;
-            self.delete_ranges(view, sink, gone)?;
+            self.delete_unneeded(view, sink, gone)?;
             self.write(sink);
         }
         Ok(Some(consumed))
     }
 
     fn write_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) {
-        let shard = self.shard;
+        let shard = self.store.shard();
         if let Some(state) = self.consumers.get_mut(id) {
             state.write(|part, record| sink.put_consumer(shard, id, part, record.as_deref()));
         }
-    }
-
-    /// Returns the messages in `ranges` that no consumer needs. A consumer does not need a message that it has
-    /// acknowledged or that does not match its filters.
-    pub(super) fn finished_by_all(
-        &self,
-        view: &dyn ShardView,
-        ranges: Vec<Range<u64>>,
-    ) -> Result<Vec<Range<u64>>, ViewError> {
-        let ranges = self.consumers.finished_by_unfiltered(ranges);
-        if !self.consumers.has_filtered() {
-            return Ok(ranges);
-        }
-        self.select(view, ranges, |message, subject| {
-            let needs_it = |state: &ConsumerState| state.finished_in(message.clone()).is_empty();
-            !self.consumers.any_filtered(subject, needs_it)
-        })
-    }
-
-    /// Returns the messages in `range` that at least one matching consumer has acknowledged or skipped. The result may
-    /// contain a message twice.
-    pub(super) fn finished_by_any(
-        &self,
-        view: &dyn ShardView,
-        range: Range<u64>,
-    ) -> Result<Vec<Range<u64>>, ViewError> {
-        let unfiltered = self.consumers.unfiltered();
-        let mut done: Vec<_> = unfiltered.flat_map(|state| state.finished_in(range.clone())).collect();
-        if self.consumers.has_filtered() {
-            done.extend(self.select(view, vec![range], |message, subject| {
-                let is_done = |state: &ConsumerState| !state.finished_in(message.clone()).is_empty();
-                self.consumers.any_filtered(subject, is_done)
-            })?);
-        }
-        Ok(done)
-    }
-
-    /// Returns the messages in `ranges` that match the consumer's filters. This is needed because an acknowledged range
-    /// can include messages that do not match.
-    fn matching_consumer(
-        &self,
-        view: &dyn ShardView,
-        consumer: u64,
-        ranges: Vec<Range<u64>>,
-    ) -> Result<Vec<Range<u64>>, ViewError> {
-        match self.consumers.get(consumer).filter(|state| state.has_filters()) {
-            Some(state) => self.select(view, ranges, |_, subject| state.wants(subject)),
-            None => Ok(ranges),
-        }
-    }
-
-    /// Returns the retained messages in the disjoint `ranges` for which `matches` holds, as single-message ranges. Each
-    /// batch is read only once.
-    fn select(
-        &self,
-        view: &dyn ShardView,
-        ranges: Vec<Range<u64>>,
-        matches: impl Fn(&Range<u64>, &str) -> bool,
-    ) -> Result<Vec<Range<u64>>, ViewError> {
-        let retained = |range: Range<u64>| range.start.max(self.floor.get())..range.end.min(self.tail.get());
-        let mut ranges: Vec<_> = ranges
-            .into_iter()
-            .map(retained)
-            .filter(|range| !range.is_empty())
-            .collect();
-        ranges.sort_unstable_by_key(|range| range.start);
-        let (mut left, mut at, mut found) = (&ranges[..], 0, Vec::new());
-        while let Some(first) = left.first() {
-            let from = Sequence::new(first.start.max(at));
-            let batch = self.batch_at(view, from)?;
-            self.retained(view, &batch, from, batch.end(), |sequence, _, subject| {
-                let message = sequence.get()..sequence.get() + 1;
-                let range = left.get(left.partition_point(|range| range.end <= message.start));
-                if range.is_some_and(|range| range.start <= message.start) && matches(&message, subject) {
-                    found.push(message);
-                }
-            })?;
-            at = batch.end().get();
-            left = &left[left.partition_point(|range| range.end <= at)..];
-        }
-        Ok(found)
     }
 
     /// Deletes the newly published messages, from sequence `base` on, that match no consumer. Applies only to streams
@@ -267,106 +193,55 @@ impl ShardMachine {
         if is_kept || self.consumers.unfiltered().next().is_some() {
             return Ok(());
         }
-        let new = base.get()..self.tail.get();
-        let gone = self.finished_by_all(view, vec![new])?;
-        let gone = self.without_scheduled(view, gone)?;
-        self.delete_ranges(view, sink, gone)
+        let new = base.get()..self.store.tail().get();
+        let gone = self.consumers.finished_by_all(view, &self.store, vec![new])?;
+        self.delete_unneeded(view, sink, gone)
     }
 
-    /// Deletes all messages in `ranges`. There is no work limit, because no later command would finish the deletion.
-    ///
-    /// Dropping batches whose messages were all deleted earlier may be left to later expiry commands.
-    pub(super) fn delete_ranges(
+    /// Starts a scan for deletable messages if the stream retains messages only until all consumers have acknowledged
+    /// them.
+    fn clean_up_if_interest(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
+        match self.config.retention() {
+            RetentionPolicy::Interest => self.start_cleanup(view, sink),
+            RetentionPolicy::Unspecified | RetentionPolicy::Limits | RetentionPolicy::WorkQueue => Ok(()),
+        }
+    }
+
+    /// Starts a scan of the whole shard that deletes messages which no consumer needs any more. Later expiry commands
+    /// continue the scan.
+    pub(super) fn start_cleanup(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
+        if self.config.follows {
+            return Ok(());
+        }
+        self.retention.schedule_scan(&self.store);
+        let mut work = self.store.budget(2);
+        self.continue_cleanup(view, sink, &mut work)?;
+        self.write(sink);
+        Ok(())
+    }
+
+    /// Continues the scan for messages that no consumer needs, as far as the work budget allows.
+    pub(super) fn continue_cleanup(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        work: &mut WorkBudget,
+    ) -> Result<(), ViewError> {
+        let epoch_start = self.mirror.epoch_start();
+        let gone = self
+            .retention
+            .continue_scan(view, &self.store, &self.consumers, epoch_start, work)?;
+        self.delete_unneeded(view, sink, gone)
+    }
+
+    /// Deletes messages that no consumer needs, except for scheduled messages.
+    fn delete_unneeded(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         ranges: Vec<Range<u64>>,
     ) -> Result<(), ViewError> {
-        self.delete_located(view, sink, ranges, &[])
+        let ranges = self.schedules.without_scheduled(view, &self.store, ranges)?;
+        self.store.delete_ranges(view, sink, ranges)
     }
-
-    /// Like [`delete_ranges`](Self::delete_ranges), but avoids reading the batches of the messages in `known`, which
-    /// must be in ascending order.
-    pub(super) fn delete_located(
-        &mut self,
-        view: &dyn ShardView,
-        sink: &mut dyn ShardSink,
-        mut ranges: Vec<Range<u64>>,
-        known: &[MessageLocation],
-    ) -> Result<(), ViewError> {
-        ranges.sort_unstable_by_key(|range| range.start);
-        let mut work = WorkBudget::unlimited(&self.config);
-        let mut others = Vec::new();
-        for range in ranges {
-            let (from, to) = (
-                Sequence::new(range.start).max(self.floor),
-                Sequence::new(range.end).min(self.tail),
-            );
-            if from >= to || self.messages == 0 {
-                continue;
-            }
-            if from == self.floor {
-                self.trim(view, sink, Rule::Done(to), &mut work)?;
-            } else {
-                others.push(from..to);
-            }
-        }
-        others.retain(|range| range.end > self.floor);
-        if self.messages == 0 {
-            return Ok(());
-        }
-        let Some(first) = others.first() else {
-            return Ok(());
-        };
-        let start = self.head_base(view, &mut work)?;
-        let mut at = first.start.max(self.floor);
-        let mut left = others.as_slice();
-        let mut is_head_changed = false;
-        while let Some(last) = left.last() {
-            let (base, end) = match located_in_first_batch(left, known) {
-                Some((batch, messages)) => {
-                    let place = AffectedBatch::Known(batch.batch, u64::from(batch.stored));
-                    self.delete_in(view, sink, place, messages, work.level())?;
-                    (batch.batch, batch.batch_end())
-                }
-                None => {
-                    let batch = self.batch_at(view, at)?;
-                    let mut found = self.matching(view, &batch, None, at, last.end)?;
-                    found.retain(|(offset, _)| {
-                        let sequence = batch.base.plus(u64::from(*offset));
-                        let place = left.partition_point(|range| range.end <= sequence);
-                        left.get(place).is_some_and(|range| range.start <= sequence)
-                    });
-                    self.mark_deleted(view, sink, &batch, found, &mut Vec::new(), work.level())?;
-                    (batch.base, batch.end())
-                }
-            };
-            is_head_changed |= base == start;
-            left = &left[left.partition_point(|range| range.end <= end)..];
-            at = left.first().map_or(at, |range| range.start.max(end));
-        }
-        if is_head_changed {
-            self.forget_head();
-        }
-        self.settle(view, &mut work)?;
-        self.drop_below_floor(sink, start);
-        Ok(())
-    }
-}
-
-/// Returns the offset and size of each message to delete from the first affected batch, so that the batch need not be
-/// read. Returns `None` unless `known` has the locations of all those messages.
-fn located_in_first_batch(
-    left: &[Range<Sequence>],
-    known: &[MessageLocation],
-) -> Option<(MessageLocation, Vec<(u32, u32)>)> {
-    let start = left.first()?.start;
-    let known = &known[known.partition_point(|last| last.sequence < start)..];
-    let first = known.first()?;
-    let left = &left[..left.partition_point(|range| range.start < first.batch_end())];
-    let messages = left.iter().zip(known.get(..left.len())?).map(|(range, last)| {
-        let is_it = range.start == last.sequence && range.end.since(range.start) == 1;
-        is_it.then(|| (last.sequence.since(last.batch) as u32, last.size))
-    });
-    Some((*first, messages.collect::<Option<_>>()?))
 }

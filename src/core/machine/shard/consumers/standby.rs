@@ -143,7 +143,7 @@ impl ShardMachine {
     /// Deletes a consumer without remembering its removal, because a later import may bring it back.
     fn drop_standby(&mut self, sink: &mut dyn ShardSink, id: u64) {
         if self.consumers.remove(id) {
-            sink.drop_consumer(self.shard, id);
+            sink.drop_consumer(self.store.shard(), id);
         }
     }
 
@@ -184,7 +184,7 @@ impl ShardMachine {
                 self.write(sink);
             }
         }
-        let capped = self.consumers.get_mut(id)?.import(part, self.tail);
+        let capped = self.consumers.get_mut(id)?.import(part, self.store.tail());
         self.write_consumer(sink, id);
         Some(capped)
     }

@@ -9,9 +9,7 @@ use bytes::Bytes;
 use prost::encoding::encoded_len_varint;
 use prost::{DecodeError, Message as _};
 
-use super::{IdWindow, decode_runs, encode_runs, sequences_of};
-use crate::machine::port::ShardSink;
-use crate::machine::shard::ShardMachine;
+use super::{decode_runs, encode_runs, sequences_of};
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
@@ -80,7 +78,7 @@ pub(crate) struct OriginIds {
 }
 
 impl OriginIds {
-    fn of(ids: &pb::KnownIds) -> Self {
+    pub fn of(ids: &pb::KnownIds) -> Self {
         Self {
             runs: decode_runs(&ids.runs).collect(),
             upto: ids.upto,
@@ -88,7 +86,7 @@ impl OriginIds {
     }
 
     /// Returns the sequences whose message IDs are not in the origin's deduplication window, as ascending ranges.
-    fn gaps(&self) -> Vec<Range<u64>> {
+    pub fn gaps(&self) -> Vec<Range<u64>> {
         let starts = std::iter::once(0).chain(self.runs.iter().map(|run| run.end));
         let ends = self.runs.iter().map(|run| run.start).chain([self.upto]);
         let gaps = starts.zip(ends).map(|(start, end)| start..end.min(self.upto));
@@ -100,42 +98,5 @@ impl OriginIds {
         let at = self.runs.partition_point(|run| run.end <= sequence.get());
         let is_known = self.runs.get(at).is_some_and(|run| run.start <= sequence.get());
         sequence.get() < self.upto && !is_known
-    }
-}
-
-impl ShardMachine {
-    /// Returns the memory used by the deduplication window, in bytes.
-    pub fn id_memory(&self) -> usize {
-        self.ids.bytes()
-    }
-
-    /// Returns the number of message IDs that purges have removed from the deduplication window.
-    pub fn ids_purged(&self) -> u64 {
-        self.ids_purged
-    }
-
-    /// Runs `forget`, which removes purged message IDs from the deduplication window, and counts the removed IDs.
-    /// `forget` receives the window and a callback. It must pass each block of IDs that it changes to the callback,
-    /// which stores the block.
-    pub(crate) fn purge_ids(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        forget: impl FnOnce(&mut IdWindow, &mut dyn FnMut(Sequence, &[u8])),
-    ) {
-        let (shard, before) = (self.shard, self.ids.len());
-        forget(&mut self.ids, &mut |at, block| sink.put_ids(shard, at, block));
-        self.ids_purged += (before - self.ids.len()) as u64;
-    }
-
-    /// Removes from a mirror's deduplication window the IDs that its origin no longer has. Returns the origin's
-    /// remaining IDs.
-    pub(crate) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> OriginIds {
-        let Some(ids) = ids else { return OriginIds::default() };
-        let known = OriginIds::of(ids);
-        self.purge_ids(sink, |window, rewrite| window.purge_ranges(&known.gaps(), rewrite));
-        // Take over the origin's purge count, so that this copy also sends its remaining message IDs to any mirror that
-        // follows it later.
-        self.ids_purged = self.ids_purged.max(ids.purged);
-        known
     }
 }

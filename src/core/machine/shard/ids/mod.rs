@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::Xxh3;
 use self::block::{Block, Fingerprint, Texts};
 pub(super) use self::block::{decode_runs, encode_runs, sequences_of};
 use self::index::Index;
-use super::retention::ttl::push_sequence;
+use super::timers::push_sequence;
 use crate::machine::LoadError;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;

@@ -47,7 +47,7 @@ impl ShardMachine {
             let subject = subjects.of_group(group).0;
             let last = match subjects.last(subject) {
                 Some(offset) => Some(base.plus(u64::from(offset))),
-                None => self.last_by_subject(view, subject)?,
+                None => self.store.last_by_subject(view, subject)?,
             };
             totals.insert(group, 0);
             places.extend(last.map(|last| (last, group)));
@@ -56,11 +56,11 @@ impl ShardMachine {
         let mut left = places.into_iter().peekable();
         while let Some((first, _)) = left.peek() {
             // Read each batch once, even if it holds several totals.
-            let batch = self.batch_at(view, *first)?;
+            let batch = self.store.batch_at(view, *first)?;
             let mut rejected = batch.rejected.iter().copied().peekable();
             let mut sequence = batch.base;
-            for record in self.open(&batch)?.records() {
-                let record = record.map_err(|error| self.damaged(&batch, error))?;
+            for record in self.store.open(&batch)?.records() {
+                let record = record.map_err(|error| self.store.damaged(&batch, error))?;
                 if rejected.next_if_eq(&record.position).is_some() {
                     continue;
                 }
@@ -70,7 +70,9 @@ impl ShardMachine {
                 sequence = sequence.plus(1);
             }
             if left.peek().is_some_and(|(last, _)| *last < batch.end()) {
-                return Err(self.damaged(&batch, "it has fewer records than its header states"));
+                return Err(self
+                    .store
+                    .damaged(&batch, "it has fewer records than its header states"));
             }
         }
         Ok(totals)

@@ -5,8 +5,8 @@ use super::subjects::Subjects;
 use crate::machine::outcome::PublishRejection;
 use crate::machine::port::{ShardView, ViewError};
 use crate::machine::shard::ShardMachine;
-use crate::machine::shard::lookup::history::last_of_subject;
 use crate::machine::shard::lookup::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
+use crate::machine::shard::store::first_sequence;
 use crate::model::Sequence;
 use crate::wire::v1::Expectation;
 
@@ -18,8 +18,8 @@ impl ShardMachine {
         subjects: &Subjects,
     ) -> Result<Option<PublishRejection>, ViewError> {
         if let Some(expected) = expect.last_sequence {
-            let actual = Sequence::new(self.tail.get() - 1);
-            let is_unused = expected == 0 && self.tail == self.first();
+            let actual = Sequence::new(self.store.tail().get() - 1);
+            let is_unused = expected == 0 && self.store.tail() == first_sequence(&self.config);
             if actual.get() != expected && !is_unused {
                 return Ok(Some(PublishRejection::LastSequence { actual }));
             }
@@ -72,24 +72,22 @@ impl ShardMachine {
         if let Some(offset) = in_entry {
             last = Some(entry.base.plus(u64::from(offset)));
         } else if let Some(filter) = &filter {
-            let Some(matching) = matching_subjects(entry.view, (self.shard, self.floor), filter, budget)? else {
+            let Some(matching) =
+                matching_subjects(entry.view, (self.store.shard(), self.store.floor()), filter, budget)?
+            else {
                 return Ok(None);
             };
             for subject in matching {
-                last = last.max(self.last_by_subject(entry.view, &subject)?);
+                last = last.max(self.store.last_by_subject(entry.view, &subject)?);
             }
         } else {
-            last = self.last_by_subject(entry.view, subject)?;
+            last = self.store.last_by_subject(entry.view, subject)?;
         }
         Ok(Some(last.unwrap_or(Sequence::new(0))))
     }
 
     /// Returns the last retained message of `subject`, as of the previous log entry. Wildcards are not expanded.
     pub fn last_by_subject(&self, view: &dyn ShardView, subject: &str) -> Result<Option<Sequence>, ViewError> {
-        if let Some(last) = self.last_messages.get(subject) {
-            return Ok(Some(last).filter(|last| *last >= self.floor));
-        }
-        let deleted = self.has_holes().then_some(&self.written.holes);
-        last_of_subject(view, (self.shard, self.floor), subject, deleted)
+        self.store.last_by_subject(view, subject)
     }
 }

@@ -2,7 +2,6 @@
 
 mod counters;
 mod expectations;
-pub(crate) mod per_subject;
 pub(crate) mod producers;
 pub(crate) mod rollup;
 pub(crate) mod sources;
@@ -11,16 +10,14 @@ pub(crate) mod subjects;
 use std::cell::RefCell;
 
 use super::ShardMachine;
-use super::retention::trim::{Rule, WorkBudget};
 use super::schedules::{delivery_number, replaces_existing};
 use crate::base::RetryClass;
 use crate::machine::outcome::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::batch::BatchView;
-use crate::model::limits::POSTING_OFFSETS_MAX;
 use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
-use producers::{BatchResponse, Check, Digest, ProducerLimits};
+use producers::{BatchResponse, Check, Digest};
 use subjects::Subjects;
 
 /// Reusable buffers for applying a publish. They are kept per thread so that ten thousand shards do not each need their
@@ -125,15 +122,6 @@ impl ShardMachine {
         })
     }
 
-    /// Runs `apply` with `written.level` set to `level`, so that nested code can choose the storage format of that
-    /// feature level.
-    pub(super) fn at_level<T>(&mut self, level: u32, apply: impl FnOnce(&mut Self) -> T) -> T {
-        let outer = std::mem::replace(&mut self.written.level, level);
-        let result = apply(self);
-        self.written.level = outer;
-        result
-    }
-
     /// Runs `store` with empty scratch buffers and a context that starts at the shard's next sequence.
     fn in_entry<T>(
         &mut self,
@@ -145,7 +133,7 @@ impl ShardMachine {
             view,
             level,
             term,
-            base: self.tail,
+            base: self.store.tail(),
         };
         SCRATCH.with_borrow_mut(|scratch| {
             scratch.subjects.clear();
@@ -163,18 +151,12 @@ impl ShardMachine {
         scratch: &mut Scratch,
     ) -> Result<Vec<ItemOutcome>, ViewError> {
         self.clock = self.clock.max(TimeUs::new(publish.time_us));
-        let earliest = match publish.window_us {
-            0 => publish.time_us,
-            time => time.min(publish.time_us),
-        };
-        self.advance_window(sink, entry.level, TimeUs::new(publish.time_us), TimeUs::new(earliest));
-        self.ids.forget(self.window, self.config.duplicate_window_us);
-        if self.has_just_taken_over() {
+        self.dedup
+            .begin_publish(sink, &self.config, self.clock, entry.level, publish);
+        if self.mirror.has_just_taken_over(self.store.tail()) {
             // Expire idle producers now, because the shard applied no expiry commands while it was a mirror. The former
             // writer has already expired these producers, so they may have restarted at producer sequence 1.
-            let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
-            self.producers
-                .forget(self.window, idle_us, |id| sink.drop_producer(shard, id));
+            self.dedup.forget_producers(sink, &self.config);
         }
         self.store_all(entry, sink, &publish.items, scratch)
     }
@@ -204,43 +186,21 @@ impl ShardMachine {
         for item in items {
             outcomes.push(self.apply_item(entry, sink, item, scratch)?);
         }
-        self.remove_replaced(entry.view, sink)?;
-        self.drop_replaced_schedules(entry.view, sink, &mut scratch.subjects, entry.base)?;
-        self.keep_newest(entry.view, sink, &mut scratch.subjects, entry.base)?;
-        self.put_postings(sink, &mut scratch.subjects, entry.base);
-        self.put_timers(sink, entry.base);
-        if let Some(block) = self.ids.close_block(entry.base, self.stamped) {
-            sink.put_ids(self.shard, entry.base, &block);
-        }
-        let shard = self.shard;
-        for id in self.producers.take_evicted() {
-            sink.drop_producer(shard, id);
-        }
-        self.producers
-            .write_dirty(self.tail, entry.term, |id, record| sink.put_producer(shard, id, record));
-        let mut work = WorkBudget::of(entry.level, &self.config);
-        self.trim(entry.view, sink, Rule::Limits, &mut work)?;
-        self.drop_unwanted(entry.view, sink, entry.base)?;
+        let (view, base, subjects) = (entry.view, entry.base, &mut scratch.subjects);
+        let (store, epoch_start) = (&mut self.store, self.mirror.epoch_start());
+        self.rollups.remove_replaced(view, sink, store)?;
+        self.schedules.drop_replaced(view, sink, store, subjects, base)?;
+        store.keep_newest(view, sink, &self.config, epoch_start, subjects, base)?;
+        store.put_postings(sink, &self.config, subjects, base);
+        self.retention.flush_ttls(sink, store.shard(), base);
+        self.schedules.flush(sink, store.shard(), base);
+        self.dedup.finish_publish(sink, base..store.tail(), entry.term);
+        let mut work = store.budget(entry.level);
+        self.retention
+            .enforce_limits(view, sink, store, epoch_start, &mut work)?;
+        self.drop_unwanted(view, sink, base)?;
         self.write(sink);
         Ok(outcomes)
-    }
-
-    /// Writes one subject index entry for each subject of a log entry.
-    pub(super) fn put_postings(&self, sink: &mut dyn ShardSink, subjects: &mut Subjects, base: Sequence) {
-        for (subject, offsets, size) in subjects.sorted() {
-            if let Some(location) = self.location_of_last(base, offsets, size) {
-                sink.put_located_posting(self.shard, subject, base, offsets, location);
-                continue;
-            }
-            let mut parts = offsets.chunks(POSTING_OFFSETS_MAX);
-            sink.put_posting(self.shard, subject, base, parts.next().unwrap_or_default());
-            // A subject needs more than one index entry only if the log entry has many highly compressed batches.
-            for part in parts {
-                let first = part[0];
-                let rebased: Vec<u32> = part.iter().map(|offset| offset - first).collect();
-                sink.put_posting(self.shard, subject, base.plus(u64::from(first)), &rebased);
-            }
-        }
     }
 
     fn apply_item(
@@ -251,7 +211,7 @@ impl ShardMachine {
         scratch: &mut Scratch,
     ) -> Result<ItemOutcome, ViewError> {
         if entry.level >= 2 {
-            item.closed.iter().for_each(|stamp| self.producers.close(stamp));
+            item.closed.iter().for_each(|stamp| self.dedup.close_producer(stamp));
         }
         let changed = self.changed_since(item);
         let Some(stamp) = &item.producer else {
@@ -262,7 +222,7 @@ impl ShardMachine {
             let outcome = if source.is_some() && item.batch.is_empty() {
                 // This range of the source stream has no messages for this shard.
                 ItemOutcome::AllDuplicates(DuplicateItem {
-                    tail: self.tail,
+                    tail: self.store.tail(),
                     append_time: self.clock,
                     term: entry.term,
                     duplicates: Vec::new(),
@@ -270,7 +230,7 @@ impl ShardMachine {
                     totals: Vec::new(),
                 })
             } else {
-                self.store(entry, sink, item, scratch)?
+                self.store_item(entry, sink, item, scratch)?
             };
             if let Some(stamp) = source
                 && !matches!(outcome, ItemOutcome::Rejected(_))
@@ -280,13 +240,7 @@ impl ShardMachine {
             return Ok(outcome);
         };
         let digest = Digest::of(entry.level, item);
-        let limits = ProducerLimits {
-            level: entry.level,
-            max: self.config.producers_max,
-            idle_us: self.config.producer_idle_us,
-            slowest: self.window,
-        };
-        match self.producers.check(stamp, digest, self.stamped, limits) {
+        match self.dedup.check_producer(&self.config, entry.level, stamp, digest) {
             Check::Next => {
                 if let Some(rejection) = changed {
                     return Ok(ItemOutcome::Rejected(rejection));
@@ -295,12 +249,12 @@ impl ShardMachine {
             Check::Retry(response) => return self.replay_response(entry, item, response),
             Check::Rejected(rejection) => return Ok(ItemOutcome::Rejected(rejection)),
         }
-        let tail_before = self.tail;
-        let outcome = self.store(entry, sink, item, scratch)?;
+        let tail_before = self.store.tail();
+        let outcome = self.store_item(entry, sink, item, scratch)?;
         let response = match &outcome {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Some(BatchResponse::Stored {
                 first: tail_before,
-                count: self.tail.since(tail_before),
+                count: self.store.tail().since(tail_before),
                 time: self.clock,
                 term: entry.term,
             }),
@@ -310,8 +264,7 @@ impl ShardMachine {
             },
         };
         if let Some(response) = response {
-            self.producers
-                .record_response(stamp.producer_id, self.stamped, response, digest);
+            self.dedup.record_response(stamp.producer_id, response, digest);
         }
         Ok(outcome)
     }
@@ -329,15 +282,23 @@ impl ShardMachine {
         })
     }
 
+    /// Returns whether `instructions` use a feature that the stream does not allow.
+    fn forbids(&self, instructions: &pb::Instructions) -> bool {
+        let config = &self.config;
+        (!instructions.ttls.is_empty() && !config.allow_ttl)
+            || (!instructions.schedules.is_empty() && !config.allow_schedules)
+            || (rollup::replaces(instructions) && !config.allow_rollup)
+    }
+
     /// Stores a batch or rejects it. A rejection changes nothing.
-    fn store(
+    fn store_item(
         &mut self,
         entry: &Entry<'_>,
         sink: &mut dyn ShardSink,
         item: &pb::PublishItem,
         scratch: &mut Scratch,
     ) -> Result<ItemOutcome, ViewError> {
-        let fresh_before = self.ids.fresh();
+        let fresh_before = self.dedup.ids().fresh();
         let checked = match self.scan(item, scratch, fresh_before) {
             Ok(found) => match self.check(entry, item, scratch, &found)? {
                 Some(rejection) => Err(rejection),
@@ -369,7 +330,7 @@ impl ShardMachine {
         Ok(match checked {
             Ok(found) if found.duplicates.len() == found.view.len() as usize => {
                 ItemOutcome::AllDuplicates(DuplicateItem {
-                    tail: self.tail,
+                    tail: self.store.tail(),
                     append_time: self.clock,
                     term: entry.term,
                     duplicates: found.duplicates,
@@ -379,7 +340,7 @@ impl ShardMachine {
             }
             Ok(found) => ItemOutcome::Stored(self.commit(entry, sink, item, found, scratch)?),
             Err(rejection) => {
-                self.ids.roll_back(fresh_before);
+                self.dedup.roll_back_ids(fresh_before);
                 ItemOutcome::Rejected(rejection)
             }
         })
@@ -402,10 +363,10 @@ impl ShardMachine {
         let max = if replaces_existing(item) {
             u64::MAX
         } else {
-            self.bounds.message_bytes_max
+            self.retention.bounds().message_bytes_max
         };
         let with_ids = self.config.duplicate_window_us > 0;
-        let mut next = self.tail;
+        let mut next = self.store.tail();
         for brief in view.briefs() {
             let brief = brief.map_err(|_| PublishRejection::BadBatch)?;
             if u64::from(brief.size) > max {
@@ -419,10 +380,10 @@ impl ShardMachine {
             scratch.sizes.push(brief.size);
             if with_ids && let Some(id) = brief.message_id {
                 let id = std::str::from_utf8(id).map_err(|_| PublishRejection::BadBatch)?;
-                if let Err(original) = self.ids.insert(self.written.level, id, next) {
+                if let Err(original) = self.dedup.insert_id(self.store.level(), id, next) {
                     duplicates.push(Duplicate {
                         position: brief.position,
-                        original: (original >= self.floor).then_some(original),
+                        original: (original >= self.store.floor()).then_some(original),
                     });
                     duplicate_bytes += u64::from(brief.size);
                     continue;
@@ -485,30 +446,40 @@ impl ShardMachine {
             return Ok(Some(rejection));
         }
         let max = self.config.duplicate_ids_max;
-        let fresh = self.ids.fresh() - found.fresh_before;
+        let fresh = self.dedup.ids().fresh() - found.fresh_before;
         if fresh > max as usize {
             return Ok(Some(PublishRejection::TooManyIds { max }));
         }
-        if fresh > 0 && self.ids.len() > max as usize {
+        if fresh > 0 && self.dedup.ids().len() > max as usize {
             return Ok(Some(PublishRejection::IdsFull { max }));
         }
-        if self.bounds.discard_new && !replaces_existing(item) {
+        if self.retention.bounds().discard_new && !replaces_existing(item) {
             let bytes = found.view.message_bytes() - found.duplicate_bytes;
-            let max_messages = self.bounds.max_messages.unwrap_or(u64::MAX);
-            let max_bytes = self.bounds.max_bytes.unwrap_or(u64::MAX);
+            let max_messages = self.retention.bounds().max_messages.unwrap_or(u64::MAX);
+            let max_bytes = self.retention.bounds().max_bytes.unwrap_or(u64::MAX);
             if messages > max_messages || bytes > max_bytes {
                 return Ok(Some(PublishRejection::LargerThanStream));
             }
-            if self.messages + messages > max_messages || self.bytes + bytes > max_bytes {
+            if self.store.messages() + messages > max_messages || self.store.bytes() + bytes > max_bytes {
                 return Ok(Some(PublishRejection::StreamFull));
             }
         }
         let divisible = item.divisible && found.view.len() > 1;
         let (groups, duplicates) = (scratch.groups.as_slice(), found.duplicates.as_slice());
-        if let Some(position) = self.first_over_subject_limit(entry.view, subjects, groups, duplicates)? {
+        if let Some(position) =
+            self.store
+                .first_over_subject_limit(entry.view, &self.config, subjects, groups, duplicates)?
+        {
             return Ok(Some(PublishRejection::SubjectFull { position, divisible }));
         }
-        let too_large = self.find_replaced(entry.view, item, (subjects, groups), duplicates)?;
+        let too_large = self.rollups.find_replaced(
+            entry.view,
+            &self.store,
+            &self.config,
+            item,
+            (subjects, groups),
+            duplicates,
+        )?;
         Ok(too_large.map(|position| PublishRejection::RollupTooLarge { position, divisible }))
     }
 
@@ -521,8 +492,14 @@ impl ShardMachine {
         found: ScannedItem,
         scratch: &mut Scratch,
     ) -> Result<StoredItem, ViewError> {
-        let all = self.clear_for_rollup(entry.view, sink, item, (found.view.len(), &found.duplicates))?;
-        let first = self.tail;
+        let all = self.rollups.clear_for_rollup(
+            entry.view,
+            sink,
+            &mut self.store,
+            item,
+            (found.view.len(), &found.duplicates),
+        )?;
+        let first = self.store.tail();
         let mut offset = first.since(entry.base) as u32;
         let mut rejected = found.duplicates.iter().map(|duplicate| duplicate.position).peekable();
         for (position, &group) in scratch.groups.iter().enumerate() {
@@ -541,21 +518,19 @@ impl ShardMachine {
             // Nodes at cluster version 1 cannot decode a batch with a producer number.
             producer: if entry.level >= 2 { number_of(item) } else { None },
         };
-        self.tail = batch.end();
-        if self.messages == 0 {
-            self.first_time = Some(self.clock);
+        let bytes = found.view.message_bytes() - found.duplicate_bytes;
+        if let Some(instructions) = &item.instructions {
+            self.retention.collect_ttls(&instructions.ttls, &batch);
+            self.schedules.collect(&instructions.schedules, &batch);
         }
-        self.messages += batch.stored_count();
-        self.bytes += found.view.message_bytes() - found.duplicate_bytes;
-        self.last_time = self.clock;
-        self.collect_timers(item.instructions.as_ref(), &batch);
-        self.put_batch(sink, batch);
+        self.store.append(sink, batch, bytes);
         let records = (&mut scratch.subjects, scratch.groups.as_slice());
-        self.apply_rollups(entry.view, sink, (item, all), entry.base, records)?;
+        self.rollups
+            .apply(entry.view, sink, &mut self.store, (item, all), entry.base, records)?;
         Ok(StoredItem {
             first,
-            last: Sequence::new(self.tail.get() - 1),
-            tail: self.tail,
+            last: Sequence::new(self.store.tail().get() - 1),
+            tail: self.store.tail(),
             append_time: self.clock,
             term: entry.term,
             duplicates: found.duplicates,
@@ -585,10 +560,10 @@ impl ShardMachine {
             0 => BatchView::trusted(item.batch.clone()).map_or(vec![], |view| (0..view.len()).collect()),
             // The batch has been trimmed, so report no duplicates. Replicas drop trimmed batches from disk at different
             // times, so reading this one would not be deterministic.
-            _ if first.plus(count) <= self.floor => vec![],
-            _ => match self.batch_at_or_before(entry.view, first)? {
+            _ if first.plus(count) <= self.store.floor() => vec![],
+            _ => match self.store.batch_at_or_before(entry.view, first)? {
                 Some(batch) if batch.base == first => batch.rejected,
-                Some(_) | None => return Err(ViewError(format!("shard {}: no batch at {first}", self.shard))),
+                Some(_) | None => return Err(ViewError(format!("shard {}: no batch at {first}", self.store.shard()))),
             },
         };
         let duplicates = positions
@@ -600,7 +575,7 @@ impl ShardMachine {
             .collect();
         Ok(match count {
             0 => ItemOutcome::AllDuplicates(DuplicateItem {
-                tail: self.tail,
+                tail: self.store.tail(),
                 append_time,
                 term,
                 duplicates,
@@ -610,7 +585,7 @@ impl ShardMachine {
             _ => ItemOutcome::Stored(StoredItem {
                 first,
                 last: first.plus(count - 1),
-                tail: self.tail,
+                tail: self.store.tail(),
                 append_time,
                 term,
                 duplicates,

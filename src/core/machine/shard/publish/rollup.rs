@@ -5,15 +5,15 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
-use super::per_subject::single;
 use super::subjects::Subjects;
 use crate::machine::outcome::Duplicate;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
-use crate::machine::shard::ShardMachine;
+use crate::machine::shard::budget::batches_max;
 use crate::machine::shard::lookup::cache::MessageLocation;
-use crate::machine::shard::lookup::history::{SubjectHistory, all_of_subject};
-use crate::machine::shard::retention::trim::{Rule, WorkBudget, batches_max};
-use crate::machine::shard::retention::ttl::positions;
+use crate::machine::shard::lookup::history::SubjectHistory;
+use crate::machine::shard::store::trim::Rule;
+use crate::machine::shard::store::{MessageStore, single};
+use crate::machine::shard::timers::positions;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
@@ -29,21 +29,18 @@ pub(crate) struct RollupState {
 }
 
 /// Returns whether a batch contains a rollup.
-fn replaces(instructions: &pb::Instructions) -> bool {
+pub(super) fn replaces(instructions: &pb::Instructions) -> bool {
     !instructions.replace_subject.is_empty() || !instructions.replace_all.is_empty()
 }
 
-impl ShardMachine {
-    /// Returns whether a batch contains a rollup that the stream does not allow.
-    pub(crate) fn forbids_rollup(&self, instructions: &pb::Instructions) -> bool {
-        replaces(instructions) && !self.config.allow_rollup
-    }
-
+impl RollupState {
     /// Finds the previously stored messages that the rollups in a batch replace. If there are more than one publish may
     /// delete, returns the position of the record whose rollup crosses that limit.
-    pub(super) fn find_replaced(
+    pub fn find_replaced(
         &mut self,
         view: &dyn ShardView,
+        store: &MessageStore,
+        config: &pb::ShardConfig,
         item: &pb::PublishItem,
         (subjects, groups): (&Subjects, &[u32]),
         duplicates: &[Duplicate],
@@ -51,7 +48,7 @@ impl ShardMachine {
         let Some(instructions) = &item.instructions else {
             return Ok(None);
         };
-        let mut left = batches_max(&self.config);
+        let mut left = batches_max(config);
         let mut counted = HashSet::new();
         for position in positions(&instructions.replace_subject, groups.len() as u32) {
             let group = groups[position as usize];
@@ -60,21 +57,15 @@ impl ShardMachine {
                 continue;
             }
             let subject = subjects.of_group(group).0;
-            let known = self
-                .written
-                .rollup
-                .before
-                .get(subject)
-                .map(|before| before.messages.len());
+            let known = self.before.get(subject).map(|before| before.messages.len());
             let count = match known {
                 Some(count) => count,
                 None => {
-                    let deleted = self.has_holes().then_some(&self.written.holes);
-                    let Some(before) = all_of_subject(view, (self.shard, self.floor), subject, deleted, left)? else {
+                    let Some(before) = store.all_of_subject(view, subject, left)? else {
                         return Ok(Some(position));
                     };
                     let count = before.messages.len();
-                    self.written.rollup.before.insert(subject.to_owned(), before);
+                    self.before.insert(subject.to_owned(), before);
                     count
                 }
             };
@@ -88,10 +79,11 @@ impl ShardMachine {
 
     /// Deletes all messages if the batch that is about to be stored contains a rollup of the whole shard. Returns the
     /// position of the batch's last record that is a rollup of the whole shard.
-    pub(super) fn clear_for_rollup(
+    pub fn clear_for_rollup(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
+        store: &mut MessageStore,
         item: &pb::PublishItem,
         (count, duplicates): (u32, &[Duplicate]),
     ) -> Result<Option<u32>, ViewError> {
@@ -103,8 +95,8 @@ impl ShardMachine {
         let last = found.rfind(is_new);
         if last.is_some() {
             // Advancing the first retained sequence takes constant time, regardless of the number of messages.
-            self.jump_to(view, sink, self.tail)?;
-            self.written.rollup = RollupState::default();
+            store.jump_to(view, sink, store.tail())?;
+            *self = Self::default();
         }
         Ok(last)
     }
@@ -113,21 +105,23 @@ impl ShardMachine {
     ///
     /// Messages replaced by subject are collected here and deleted at the end of the log entry, whose first sequence is
     /// `base`. `all` is the position of the last record that replaces the whole shard.
-    pub(super) fn apply_rollups(
+    pub fn apply(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
+        store: &mut MessageStore,
         (item, all): (&pb::PublishItem, Option<u32>),
         base: Sequence,
         (subjects, groups): (&mut Subjects, &[u32]),
     ) -> Result<(), ViewError> {
         let instructions = item.instructions.as_ref().filter(|instructions| replaces(instructions));
-        let (Some(instructions), Some(batch)) = (instructions, self.written.batches.last().cloned()) else {
+        let (Some(instructions), Some(batch)) = (instructions, store.last_appended().cloned()) else {
             return Ok(());
         };
         if let Some(at) = all.and_then(|all| batch.sequence_of(all)) {
             subjects.drop_before(at.since(base) as u32);
-            self.trim(view, sink, Rule::Below(at), &mut WorkBudget::unlimited(&self.config))?;
+            let mut work = store.budget_to_completion();
+            store.trim(view, sink, Rule::Below(at), &mut work)?;
         }
         // Start at the end of the batch, because a subject's last rollup also replaces its earlier rollups.
         for position in positions(&instructions.replace_subject, batch.record_count).rev() {
@@ -135,32 +129,33 @@ impl ShardMachine {
                 continue;
             };
             let group = groups[position as usize];
-            let replaced = &mut self.written.rollup;
             let earlier = subjects.take_before(group, at.since(base) as u32);
-            replaced
-                .gone
+            self.gone
                 .extend(earlier.map(|offset| single(base.plus(u64::from(offset)))));
             let subject = subjects.of_group(group).0;
-            let before = replaced.before.get_mut(subject).map(std::mem::take).unwrap_or_default();
-            replaced.gone.extend(before.messages.into_iter().map(single));
-            replaced.located.extend(before.located);
+            let before = self.before.get_mut(subject).map(std::mem::take).unwrap_or_default();
+            self.gone.extend(before.messages.into_iter().map(single));
+            self.located.extend(before.located);
             // Drop the subject index entries of the replaced messages, so that later lookups and rollups need not skip
             // them.
             for posting in before.postings {
-                sink.drop_posting(self.shard, subject, posting);
+                sink.drop_posting(store.shard(), subject, posting);
             }
         }
         Ok(())
     }
 
     /// Deletes the messages that the log entry's rollups have replaced.
-    pub(super) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
-        let RollupState { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
+    pub fn remove_replaced(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        store: &mut MessageStore,
+    ) -> Result<(), ViewError> {
+        let Self { gone, located, .. } = std::mem::take(self);
         if gone.is_empty() {
             return Ok(());
         }
-        located.sort_unstable_by_key(|last| last.sequence);
-        located.iter().for_each(|last| self.last_messages.forget(last.sequence));
-        self.delete_located(view, sink, gone, &located)
+        store.delete_replaced(view, sink, gone, located)
     }
 }

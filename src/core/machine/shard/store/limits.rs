@@ -4,7 +4,8 @@
 //! shard above its limits. The shard cannot know which messages the origin had deleted, and its oldest messages may be
 //! live. It therefore keeps the surplus until deletions use it up or all inherited messages are gone.
 
-use crate::machine::shard::ShardMachine;
+use super::MessageStore;
+use crate::model::Sequence;
 
 /// An amount by which a shard exceeds its size limits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -13,25 +14,32 @@ pub(crate) struct Surplus {
     pub bytes: u64,
 }
 
-impl ShardMachine {
+/// The size limits that are enforced by deleting the oldest messages.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SizeLimits {
+    pub max_messages: u64,
+    pub max_bytes: u64,
+    /// How far the shard may exceed the limits while it has inherited messages.
+    pub surplus: Surplus,
+    /// The first sequence of the current writer epoch. Earlier messages are inherited.
+    pub epoch_start: Sequence,
+}
+
+impl SizeLimits {
     /// Returns how far the shard exceeds its configured limits.
-    pub(crate) fn over_limits(&self) -> Surplus {
-        if self.bounds.discard_new {
-            return Surplus::default();
-        }
-        let over = |value: u64, max: Option<u64>| value.saturating_sub(max.unwrap_or(u64::MAX));
+    pub fn over_limits(&self, store: &MessageStore) -> Surplus {
         Surplus {
-            messages: over(self.messages, self.bounds.max_messages),
-            bytes: over(self.bytes, self.bounds.max_bytes),
+            messages: store.messages().saturating_sub(self.max_messages),
+            bytes: store.bytes().saturating_sub(self.max_bytes),
         }
     }
 
     /// Returns the part of the inherited surplus that the shard still holds.
-    pub(crate) fn remaining_surplus(&self) -> Surplus {
-        if self.floor >= self.epochs.newest_start() {
+    pub fn remaining_surplus(&self, store: &MessageStore) -> Surplus {
+        if store.floor() >= self.epoch_start {
             return Surplus::default();
         }
-        let over = self.over_limits();
+        let over = self.over_limits(store);
         Surplus {
             messages: over.messages.min(self.surplus.messages),
             bytes: over.bytes.min(self.surplus.bytes),
@@ -39,8 +47,8 @@ impl ShardMachine {
     }
 
     /// Returns the number of messages and bytes that must be trimmed.
-    pub(super) fn excess(&self) -> (u64, u64) {
-        let (over, allowed) = (self.over_limits(), self.remaining_surplus());
+    pub(super) fn excess(&self, store: &MessageStore) -> (u64, u64) {
+        let (over, allowed) = (self.over_limits(store), self.remaining_surplus(store));
         (over.messages - allowed.messages, over.bytes - allowed.bytes)
     }
 }

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 
+use super::MessageStore;
 use crate::machine::port::{ShardSink, ViewError};
-use crate::machine::shard::ShardMachine;
 use crate::model::batch::erased_batch;
 use crate::model::{Sequence, StoredBatch};
 
@@ -25,7 +25,7 @@ fn is_due(all: u64, before: u64, left: u64) -> bool {
     left == 0 || (all / before.max(1)).max(1).ilog(4) < (all / left).max(1).ilog(4)
 }
 
-impl ShardMachine {
+impl MessageStore {
     /// Returns whether the batch at sequence `base` should be rewritten without its deleted messages. The batch
     /// originally had `all` messages. `holes` lists the deleted messages, and `new` is the number that were just
     /// deleted.

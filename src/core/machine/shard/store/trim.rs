@@ -1,20 +1,19 @@
 //! Deletes a shard's oldest messages by age, by size limits, or up to a sequence. Trimming is exact to the message,
 //! even within a batch.
 
+use super::MessageStore;
+use super::limits::SizeLimits;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
-use crate::machine::shard::ShardMachine;
-use crate::model::batch::{BatchHeader, BatchView};
-use crate::model::limits::{EXPIRE_SUBJECTS_MAX, TRIM_BATCHES_MAX, TRIM_BYTES_MAX, TRIM_RECORDS_MAX};
+use crate::machine::shard::budget::WorkBudget;
 use crate::model::{Sequence, StoredBatch, TimeUs};
-use crate::wire::internal::v1 as pb;
 
 /// Selects the messages to trim.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Rule {
     /// Messages that exceed `max_messages` or `max_bytes`, if the stream discards old messages.
-    Limits,
-    /// Messages that are older than `max_age` at `now`.
-    Age { now: TimeUs },
+    Limits(SizeLimits),
+    /// Messages that are older than `max_age_us` at `now`.
+    Age { now: TimeUs, max_age_us: Option<u64> },
     /// Messages below this sequence.
     Below(Sequence),
     /// Like `Below`, but stops there even if the following batches contain only deleted messages.
@@ -23,27 +22,27 @@ pub(crate) enum Rule {
 
 impl Rule {
     /// Returns whether the oldest message must be deleted.
-    pub fn wants(self, machine: &ShardMachine) -> bool {
+    pub fn wants(self, store: &MessageStore) -> bool {
         match self {
-            Rule::Limits => {
-                let (messages, bytes) = machine.excess();
+            Rule::Limits(limits) => {
+                let (messages, bytes) = limits.excess(store);
                 messages > 0 || bytes > 0
             }
-            Rule::Age { now } => match (machine.first_time, machine.bounds.max_age_us) {
+            Rule::Age { now, max_age_us } => match (store.first_time, max_age_us) {
                 (Some(first), Some(age)) => first.plus_us(age) <= now,
                 (Some(_), None) => false,
-                (None, Some(_) | None) => machine.is_unsettled(),
+                (None, Some(_) | None) => store.is_unsettled(),
             },
-            Rule::Below(sequence) => machine.floor < sequence.min(machine.tail) || machine.is_unsettled(),
-            Rule::Done(sequence) => machine.floor < sequence.min(machine.tail),
+            Rule::Below(sequence) => store.floor < sequence.min(store.tail) || store.is_unsettled(),
+            Rule::Done(sequence) => store.floor < sequence.min(store.tail),
         }
     }
 
     /// Returns whether the rest of the oldest batch must be deleted, given that its oldest message must be.
-    fn wants_whole(self, machine: &ShardMachine, head: &Head) -> bool {
+    fn wants_whole(self, store: &MessageStore, head: &Head) -> bool {
         match self {
-            Rule::Limits => {
-                let (messages, bytes) = machine.excess();
+            Rule::Limits(limits) => {
+                let (messages, bytes) = limits.excess(store);
                 head.messages <= messages || head.bytes <= bytes
             }
             Rule::Age { .. } => true,
@@ -52,111 +51,9 @@ impl Rule {
     }
 }
 
-/// Returns the maximum number of stored batches that one log entry may read.
-pub(crate) fn batches_max(config: &pb::ShardConfig) -> usize {
-    config
-        .trim_batches_max
-        .map_or(TRIM_BATCHES_MAX, |max| max.max(1) as usize)
-}
-
-/// The work budget of one log entry.
-///
-/// The budget keeps a purge of a large shard from stalling its Raft group. Every replica must stop at the same batch,
-/// so the work that is counted must not depend on cached state.
-#[derive(Debug)]
-pub(crate) struct WorkBudget {
-    /// Feature level of the log entry.
-    level: u32,
-    batches: usize,
-    bytes: usize,
-    /// Number of records in the batches that were read. The budget limits this number from feature level 3.
-    records: usize,
-    /// Number of subjects that need index lookups because a message expired or was delivered. The budget limits this
-    /// number from feature level 3.
-    subjects: usize,
-    batches_max: usize,
-    /// Maximum number of fully deleted batches to skip at the start of the shard. This applies even to an otherwise
-    /// unlimited budget, because a later log entry can continue the skipping.
-    passed_max: usize,
-}
-
-impl WorkBudget {
-    /// Creates the budget for a log entry at feature level `level`.
-    pub fn of(level: u32, config: &pb::ShardConfig) -> Self {
-        let batches_max = batches_max(config);
-        Self {
-            level,
-            batches: 0,
-            bytes: 0,
-            records: 0,
-            subjects: 0,
-            batches_max,
-            passed_max: batches_max,
-        }
-    }
-
-    /// Creates a budget for deletions that must complete within one log entry. It limits only the skipping of fully
-    /// deleted batches, which can continue later.
-    pub fn unlimited(config: &pb::ShardConfig) -> Self {
-        Self {
-            batches_max: usize::MAX,
-            ..Self::of(2, config)
-        }
-    }
-
-    pub fn level(&self) -> u32 {
-        self.level
-    }
-
-    /// Charges the read of a batch to the budget. From feature level 2, the batch's decompressed size counts.
-    pub fn add(&mut self, batch: &StoredBatch) {
-        self.batches += 1;
-        self.records += batch.record_count as usize;
-        let header = if self.level >= 2 {
-            BatchHeader::peek(&batch.batch).ok()
-        } else {
-            None
-        };
-        self.bytes += batch
-            .batch
-            .len()
-            .max(header.map_or(0, |header| header.body_bytes as usize));
-    }
-
-    /// Charges the read of a timer record, which counts as one batch.
-    pub fn add_lookup(&mut self) {
-        self.batches += 1;
-    }
-
-    /// Counts subjects that will be looked up in the index.
-    pub fn add_subjects(&mut self, count: usize) {
-        self.subjects += count;
-    }
-
-    /// Returns how many more subjects the log entry may look up.
-    pub fn subjects_left(&self) -> usize {
-        if self.level >= 3 {
-            EXPIRE_SUBJECTS_MAX.saturating_sub(self.subjects)
-        } else {
-            usize::MAX
-        }
-    }
-
-    /// Returns whether the remaining work must wait for the next log entry.
-    pub fn is_spent(&self) -> bool {
-        self.batches_max < usize::MAX && (self.has_passed_enough() || self.subjects_left() == 0)
-    }
-
-    fn has_passed_enough(&self) -> bool {
-        self.batches >= self.passed_max
-            || self.bytes >= TRIM_BYTES_MAX
-            || (self.level >= 3 && self.records >= TRIM_RECORDS_MAX)
-    }
-}
-
 /// A summary of the shard's oldest retained batch.
 #[derive(Debug)]
-pub(crate) struct Head {
+pub(super) struct Head {
     base: Sequence,
     /// The exclusive end of the batch.
     end: Sequence,
@@ -176,19 +73,16 @@ pub(crate) struct Trimmed {
     pub more: bool,
 }
 
-impl ShardMachine {
+impl MessageStore {
     /// Deletes the oldest messages as far as `rule` requires and the budget allows, and drops the batches that become
     /// empty.
-    pub(crate) fn trim(
+    pub fn trim(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         rule: Rule,
         work: &mut WorkBudget,
     ) -> Result<Trimmed, ViewError> {
-        if matches!(rule, Rule::Limits) && self.is_scanning_inherited(work.level) {
-            return Ok(Trimmed::default());
-        }
         let before = self.messages;
         let mut start = None;
         let more = loop {
@@ -227,8 +121,30 @@ impl ShardMachine {
         })
     }
 
+    /// Drops the remaining batches if all of their messages are deleted.
+    pub fn drop_if_empty(&mut self, sink: &mut dyn ShardSink) {
+        if self.messages == 0 && self.floor < self.tail {
+            sink.drop_batches(self.shard, self.floor, self.tail);
+            self.floor = self.tail;
+        }
+    }
+
+    /// Deletes all messages and continues at sequence `base`. Producers are kept, because fenced producers must stay
+    /// fenced.
+    pub fn jump_to(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink, base: Sequence) -> Result<(), ViewError> {
+        if let Some(first) = self.batch_at_or_before(view, self.floor)?
+            && first.end() > self.floor
+        {
+            sink.drop_batches(self.shard, first.base, self.tail);
+        }
+        self.forget_head();
+        (self.messages, self.bytes, self.first_time) = (0, 0, None);
+        (self.floor, self.tail) = (base, base);
+        Ok(())
+    }
+
     /// Drops the batches from sequence `start` on that lie entirely before the first retained sequence.
-    pub(crate) fn drop_below_floor(&self, sink: &mut dyn ShardSink, start: Sequence) {
+    pub(super) fn drop_below_floor(&self, sink: &mut dyn ShardSink, start: Sequence) {
         let first_needed = match &self.head {
             Some(head) => head.base,
             None if self.is_unsettled() => self.floor,
@@ -265,13 +181,13 @@ impl ShardMachine {
 
     /// Returns whether the shard still starts with fully deleted batches, because there were too many to skip in one
     /// log entry. The next expiry command continues to skip them.
-    pub(crate) fn is_unsettled(&self) -> bool {
+    pub fn is_unsettled(&self) -> bool {
         self.messages > 0 && self.first_time.is_none()
     }
 
     /// Advances `floor` past deleted messages to the first retained one, as far as the budget allows. Updates
     /// `first_time` and the cached summary of the oldest batch.
-    pub(crate) fn settle(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<(), ViewError> {
+    pub(super) fn settle(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<(), ViewError> {
         while self.messages > 0 {
             let mut head = match self.head.take() {
                 Some(head) => head,
@@ -283,7 +199,8 @@ impl ShardMachine {
             };
             if head.messages == 0 {
                 self.floor = head.end;
-                if work.level >= 2 && work.has_passed_enough() {
+                // Even a deletion that must complete can stop here, because a later expiry skips the remaining batches.
+                if work.level() >= 2 && work.has_reached_read_limit() {
                     self.first_time = None;
                     return Ok(());
                 }
@@ -310,12 +227,12 @@ impl ShardMachine {
     }
 
     /// Drops the cached summary of the oldest batch after that batch has changed.
-    pub(crate) fn forget_head(&mut self) {
+    pub(super) fn forget_head(&mut self) {
         self.head = None;
     }
 
     /// Returns the first sequence of the oldest retained batch.
-    pub(crate) fn head_base(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<Sequence, ViewError> {
+    pub(super) fn head_base(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<Sequence, ViewError> {
         let head = self.first_head(view, work)?;
         let base = head.base;
         self.head = Some(head);
@@ -332,30 +249,10 @@ impl ShardMachine {
             return Ok(head);
         }
         let (head, batch) = self.read_head(view)?;
-        if work.level < 2 {
+        if work.level() < 2 {
             work.add(&batch);
         }
         Ok(head)
-    }
-
-    /// Returns the batch that contains a retained sequence.
-    pub(crate) fn batch_at(&self, view: &dyn ShardView, sequence: Sequence) -> Result<StoredBatch, ViewError> {
-        match self.batch_at_or_before(view, sequence)? {
-            Some(batch) if batch.end() > sequence => Ok(batch),
-            Some(_) | None => Err(ViewError(format!(
-                "shard {}: sequence {sequence} is retained, but no batch holds it",
-                self.shard
-            ))),
-        }
-    }
-
-    /// Returns the batch whose first sequence is `base`. The batch must have retained messages.
-    pub(super) fn batch_with(&self, view: &dyn ShardView, base: Sequence) -> Result<StoredBatch, ViewError> {
-        if let Some(batch) = self.written.replaced.get(&base) {
-            return Ok(batch.clone());
-        }
-        let missing = || ViewError(format!("shard {}: the batch at {base} is missing", self.shard));
-        view.batch(self.shard, base)?.ok_or_else(missing)
     }
 
     fn read_head(&self, view: &dyn ShardView) -> Result<(Head, StoredBatch), ViewError> {
@@ -403,16 +300,5 @@ impl ShardMachine {
             }
         }
         Ok(sizes)
-    }
-
-    pub(crate) fn open(&self, batch: &StoredBatch) -> Result<BatchView, ViewError> {
-        BatchView::trusted(batch.batch.clone()).map_err(|error| self.damaged(batch, error))
-    }
-
-    pub(crate) fn damaged(&self, batch: &StoredBatch, why: impl std::fmt::Display) -> ViewError {
-        ViewError(format!(
-            "shard {}: the stored batch at {} is damaged: {why}",
-            self.shard, batch.base
-        ))
     }
 }

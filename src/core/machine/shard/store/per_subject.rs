@@ -1,21 +1,17 @@
-//! Enforces `max_per_subject` by deleting the oldest messages of each subject.
+//! Enforces `max_per_subject`, by deleting the oldest messages of each subject or by rejecting new messages.
 
 use std::borrow::Cow;
-use std::ops::Range;
+use std::collections::HashMap;
 
-use super::subjects::Subjects;
-use crate::machine::port::{Location, ShardSink, ShardView, ViewError};
-use crate::machine::shard::ShardMachine;
-use crate::machine::shard::lookup::cache::MessageLocation;
-use crate::machine::shard::lookup::history::newest_of_subject;
+use super::{MessageStore, single};
+use crate::machine::outcome::Duplicate;
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::machine::shard::publish::subjects::Subjects;
 use crate::model::Sequence;
 use crate::model::limits::POSTING_OFFSETS_MAX;
+use crate::wire::internal::v1 as pb;
 
-pub(crate) fn single(sequence: Sequence) -> Range<u64> {
-    sequence.get()..sequence.get() + 1
-}
-
-impl ShardMachine {
+impl MessageStore {
     /// Returns whether the current log entry has deleted the message at `sequence`.
     fn is_deleted_now(&self, sequence: Sequence) -> bool {
         let (base, holes) = match self.written.holes.range(..=sequence).next_back() {
@@ -26,22 +22,24 @@ impl ShardMachine {
     }
 
     /// Deletes the oldest messages of each subject in `subjects` until `max_per_subject` is met. The new messages start
-    /// at sequence `base` and are not in the subject index yet.
-    pub(super) fn keep_newest(
+    /// at sequence `base` and are not in the subject index yet. The current writer epoch begins at `epoch_start`.
+    pub fn keep_newest(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        epoch_start: Sequence,
         subjects: &mut Subjects,
         base: Sequence,
     ) -> Result<(), ViewError> {
-        let max = self.config.max_per_subject as usize;
+        let max = config.max_per_subject as usize;
         if max == 0 {
             return Ok(());
         }
         let (mut gone, mut known) = (Vec::new(), Vec::new());
         // Counter streams do not use the cache. Their totals are written into the batches, so the stored message sizes
         // differ from the sizes that were sent.
-        let is_cached = max == 1 && !self.config.counters;
+        let is_cached = max == 1 && !config.counters;
         for (subject, all, size) in subjects.sorted() {
             // In a log entry with mirrored data, some messages may have been deleted before they arrived.
             let is_deleted = |offset: &u32| self.is_deleted_now(base.plus(u64::from(*offset)));
@@ -61,7 +59,7 @@ impl ShardMachine {
             match before {
                 Some(_) if new.is_empty() => {}
                 Some(last) if last.sequence < self.floor => continue,
-                Some(last) if last.sequence >= self.epochs.newest_start() => {
+                Some(last) if last.sequence >= epoch_start => {
                     gone.push(single(last.sequence));
                     known.push(last);
                     sink.drop_posting(self.shard, subject, last.posting);
@@ -71,14 +69,9 @@ impl ShardMachine {
             }
             // A subject normally has at most `max` messages. On a former mirror it can have more, because the origin
             // sends new messages first and reports the resulting deletions later.
-            let deleted = self.has_holes().then_some(&self.written.holes);
-            let place = (self.shard, self.floor);
-            let mut before = newest_of_subject(view, place, subject, deleted, max)?;
-            if before
-                .last()
-                .is_some_and(|oldest| oldest.sequence < self.epochs.newest_start())
-            {
-                before = newest_of_subject(view, place, subject, deleted, usize::MAX)?;
+            let mut before = self.newest_of_subject(view, subject, max)?;
+            if before.last().is_some_and(|oldest| oldest.sequence < epoch_start) {
+                before = self.newest_of_subject(view, subject, usize::MAX)?;
             }
             for old in before.into_iter().skip(max - new.len()) {
                 gone.push(single(old.sequence));
@@ -99,36 +92,40 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Returns the batch and size of a subject's last new message, to be stored in the subject index. Returns `None` if
-    /// the stream never replaces messages.
+    /// Returns the position of the first record in a batch that would exceed its subject's message limit.
     ///
-    /// The stored location lets a later publish delete the message without reading its batch.
-    pub(super) fn location_of_last(&self, base: Sequence, offsets: &[u32], size: u32) -> Option<Location> {
-        let config = &self.config;
-        // Counter streams are excluded, because the stored size of their messages differs from the size that was sent.
-        let is_replaceable = (config.max_per_subject > 0 || config.allow_rollup) && !config.counters;
-        if self.written.level < 3 || !is_replaceable || offsets.len() > POSTING_OFFSETS_MAX {
-            return None;
+    /// `groups` holds the index in `subjects` of each record's subject. `subjects` also counts the messages that
+    /// earlier batches of the same log entry have stored.
+    pub fn first_over_subject_limit(
+        &self,
+        view: &dyn ShardView,
+        config: &pb::ShardConfig,
+        subjects: &Subjects,
+        groups: &[u32],
+        duplicates: &[Duplicate],
+    ) -> Result<Option<u32>, ViewError> {
+        let max = config.max_per_subject as usize;
+        if max == 0 || !config.discard_new_per_subject {
+            return Ok(None);
         }
-        let last = self.locate(base, *offsets.last()?, size)?;
-        Some(Location {
-            batch_offset: u32::try_from(last.batch.since(base)).ok()?,
-            batch_messages: last.stored,
-            size,
-        })
-    }
-
-    /// Returns the location of the message at sequence `base + offset`, which the current log entry has stored.
-    fn locate(&self, base: Sequence, offset: u32, size: u32) -> Option<MessageLocation> {
-        let sequence = base.plus(u64::from(offset));
-        let batches = &self.written.batches;
-        let batch = batches[..batches.partition_point(|batch| batch.base <= sequence)].last()?;
-        Some(MessageLocation {
-            sequence,
-            size,
-            stored: u32::try_from(batch.stored_count()).ok()?,
-            batch: batch.base,
-            posting: base,
-        })
+        let mut duplicates = duplicates.iter().map(|duplicate| duplicate.position).peekable();
+        let mut used: HashMap<u32, usize> = HashMap::new();
+        for (position, group) in (0..).zip(groups) {
+            if duplicates.next_if_eq(&position).is_some() {
+                continue;
+            }
+            let used = match used.entry(*group) {
+                std::collections::hash_map::Entry::Occupied(used) => used.into_mut(),
+                std::collections::hash_map::Entry::Vacant(new) => {
+                    let (subject, in_entry) = subjects.of_group(*group);
+                    new.insert(in_entry + self.newest_of_subject(view, subject, max)?.len())
+                }
+            };
+            if *used >= max {
+                return Ok(Some(position));
+            }
+            *used += 1;
+        }
+        Ok(None)
     }
 }

@@ -1,0 +1,355 @@
+//! Deduplicates publishes by message ID and by producer sequence, and expires both kinds of state.
+
+use std::ops::Range;
+
+use super::ids::IdWindow;
+use super::ids::mirrored::OriginIds;
+use super::publish::producers::{BatchResponse, Check, Digest, ProducerLimits, Producers};
+use crate::machine::LoadError;
+use crate::machine::port::ShardSink;
+use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;
+use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
+use crate::wire::internal::v1 as pb;
+
+/// How far a log entry's timestamp may be behind the latest timestamp of a message ID or producer. A larger gap means
+/// that an earlier leader's clock was ahead.
+const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
+
+/// A mirror keeps expired message IDs and producers on disk for an extra `1 / SLACK` of their lifetime, so that it can
+/// delete many at a time.
+const SLACK: u64 = 16;
+
+/// The message IDs and producers of a shard, and the times by which they expire.
+///
+/// `clock` always refers to the shard's clock, which is the latest timestamp of any applied log entry.
+#[derive(Debug)]
+pub(super) struct Deduplication {
+    shard: ShardId,
+    /// The current time for the purpose of expiring message IDs and producers. While the nodes' clocks disagree, it
+    /// follows the slowest clock.
+    window: TimeUs,
+    /// The timestamp given to new message IDs and producers. It follows `clock`, but moves back if an earlier leader's
+    /// clock turns out to have been ahead.
+    stamped: TimeUs,
+    ids: IdWindow,
+    /// The number of message IDs that purges have removed from the deduplication window.
+    ids_purged: u64,
+    producers: Producers,
+}
+
+impl Deduplication {
+    pub fn new(shard: ShardId) -> Self {
+        Self {
+            shard,
+            window: TimeUs::new(0),
+            stamped: TimeUs::new(0),
+            ids: IdWindow::default(),
+            ids_purged: 0,
+            producers: Producers::default(),
+        }
+    }
+
+    pub fn load<'a>(
+        shard: ShardId,
+        config: &pb::ShardConfig,
+        record: &pb::ShardRecord,
+        producers: impl IntoIterator<Item = (u64, &'a [u8])>,
+        id_blocks: impl IntoIterator<Item = (Sequence, &'a [u8])>,
+    ) -> Result<Self, LoadError> {
+        let clock = TimeUs::new(record.clock_us);
+        let or_clock = |time: u64| if time == 0 { clock } else { TimeUs::new(time) };
+        let window = or_clock(record.window_us);
+        Ok(Self {
+            shard,
+            window,
+            stamped: or_clock(record.stamped_us),
+            ids: IdWindow::load(id_blocks, window, config.duplicate_window_us)?,
+            ids_purged: record.ids_purged,
+            producers: Producers::load(producers)?,
+        })
+    }
+
+    pub fn save(&self, clock: TimeUs, record: &mut pb::ShardRecord) {
+        let unless_clock = |time: TimeUs| if time == clock { 0 } else { time.get() };
+        record.window_us = unless_clock(self.window);
+        record.stamped_us = unless_clock(self.stamped);
+        record.ids_purged = self.ids_purged;
+    }
+
+    pub fn ids(&self) -> &IdWindow {
+        &self.ids
+    }
+
+    pub fn ids_purged(&self) -> u64 {
+        self.ids_purged
+    }
+
+    pub fn producers(&self) -> &Producers {
+        &self.producers
+    }
+
+    /// Advances the window to the time of a publish command, and removes expired IDs from memory.
+    pub fn begin_publish(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        clock: TimeUs,
+        level: u32,
+        publish: &pb::Publish,
+    ) {
+        let earliest = match publish.window_us {
+            0 => publish.time_us,
+            time => time.min(publish.time_us),
+        };
+        self.advance_window(
+            sink,
+            config,
+            clock,
+            level,
+            TimeUs::new(publish.time_us),
+            TimeUs::new(earliest),
+        );
+        self.ids.forget(self.window, config.duplicate_window_us);
+    }
+
+    /// Writes the IDs and producers of a publish command that has stored the sequences in `stored`.
+    pub fn finish_publish(&mut self, sink: &mut dyn ShardSink, stored: Range<Sequence>, term: Term) {
+        self.write_ids(sink, stored.start, self.stamped);
+        self.write_producers(sink, stored.end, term);
+    }
+
+    /// Adds a message ID. If the ID is a duplicate, returns the sequence of the original message as the error.
+    #[inline]
+    pub fn insert_id(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
+        self.ids.insert(level, id, sequence)
+    }
+
+    /// Removes the IDs that the current log entry has added, except for the first `fresh`.
+    pub fn roll_back_ids(&mut self, fresh: usize) {
+        self.ids.roll_back(fresh);
+    }
+
+    /// Writes the newly added IDs as one block that starts at sequence `base`.
+    pub fn write_ids(&mut self, sink: &mut dyn ShardSink, base: Sequence, time: TimeUs) {
+        if let Some(block) = self.ids.close_block(base, time) {
+            sink.put_ids(self.shard, base, &block);
+        }
+    }
+
+    /// Checks whether a batch is its producer's next batch, is a retry, or must be rejected.
+    pub fn check_producer(
+        &mut self,
+        config: &pb::ShardConfig,
+        level: u32,
+        stamp: &pb::ProducerStamp,
+        digest: Digest,
+    ) -> Check {
+        let limits = ProducerLimits {
+            level,
+            max: config.producers_max,
+            idle_us: config.producer_idle_us,
+            slowest: self.window,
+        };
+        self.producers.check(stamp, digest, self.stamped, limits)
+    }
+
+    /// Remembers the response to a producer's batch, so that a retry gets the same response.
+    pub fn record_response(&mut self, producer: u64, response: BatchResponse, digest: Digest) {
+        self.producers.record_response(producer, self.stamped, response, digest);
+    }
+
+    pub fn close_producer(&mut self, stamp: &pb::ProducerStamp) {
+        self.producers.close(stamp);
+    }
+
+    /// Deletes the evicted producers from disk, and writes the producers that have changed.
+    pub fn write_producers(&mut self, sink: &mut dyn ShardSink, tail: Sequence, term: Term) {
+        let shard = self.shard;
+        for id in self.producers.take_evicted() {
+            sink.drop_producer(shard, id);
+        }
+        self.producers
+            .write_dirty(tail, term, |id, record| sink.put_producer(shard, id, record));
+    }
+
+    /// Expires message IDs and producers. Returns the number of expired producers.
+    pub fn expire(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        level: u32,
+        expire: &pb::Expire,
+    ) -> u64 {
+        let time = TimeUs::new(expire.time_us);
+        let own = |us: u64| match us {
+            us if level >= 2 && us > 0 => TimeUs::new(us).min(time),
+            _ => time,
+        };
+        self.window = self.window.max(own(expire.ids_us));
+        self.stamped = self.stamped.max(self.window);
+        self.forget_ids(sink, config);
+        let shard = self.shard;
+        let idle_by = match expire.producers_us {
+            us if level >= 2 && us > 0 => self.window.min(own(us)),
+            _ => self.window,
+        };
+        self.producers
+            .forget(idle_by, config.producer_idle_us, |id| sink.drop_producer(shard, id))
+    }
+
+    /// Removes expired IDs from memory and from disk.
+    pub fn forget_ids(&mut self, sink: &mut dyn ShardSink, config: &pb::ShardConfig) {
+        self.ids.forget(self.window, config.duplicate_window_us);
+        if let Some(below) = self.ids.take_undropped() {
+            sink.drop_ids(self.shard, below);
+        }
+    }
+
+    /// Removes idle producers from memory and from disk.
+    pub fn forget_producers(&mut self, sink: &mut dyn ShardSink, config: &pb::ShardConfig) {
+        let (shard, idle_us) = (self.shard, config.producer_idle_us);
+        self.producers
+            .forget(self.window, idle_us, |id| sink.drop_producer(shard, id));
+    }
+
+    /// Runs `forget`, which removes purged message IDs from the deduplication window, and counts the removed IDs.
+    /// `forget` receives the window and a callback. It must pass each block of IDs that it changes to the callback,
+    /// which stores the block.
+    pub fn purge_ids(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        forget: impl FnOnce(&mut IdWindow, &mut dyn FnMut(Sequence, &[u8])),
+    ) {
+        let (shard, before) = (self.shard, self.ids.len());
+        forget(&mut self.ids, &mut |at, block| sink.put_ids(shard, at, block));
+        self.ids_purged += (before - self.ids.len()) as u64;
+    }
+
+    /// Advances the two times that govern deduplication. New message IDs and producers get the timestamp `time`. Their
+    /// age is measured against `earliest`, the time of the slowest clock in the cluster.
+    ///
+    /// If an earlier leader's clock was ahead, the timestamps that it assigned are moved back to `time`. Otherwise
+    /// nothing would expire until real time had caught up.
+    fn advance_window(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        clock: TimeUs,
+        level: u32,
+        time: TimeUs,
+        earliest: TimeUs,
+    ) {
+        if level < 2 {
+            (self.window, self.stamped) = (clock, clock);
+            return;
+        }
+        if time.plus_us(CLOCK_REGRESSION_LIMIT_US) < self.stamped {
+            // Drop expired message IDs from disk first. Once `self.window` has moved back, a reload would otherwise
+            // bring them back.
+            self.forget_ids(sink, config);
+            let shard = self.shard;
+            self.ids.backdate(time, |at, block| sink.put_ids(shard, at, block));
+            self.producers.backdate(time);
+            (self.window, self.stamped) = (self.window.min(time), time);
+        }
+        self.stamped = self.stamped.max(time).max(self.window);
+        self.window = self.window.max(earliest.min(self.stamped));
+    }
+
+    /// Advances the window to the time of a mirror's origin, and removes expired IDs from memory.
+    pub fn follow_time(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        clock: TimeUs,
+        level: u32,
+        mirror: &pb::Mirror,
+    ) {
+        // The shard's record stores 0 to mean "equal to `clock`", so `window` and `stamped` must be at least 1.
+        let earliest = clock.min(TimeUs::new(1));
+        (self.window, self.stamped) = (self.window.max(earliest), self.stamped.max(earliest));
+        // Use the origin's time, because a fast clock may have advanced the shard's own time while this cluster was the
+        // writer.
+        if let Some(last) = mirror.batches.last() {
+            let time = TimeUs::new(mirror.clock_us.max(last.append_time_us));
+            self.advance_window(sink, config, clock, level, time, time);
+        }
+        self.ids.forget(self.window, config.duplicate_window_us);
+    }
+
+    /// Returns whether a message that was appended at `time` is still in the deduplication window.
+    pub fn is_in_window(&self, config: &pb::ShardConfig, time: TimeUs) -> bool {
+        time.plus_us(config.duplicate_window_us) > self.window
+    }
+
+    /// Removes from a mirror's deduplication window the IDs that its origin no longer has. Returns the origin's
+    /// remaining IDs.
+    pub fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> OriginIds {
+        let Some(ids) = ids else { return OriginIds::default() };
+        let known = OriginIds::of(ids);
+        self.purge_ids(sink, |window, rewrite| window.purge_ranges(&known.gaps(), rewrite));
+        // Take over the origin's purge count, so that this copy also sends its remaining message IDs to any mirror that
+        // follows it later.
+        self.ids_purged = self.ids_purged.max(ids.purged);
+        known
+    }
+
+    /// Records a mirrored batch as its producer's latest batch. `deleted` holds the offsets of its deleted messages.
+    pub fn follow_producer(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        number: ProducerNumber,
+        batch: &StoredBatch,
+        deleted: &[u32],
+    ) {
+        let stamp = pb::ProducerStamp {
+            producer_id: number.producer,
+            epoch: number.epoch,
+            sequence: number.sequence,
+        };
+        let response = BatchResponse::Stored {
+            first: batch.base,
+            count: batch.stored_count(),
+            time: batch.append_time,
+            term: batch.term,
+        };
+        // The digest must be that of the batch as the producer sent it. It is unknown if the stored batch may
+        // differ: deleted messages may have been erased, and counters and subject transforms rewrite batches.
+        let is_as_sent = !config.counters && !config.renames;
+        let digest = if deleted.is_empty() && is_as_sent {
+            Digest::of_batch(&batch.batch)
+        } else {
+            Digest::UNKNOWN
+        };
+        // Expire idle producers as the origin did. A producer that expired there may have restarted with a lower
+        // epoch, and would otherwise look fenced here.
+        let (shard, idle_us) = (self.shard, config.producer_idle_us);
+        self.producers
+            .forget(batch.append_time, idle_us, |id| sink.drop_producer(shard, id));
+        let max = config.producers_max;
+        self.producers.follow(&stamp, batch.append_time, response, digest, max);
+    }
+
+    /// Periodically removes expired IDs and producers from memory and from disk.
+    pub fn forget_mirrored(&mut self, sink: &mut dyn ShardSink, config: &pb::ShardConfig, level: u32) {
+        let now = self.window;
+        let is_due = |oldest: Option<TimeUs>, time_us: u64| {
+            oldest.is_some_and(|oldest| oldest.plus_us(time_us + time_us / SLACK) <= now)
+        };
+        // After a clock was ahead, append times stop advancing until real time catches up, and message IDs stop
+        // expiring. To bound their number, also enforce the highest limit that the origin can have.
+        let configured = if level >= 3 { config.duplicate_ids_max } else { 0 };
+        let max = configured.max(DUPLICATE_IDS_MAX_LEVEL_2) as usize;
+        let is_full = self.ids.len() > max + max / SLACK as usize;
+        if is_full {
+            self.ids.forget_beyond(max);
+        }
+        if is_full || is_due(self.ids.oldest(), config.duplicate_window_us) {
+            self.forget_ids(sink, config);
+        }
+        if is_due(self.producers.oldest(), config.producer_idle_us) {
+            self.forget_producers(sink, config);
+        }
+    }
+}

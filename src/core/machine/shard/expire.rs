@@ -1,0 +1,142 @@
+//! Applies expiry commands, and tells the leader when to propose the next one.
+
+use super::ShardMachine;
+use super::retention::markers::ExpiredSubjects;
+use super::store::trim::Trimmed;
+use crate::machine::outcome::ExpireOutcome;
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::model::{Term, TimeUs};
+use crate::wire::internal::v1 as pb;
+
+/// Maximum time by which expiry is postponed after the first message, message ID or producer is due. Below this
+/// maximum, the delay is a sixteenth of its lifetime, such as the age limit. The delay lets one log entry delete many
+/// expired items.
+const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
+
+/// The next deadline for each kind of expiry, or `None` if there is none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ExpiryDeadlines {
+    /// When messages must next be deleted because of the age limit or a size limit.
+    pub messages: Option<TimeUs>,
+    /// When the next TTL expires or the next scheduled message is due.
+    pub timed: Option<TimeUs>,
+    pub ids: Option<TimeUs>,
+    pub producers: Option<TimeUs>,
+}
+
+impl ExpiryDeadlines {
+    pub const NEVER: Self = Self {
+        messages: None,
+        timed: None,
+        ids: None,
+        producers: None,
+    };
+}
+
+impl ShardMachine {
+    /// Returns the times at which an expiry would delete enough to justify a log entry.
+    ///
+    /// The leader should propose `Expire` with its current time once a deadline has passed. Any applied log entry can
+    /// change the deadlines.
+    pub fn due(&self) -> ExpiryDeadlines {
+        // A mirror deletes only what its origin has deleted.
+        if self.seal().is_some() || self.config.follows {
+            return ExpiryDeadlines::NEVER;
+        }
+        let slack =
+            |time: TimeUs, after_us: u64| time.plus_us(after_us).plus_us((after_us / 16).min(EXPIRY_SLACK_MAX_US));
+        let age = match (self.store.first_time(), self.retention.bounds().max_age_us) {
+            (Some(first), Some(age)) => Some(slack(first, age)),
+            (Some(_), None) | (None, Some(_)) | (None, None) => None,
+        };
+        let has_work = self.retention.has_pending_work(&self.store, self.mirror.epoch_start());
+        let over = has_work.then_some(self.clock);
+        let delivery = self.schedules.due_for_delivery(&self.config);
+        ExpiryDeadlines {
+            messages: age.into_iter().chain(over).min(),
+            timed: self.retention.due_by_ttl().into_iter().chain(delivery).min(),
+            ids: self
+                .dedup
+                .ids()
+                .oldest()
+                .map(|time| slack(time, self.config.duplicate_window_us)),
+            producers: self
+                .dedup
+                .producers()
+                .oldest()
+                .map(|time| slack(time, self.config.producer_idle_us)),
+        }
+    }
+
+    /// Applies an expiry command at feature level `level`.
+    ///
+    /// Deletes messages that have exceeded the age limit, their TTL, or a lowered size limit. Also expires message IDs
+    /// and producers, and delivers scheduled messages that are due. The work per log entry is bounded, so the outcome
+    /// may ask for another expiry.
+    ///
+    /// The leader adjusts the command's timestamp to compensate for wrong clocks. That adjustment is valid only for the
+    /// age limit that the leader knew. From feature level 2, age expiry is therefore skipped if the shard's settings
+    /// have changed since the command was proposed.
+    pub fn apply_expire(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        term: Term,
+        expire: &pb::Expire,
+    ) -> Result<ExpireOutcome, ViewError> {
+        if self.config.follows {
+            return Ok(ExpireOutcome::default());
+        }
+        let time = TimeUs::new(expire.time_us);
+        self.clock = self.clock.max(time).max(TimeUs::new(expire.due_us));
+        let producers = self.dedup.expire(sink, &self.config, level, expire);
+        let epoch_start = self.mirror.epoch_start();
+        let mut work = self.store.budget(level);
+        let mut emptied = ExpiredSubjects::default();
+        // Use the entry's time rather than the shard's clock, so that messages do not expire early if an earlier
+        // leader's clock was ahead.
+        let is_current = level < 2 || expire.revision == 0 || expire.revision == self.revision.get();
+        let aged = if is_current {
+            self.retention
+                .expire_aged(view, sink, &mut self.store, time, &mut work, &mut emptied)?
+        } else {
+            Trimmed::default()
+        };
+        let before = self.store.messages();
+        let more_timed = self.at_level(level, |shard| {
+            shard
+                .retention
+                .expire_ttls(view, sink, &mut shard.store, expire, &mut work, &mut emptied)
+        })?;
+        self.retention
+            .finish_markers(view, sink, &mut self.store, level, &emptied)?;
+        let over = self
+            .retention
+            .enforce_limits(view, sink, &mut self.store, epoch_start, &mut work)?;
+        if self.retention.is_cleaning_up() && !work.is_spent() {
+            self.continue_cleanup(view, sink, &mut work)?;
+        }
+        let messages = aged.messages + before - self.store.messages();
+        let mut new = emptied.into_markers(view, &self.store, &self.config)?;
+        let delivery = self.at_level(level, |shard| {
+            shard
+                .schedules
+                .take_due(view, sink, &mut shard.store, &shard.config, expire, &mut work)
+        })?;
+        new.extend(delivery.items);
+        if !new.is_empty() {
+            self.publish_own(view, sink, (level, term), &new)?;
+        }
+        self.write(sink);
+        Ok(ExpireOutcome {
+            messages,
+            producers,
+            more: aged.more
+                || more_timed
+                || over.more
+                || delivery.more
+                || self.retention.has_pending_work(&self.store, epoch_start),
+        })
+    }
+}

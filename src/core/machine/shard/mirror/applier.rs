@@ -1,0 +1,193 @@
+//! Stores the origin's batches and repeats its deletions.
+
+use std::cell::RefCell;
+
+use crate::machine::outcome::MirrorRejection;
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::machine::shard::dedup::Deduplication;
+use crate::machine::shard::ids::mirrored::OriginIds;
+use crate::machine::shard::publish::sources::SourcePositions;
+use crate::machine::shard::publish::subjects::Subjects;
+use crate::machine::shard::retention::Retention;
+use crate::machine::shard::schedules::Schedules;
+use crate::machine::shard::store::MessageStore;
+use crate::machine::shard::store::trim::{Rule, Trimmed};
+use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
+use crate::wire::internal::v1 as pb;
+
+thread_local! {
+    static SUBJECTS: RefCell<Subjects> = RefCell::default();
+}
+
+fn stored(batch: &pb::MirroredBatch) -> StoredBatch {
+    StoredBatch {
+        base: Sequence::new(batch.base),
+        append_time: TimeUs::new(batch.append_time_us),
+        term: Term::new(batch.term),
+        record_count: batch.record_count,
+        rejected: batch.rejected.clone(),
+        batch: batch.batch.clone(),
+        producer: batch.producer.map(|stamp| ProducerNumber {
+            producer: stamp.producer_id,
+            epoch: stamp.epoch,
+            sequence: stamp.sequence,
+        }),
+    }
+}
+
+/// Borrows the parts of a shard that one mirror command changes.
+pub(super) struct MirrorApplier<'a> {
+    pub config: &'a pb::ShardConfig,
+    pub store: &'a mut MessageStore,
+    pub dedup: &'a mut Deduplication,
+    pub retention: &'a mut Retention,
+    pub schedules: &'a mut Schedules,
+    pub sources: &'a mut SourcePositions,
+}
+
+impl MirrorApplier<'_> {
+    /// Applies a command that has passed its checks. Returns the result of trimming to the origin's floor.
+    pub fn apply(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        clock: TimeUs,
+        level: u32,
+        mirror: &pb::Mirror,
+    ) -> Result<Trimmed, ViewError> {
+        // Mirrored messages do not update the cache of last messages.
+        self.store.forget_last_messages();
+        self.dedup.follow_time(sink, self.config, clock, level, mirror);
+        let known = self.dedup.follow_ids(sink, mirror.ids.as_ref());
+        let mut work = self.store.budget(level);
+        // When the origin delivers a scheduled message, it deletes the original in the same log entry, but reports that
+        // deletion only later. Find those originals now, so that the mirror also deletes them in the same entry.
+        let waited = self.schedules.follow(&mirror.batches);
+        let stored = SUBJECTS.with_borrow_mut(|subjects| {
+            subjects.clear();
+            let stored = self.store_mirrored(view, sink, mirror, &known, subjects);
+            subjects.clear();
+            stored
+        })?;
+        if let Some(rejection) = stored {
+            return Err(ViewError(format!(
+                "shard {}: a mirrored entry {rejection}",
+                self.store.shard()
+            )));
+        }
+        self.store.delete_ranges(view, sink, waited)?;
+        self.store.delete_mirrored(view, sink, &mirror.deleted, &mut work)?;
+        // Trimming gets a separate work budget, so that repeating the same command always makes progress.
+        let mut work = self.store.budget(level);
+        let floor = Sequence::new(mirror.floor);
+        if mirror.is_empty && floor > self.store.tail() {
+            self.store.jump_to(view, sink, floor)?;
+        }
+        let trimmed = self.store.trim(view, sink, Rule::Below(floor), &mut work)?;
+        // All received messages may already have been deleted.
+        self.store.drop_if_empty(sink);
+        if self.store.tail().get() >= mirror.gathered_at {
+            mirror
+                .gathered
+                .iter()
+                .for_each(|stamp| self.sources.advance(stamp.source, stamp.upto));
+        }
+        if level >= 3 {
+            self.retention.follow_expired_marker(mirror.expired_marker);
+        }
+        self.dedup.forget_mirrored(sink, self.config, level);
+        Ok(trimmed)
+    }
+
+    /// Stores the new batches with their subject index entries and message IDs. Returns a rejection only for data that
+    /// passed its checksum but is not a valid batch.
+    fn store_mirrored(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        mirror: &pb::Mirror,
+        known: &OriginIds,
+        subjects: &mut Subjects,
+    ) -> Result<Option<MirrorRejection>, ViewError> {
+        let new = mirror.batches.iter().map(|batch| (stored(batch), batch));
+        let mut first = None;
+        for (batch, mirrored) in new
+            .filter(|(batch, _)| batch.end() > self.store.tail())
+            .collect::<Vec<_>>()
+        {
+            if batch.base > self.store.tail() {
+                self.store.jump_to(view, sink, batch.base)?;
+            }
+            let base = *first.get_or_insert(batch.base);
+            if let Some(instructions) = &mirrored.instructions {
+                self.retention.collect_ttls(&instructions.ttls, &batch);
+                self.schedules.collect(&instructions.schedules, &batch);
+            }
+            if self
+                .store_mirrored_batch(sink, base, batch, (&mirrored.deleted, known), subjects)?
+                .is_none()
+            {
+                return Ok(Some(MirrorRejection::Damaged { at: self.store.tail() }));
+            }
+        }
+        // `max_per_subject` is not enforced here, because the origin reports the deletions that the limit causes. The
+        // mirror could also count wrongly, by including messages that the origin has deleted since.
+        let Some(base) = first else { return Ok(None) };
+        self.store.put_postings(sink, self.config, subjects, base);
+        self.retention.flush_ttls(sink, self.store.shard(), base);
+        self.schedules.flush(sink, self.store.shard(), base);
+        self.dedup.write_producers(sink, self.store.tail(), Term::new(0));
+        Ok(None)
+    }
+
+    /// Stores one mirrored batch. Returns `None` if the batch cannot be decoded.
+    fn store_mirrored_batch(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        entry: Sequence,
+        batch: StoredBatch,
+        (deleted, known): (&[u32], &OriginIds),
+        subjects: &mut Subjects,
+    ) -> Result<Option<()>, ViewError> {
+        let remembers_ids = self.dedup.is_in_window(self.config, batch.append_time);
+        let (mut next, mut bytes, mut messages) = (self.store.tail(), 0, 0);
+        let mut rejected = batch.rejected.iter().copied().peekable();
+        for brief in self.store.open(&batch)?.briefs() {
+            let Ok(brief) = brief else { return Ok(None) };
+            if rejected.next_if_eq(&brief.position).is_some() {
+                continue;
+            }
+            let Ok(group) = subjects.group(brief.subject) else {
+                return Ok(None);
+            };
+            subjects.push(group, next.since(entry) as u32, brief.size);
+            if deleted.binary_search(&(next.since(batch.base) as u32)).is_err() {
+                bytes += u64::from(brief.size);
+                messages += 1;
+            }
+            // Keep the message IDs of deleted messages too, because a producer that has not received its response yet
+            // may retry.
+            if remembers_ids
+                && let Some(id) = brief.message_id
+                && !known.is_forgotten(next)
+                && let Ok(id) = std::str::from_utf8(id)
+            {
+                // Ignore duplicates. A duplicate here means that the origin had forgotten the message ID, perhaps
+                // because its deduplication window was shorter at the time.
+                let _ = self.dedup.insert_id(self.store.level(), id, next);
+            }
+            next = next.plus(1);
+        }
+        if next != batch.end() {
+            return Ok(None);
+        }
+        self.dedup.write_ids(sink, batch.base, batch.append_time);
+        if let Some(number) = batch.producer.filter(|number| number.epoch == OF_SOURCE) {
+            self.sources.advance(number.producer, number.sequence);
+        } else if let Some(number) = batch.producer.filter(|number| number.epoch != OF_SCHEDULE) {
+            self.dedup.follow_producer(sink, self.config, number, &batch, deleted);
+        }
+        self.store.append_mirrored(sink, batch, deleted, messages, bytes);
+        Ok(Some(()))
+    }
+}

@@ -1,0 +1,65 @@
+//! Applies data mirrored from another cluster's copy of the shard, the origin.
+//!
+//! Batches are stored exactly as they are at the origin, with the same sequences, times and bytes. Publish conditions,
+//! limits and duplicates are not checked again.
+
+mod applier;
+pub(super) mod state;
+
+use super::ShardMachine;
+use super::epochs::Epochs;
+use crate::machine::outcome::{MirrorOutcome, MirrorRejection};
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::model::TimeUs;
+use crate::wire::internal::v1 as pb;
+use applier::MirrorApplier;
+
+impl ShardMachine {
+    /// Returns the shard's writer epochs.
+    pub fn epochs(&self) -> &Epochs {
+        self.mirror.epochs()
+    }
+
+    /// Returns whether the shard mirrors another cluster's copy.
+    pub fn follows(&self) -> bool {
+        self.config.follows
+    }
+
+    /// Stores batches received from the origin, and deletes the messages that the origin has deleted.
+    ///
+    /// The work per log entry is bounded. If the outcome has `more` set, the caller must repeat the command to finish
+    /// the deletions.
+    pub fn apply_mirror(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        mirror: &pb::Mirror,
+    ) -> Result<MirrorOutcome, ViewError> {
+        if !self.config.follows || self.config.closed || mirror.revision != self.revision.get() {
+            return Ok(MirrorOutcome::Rejected(MirrorRejection::OtherSettings));
+        }
+        let epochs = Epochs::of(mirror.epochs.clone());
+        if let Some(rejection) = self.mirror.check(self.store.tail(), mirror, &epochs) {
+            return Ok(MirrorOutcome::Rejected(rejection));
+        }
+        self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
+        let trimmed = self.at_level(level, |shard| {
+            let mut applier = MirrorApplier {
+                config: &shard.config,
+                store: &mut shard.store,
+                dedup: &mut shard.dedup,
+                retention: &mut shard.retention,
+                schedules: &mut shard.schedules,
+                sources: &mut shard.sources,
+            };
+            applier.apply(view, sink, shard.clock, level, mirror)
+        })?;
+        self.mirror.follow(&epochs, self.store.tail());
+        self.write(sink);
+        Ok(MirrorOutcome::Stored {
+            tail: self.store.tail(),
+            more: trimmed.more,
+        })
+    }
+}
