@@ -35,7 +35,7 @@ async fn create(client: &Client, change: impl FnOnce(&mut v1::StreamSpec)) -> v1
 
 /// Publishes one incompressible message as its own batch.
 async fn publish(client: &Client, subject: &str, bytes: usize) {
-    let payload: Vec<u8> = (0..bytes).map(|_| rand::random()).collect();
+    let payload = crate::harness::random_bytes(bytes);
     let messages = vec![Message::new(subject, payload)];
     client.publish("orders", messages, None).await.unwrap();
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use mainstem::client::proto::StreamSpec;
 use mainstem::client::{Client, Message, Target};
 
+use crate::harness::ports::{ANY_PORT, ReservedPort};
 use crate::harness::{self, cli};
 
 /// Maximum number of output lines that are buffered for a test.
@@ -40,13 +41,23 @@ fn lines(from: impl std::io::Read + Send + 'static, to: std::sync::mpsc::SyncSen
 
 impl Dev {
     fn start(nodes: u32, dir: &Path) -> Self {
-        Self::start_with(nodes, &[], dir)
+        Self::start_with(nodes, &["--listen", ANY_PORT], dir)
+    }
+
+    /// Starts three nodes on ports that stay reserved while a node is stopped.
+    fn start_restartable(dir: &Path) -> (Self, Vec<ReservedPort>) {
+        // The ports of consecutive nodes are ten apart.
+        let ports = ReservedPort::consecutive(12_000..20_000, 30);
+        (
+            Self::start_with(3, &["--listen", &ports[0].address().to_string()], dir),
+            ports,
+        )
     }
 
     fn start_with(nodes: u32, flags: &[&str], dir: &Path) -> Self {
         let mut child = Command::new(env!("CARGO_BIN_EXE_mainstem"))
             .args(["dev", "--nodes", &nodes.to_string()])
-            .args(["--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0"])
+            .args(["--monitor-listen", ANY_PORT])
             .args(flags)
             .arg("--data-dir")
             .arg(dir)
@@ -195,7 +206,7 @@ fn signal(pid: u32, signal: i32) {
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_survive_a_crash_and_a_restart() {
     let place = tempfile::tempdir().unwrap();
-    let dev = Dev::start(3, place.path());
+    let (dev, _ports) = Dev::start_restartable(place.path());
     assert_eq!(dev.nodes.len(), 3);
     dev.ok("cluster health --exit-when-healthy --nodes 3 --within 60s");
 
@@ -315,7 +326,7 @@ fn cluster_rejects_a_single_node_directory() {
     let place = tempfile::tempdir().unwrap();
     Dev::start(1, place.path()).stop();
     let out = Command::new(env!("CARGO_BIN_EXE_mainstem"))
-        .args(["dev", "--nodes", "3", "--listen", "127.0.0.1:0", "--data-dir"])
+        .args(["dev", "--nodes", "3", "--listen", ANY_PORT, "--data-dir"])
         .arg(place.path())
         .output()
         .unwrap();
@@ -331,7 +342,7 @@ fn cluster_rejects_a_single_node_directory() {
 #[test]
 fn manually_restarted_node_exits_with_dev() {
     let place = tempfile::tempdir().unwrap();
-    let dev = Dev::start(3, place.path());
+    let (dev, _ports) = Dev::start_restartable(place.path());
     signal(dev.nodes["n3"].1, libc::SIGKILL);
     dev.until("restart it with:");
     let line = dev.line();
@@ -344,16 +355,12 @@ fn manually_restarted_node_exits_with_dev() {
         .spawn()
         .unwrap();
     dev.ok("cluster health --exit-when-healthy --nodes 3 --within 60s");
-    // This test is the node's parent and has not reaped it yet.
     dev.stop();
-    let begun = Instant::now();
-    while again.try_wait().unwrap().is_none() {
-        assert!(
-            begun.elapsed() < Duration::from_secs(1),
-            "the restarted node is still running"
-        );
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    // A process that has exited keeps an empty command line until its parent, this test, reaps it.
+    let command_line = std::fs::read(format!("/proc/{}/cmdline", again.id())).unwrap();
+    again.kill().unwrap();
+    again.wait().unwrap();
+    assert!(command_line.is_empty(), "the restarted node was still running");
 }
 
 #[test]
@@ -371,7 +378,11 @@ fn invalid_node_count_is_rejected() {
 #[test]
 fn printed_tour_works_with_regions() {
     let place = tempfile::tempdir().unwrap();
-    let dev = Dev::start_with(1, &["--regions", "eu,us"], &place.path().join("data"));
+    let dev = Dev::start_with(
+        1,
+        &["--listen", ANY_PORT, "--regions", "eu,us"],
+        &place.path().join("data"),
+    );
     assert!(!dev.tour.is_empty());
     for line in dev.tour.iter().map(|line| format!("mainstem {line}")) {
         let typed = format!("{}timeout 120 sh -c \"$(cat <<'END'\n{line}\nEND\n)\"", dev.exports);

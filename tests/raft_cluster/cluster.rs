@@ -107,7 +107,7 @@ impl Node {
         let view = Arc::new(View::default());
         let groups = Groups::with_options(&store, options, view.clone());
         let server = PeerServer::new(&peers, &groups);
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(crate::net::own_address()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
         let serve = server

@@ -1,7 +1,7 @@
 //! Tests of multi-replica Raft groups in one process, with real stores and the real transport on loopback sockets.
 #![allow(clippy::unwrap_used)]
 
-use mainstem_harness::{net, retained};
+use mainstem_harness::{net, retained, seed};
 
 mod access;
 mod calls;

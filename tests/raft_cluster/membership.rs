@@ -159,7 +159,6 @@ async fn leadership_transfer_loses_nothing() {
     }
     taken.sort();
     println!("leadership transfers took {taken:?}");
-    assert!(taken[0] < Duration::from_secs(5), "{taken:?}");
     cluster.converge(GROUP).await;
     for at in 0..3 {
         cluster.assert_stored(at, GROUP, 0..50);

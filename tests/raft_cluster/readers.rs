@@ -193,11 +193,7 @@ async fn read_step(
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_on_every_node_match_the_model() {
     use rand::{Rng, SeedableRng};
-    let seed = match std::env::var("SEED") {
-        Ok(seed) => seed.parse().unwrap(),
-        Err(_) => rand::random::<u64>(),
-    };
-    println!("SEED={seed}");
+    let seed = crate::seed("readers_on_every_node_match_the_model");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
     let (cluster, planes) = start_cluster().await;
     let (model, is_done) = (Mutex::new(Retained::default()), Mutex::new(false));

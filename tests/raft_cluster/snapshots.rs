@@ -293,8 +293,7 @@ async fn snapshot_is_incremental() {
 /// continues.
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_survives_crashes_at_any_point() {
-    let seed = std::env::var("SNAPSHOT_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-    println!("seed {seed} (reproduce with SNAPSHOT_SEED={seed})");
+    let seed = crate::seed("snapshots");
     let mut rng = StdRng::seed_from_u64(seed);
     let fast = |config: &mut PeerConfig| config.snapshot_bytes_per_second = 16 << 20;
     let (mut cluster, behind) = fallen_behind(fast, 20, 100).await;

@@ -7,8 +7,10 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,6 +18,7 @@ import pytest
 
 from mainstem import Client
 
+ANY_PORT = "127.0.0.1:0"
 _names = itertools.count(1)
 
 
@@ -42,22 +45,30 @@ def until(condition: Callable[[], object]) -> None:
 
 
 class Server:
-    """A server process that keeps its address across restarts."""
+    """A server process that keeps its addresses across restarts."""
 
     def __init__(self, folder: Path, *arguments: str | Path) -> None:
         self.folder = folder
-        self.arguments = arguments
-        self.address = "127.0.0.1:0"
+        self.arguments = tuple(self._reserve_address() if one == ANY_PORT else one for one in arguments)
+        self.address = self._reserve_address()
         self.peer = ""
         self.gateway = ""
         self.nats = ""
         self.nats_monitor = ""
         self.process: subprocess.Popen[bytes] | None = None
 
+    def _reserve_address(self) -> str:
+        """Binds a port without listening, so that the kernel assigns it to no other test while the server is down."""
+        reservation = socket.socket()
+        weakref.finalize(self, reservation.close)
+        reservation.bind(("127.0.0.1", 0))
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        return f"127.0.0.1:{reservation.getsockname()[1]}"
+
     def start(self) -> None:
         ports = self.folder / "ports.json"
         ports.unlink(missing_ok=True)
-        listen = ["--listen", self.address, "--monitor-listen", "127.0.0.1:0"]
+        listen = ["--listen", self.address, "--monitor-listen", ANY_PORT]
         with open(self.folder / "log", "ab") as log:
             self.process = subprocess.Popen(
                 [
@@ -129,7 +140,7 @@ def cluster(tmp_path: Path) -> Iterator[list[Server]]:
         for name in ("n1", "n2", "n3"):
             (tmp_path / name).mkdir()
             join = ["--join", servers[0].peer] if servers else ["--bootstrap"]
-            servers.append(Server(tmp_path / name, "--name", name, "--peer-listen", "127.0.0.1:0", *join))
+            servers.append(Server(tmp_path / name, "--name", name, "--peer-listen", ANY_PORT, *join))
             servers[-1].start()
         yield servers
     finally:

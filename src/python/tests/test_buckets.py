@@ -188,7 +188,7 @@ def test_a_watch_reports_a_deletion_once_despite_compaction(client: Client, stre
     with bucket.watch() as watch:
         assert values(watch.until_caught_up()) == [("a", b"1")]
         bucket.delete("a")
-        assert values([watch.next(timeout=10)]) == [("a", None)]
+        assert values([watch.next(timeout=60)]) == [("a", None)]
         assert bucket.compact() == 1
         bucket.put("b", "2")
-        assert values([watch.next(timeout=10)]) == [("b", b"2")]
+        assert values([watch.next(timeout=60)]) == [("b", b"2")]

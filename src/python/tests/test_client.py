@@ -19,7 +19,7 @@ import mainstem
 from mainstem import Client, Message, Start, aio
 from mainstem.batch import Compression
 
-from .conftest import Server, program
+from .conftest import Server, program, until
 
 
 def test_publish_and_read_back(client: Client, stream: str) -> None:
@@ -201,10 +201,7 @@ def test_messages_expire_after_their_ttl(client: Client, stream: str) -> None:
     client.publish(stream, "stays")
     client.publish(f"{stream}.a", "goes", ttl=0.3)
     client.publish_many(stream, [Message(f"{stream}.a", "goes, too", ttl=0.3)])
-    until = time.monotonic() + 10
-    while [m.payload for m in client.read(stream)] != [b"stays", b""]:
-        assert time.monotonic() < until
-        time.sleep(0.1)
+    until(lambda: [m.payload for m in client.read(stream)] == [b"stays", b""])
     marker = client.get_last(stream, f"{stream}.a")
     assert marker is not None and marker.header("Mainstem-Marker-Reason") == b"Expired"
 

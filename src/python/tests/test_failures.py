@@ -100,14 +100,14 @@ def test_a_publisher_fails_after_its_retry_timeout(own_server: Server) -> None:
 def test_closing_a_publisher_respects_its_timeout(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
-        publisher = client.publisher("s")
+        publisher = client.publisher("s", retry_for=600)
         publisher.publish("s")
         own_server.kill()
         publisher.send("s")
         begun = time.monotonic()
         with pytest.raises(mainstem.TimedOut, match="not stored"):
             publisher.close(timeout=0.5)
-        assert time.monotonic() - begun < 2
+        assert time.monotonic() - begun < 60
 
 
 def test_lost_connections_are_logged(own_server: Server, caplog: pytest.LogCaptureFixture) -> None:

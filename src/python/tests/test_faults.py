@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 
 import pytest
@@ -11,8 +12,10 @@ from mainstem import Message, Unsupported, aio
 
 from .fake import Fake, Fault, with_fake
 
+SEED = int(os.environ.get("SEED", "0"))
 
-@pytest.mark.parametrize("seed", range(12))
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + 12))
 def test_each_message_is_stored_once_and_in_order(seed: int) -> None:
     chance = random.Random(seed)
 
@@ -35,7 +38,7 @@ def test_each_message_is_stored_once_and_in_order(seed: int) -> None:
     asyncio.run(with_fake(Fake(shards=chance.randrange(1, 4)), work))
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(SEED, SEED + 6))
 def test_acks_survive_lost_connections(seed: int) -> None:
     """Each message is handled once, although the sessions break all the time."""
     chance = random.Random(seed)

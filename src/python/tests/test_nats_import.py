@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -62,7 +63,7 @@ async def test_an_import_catches_up_and_keeps_sequences(source: str, target: Ser
         await old.add_stream(name="empty")
         await old.add_stream(name="events", retention=RetentionPolicy.INTEREST)
         worker, bucket = await old.pull_subscribe("events", "c"), await old.create_key_value(bucket="b", history=2)
-        objects, blob = await old.create_object_store("o"), os.urandom(3_000_000)
+        objects, blob = await old.create_object_store("o"), random.Random(1).randbytes(3_000_000)
         await objects.put("blob", blob)
 
         async def write(numbers: range) -> None:

@@ -11,7 +11,7 @@ use mainstem::wire::v1::consumer_service_client::ConsumerServiceClient;
 
 use crate::consumers::{client_of, number, publish, stream};
 use crate::harness::net::own_address;
-use crate::harness::{Node, Options, cli, until};
+use crate::harness::{Node, Options, TIMEOUT, cli, until};
 
 /// Returns the number of messages that the consumer has not acknowledged.
 async fn unacknowledged(client: &Client) -> u64 {
@@ -80,9 +80,8 @@ async fn keyed_consumer_continues_after_reset() {
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
     let keyed = ConsumerSpec {
-        name: "billing".into(),
         sharing: ConsumerSharing::Keyed.into(),
-        ..ConsumerSpec::default()
+        ..super::delivery::long_ack_wait("billing")
     };
     client.create_consumer("jobs", keyed).await.unwrap();
     publish(&client, 0..200).await;
@@ -101,7 +100,7 @@ async fn keyed_consumer_continues_after_reset() {
     }
     let mut done = BTreeSet::new();
     while done.len() < 200 {
-        let next = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
+        let next = tokio::time::timeout(TIMEOUT, consumer.next()).await;
         let message = next.expect("the consumer delivers messages").unwrap().unwrap();
         done.insert(number(&message.payload));
         message.ack();
@@ -228,7 +227,8 @@ async fn restored_stream_keeps_its_consumers() {
     client.create_consumer("jobs", consumer).await.unwrap();
     publish(&client, 0..3).await;
     node.cli_output("stream rm jobs --yes");
-    tokio::time::sleep(Duration::from_secs(16)).await;
+    node.cli_output("stream create other");
+    super::wait_for_inactivity_timeout(&client, "other").await;
     node.cli_output("stream undelete jobs");
     until("the consumer is restored", async || {
         client.get_consumer("jobs", "billing").await.is_ok()
@@ -242,7 +242,7 @@ async fn message_held_during_reset_is_redelivered() {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
-    node.cli_output("consumer create jobs billing --sharing exclusive");
+    node.cli_output("consumer create jobs billing --sharing exclusive --ack-wait 10m");
     publish(&client, 0..2).await;
     let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
     consumer.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
@@ -250,7 +250,7 @@ async fn message_held_during_reset_is_redelivered() {
     node.cli_output("consumer reset jobs billing --yes");
     assert_eq!(consumer.next().await.unwrap().unwrap().sequence, 1);
     assert!(in_hand.ack_confirmed().await.is_err());
-    let again = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
+    let again = tokio::time::timeout(TIMEOUT, consumer.next()).await;
     assert_eq!(again.expect("the message is redelivered").unwrap().unwrap().sequence, 2);
 }
 
@@ -322,7 +322,7 @@ async fn tiny_rate_limit_still_delivers() {
     node.cli_output("consumer create jobs billing --rate-limit 2B");
     publish(&client, 0..1).await;
     let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
-    let first = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
+    let first = tokio::time::timeout(TIMEOUT, consumer.next()).await;
     assert_eq!(first.expect("the message is delivered").unwrap().unwrap().sequence, 1);
 }
 

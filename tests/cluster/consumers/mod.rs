@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{Cluster, Node, Options, cli, until};
+use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, receive_timeout, until};
 
 pub(super) fn client_of(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
@@ -70,8 +70,20 @@ pub(super) fn says(node: &Node, line: &str) -> String {
     String::from_utf8([out.stdout, out.stderr].concat()).unwrap()
 }
 
+/// Waits until the server has deleted a new, unused consumer of `stream` for 10 seconds of inactivity.
+async fn wait_for_inactivity_timeout(client: &Client, stream: &str) {
+    let unused = ConsumerSpec {
+        inactive_us: Some(10_000_000),
+        ..spec("unused")
+    };
+    client.create_consumer(stream, unused).await.unwrap();
+    let count = async || client.list_consumers(stream).await.unwrap().len();
+    let before = count().await;
+    until("an inactive consumer is deleted", async || count().await < before).await;
+}
+
 async fn next(consumer: &mut Consumer) -> (u64, u32) {
-    let next = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
+    let next = tokio::time::timeout(TIMEOUT, consumer.next()).await;
     let message = next.expect("a message arrives in time").unwrap().unwrap();
     let got = (number(&message.payload), message.attempt());
     message.ack();
@@ -217,12 +229,11 @@ async fn inactive_ephemeral_consumer_is_deleted() {
     client.create_consumer("jobs", ephemeral).await.unwrap();
     client.create_consumer("jobs", spec("stays")).await.unwrap();
     let consumer = client.consumer("jobs", "short").open().await.unwrap();
-    tokio::time::sleep(Duration::from_secs(16)).await;
-    assert_eq!(
-        client.list_consumers("jobs").await.unwrap().len(),
-        2,
-        "the consumer is still in use"
-    );
+    wait_for_inactivity_timeout(&client, "jobs").await;
+    client
+        .get_consumer("jobs", "short")
+        .await
+        .expect("the consumer is still in use");
     consumer.close().await.unwrap();
     until("the consumer is deleted", async || {
         client.list_consumers("jobs").await.unwrap().len() == 1
@@ -312,7 +323,7 @@ async fn prefetched_messages_do_not_count_as_attempts() {
     tokio::time::sleep(Duration::from_millis(700)).await;
     first.ack_confirmed().await.unwrap();
     let mut rest = BTreeSet::new();
-    while let Ok(next) = tokio::time::timeout(Duration::from_secs(1), consumer.next()).await {
+    while let Ok(next) = tokio::time::timeout(receive_timeout(rest.len(), 20), consumer.next()).await {
         let message = next.unwrap().unwrap();
         rest.insert(number(&message.payload));
         message.ack();
@@ -410,7 +421,7 @@ async fn keyed_consumer_preserves_order_per_key() {
         if part == 5 {
             let victim = cluster.wait().leader("jobs").await;
             cluster.kill(victim).await;
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster.wait().new_leader("jobs", victim).await;
             cluster.nodes[victim].restart().await;
         }
     }
@@ -470,7 +481,10 @@ async fn no_ack_is_lost_under_load() {
     client.create_stream(stream(1, 3)).await.unwrap();
     cluster.wait().settled().await;
     publish(&client, 0..MESSAGES).await;
-    client.create_consumer("jobs", spec("busy")).await.unwrap();
+    client
+        .create_consumer("jobs", delivery::long_ack_wait("busy"))
+        .await
+        .unwrap();
     let done = Arc::new(AtomicU64::new(0));
     let clients = (0..4).map(|_| {
         let (client, done) = (client_of(cluster.addresses()), done.clone());
@@ -516,7 +530,7 @@ async fn clients_are_notified_of_new_settings() {
     client.publish("jobs", messages, None).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     let mut seen = BTreeSet::new();
-    while let Ok(next) = tokio::time::timeout(Duration::from_secs(3), consumer.next()).await {
+    while let Ok(next) = tokio::time::timeout(receive_timeout(seen.len(), 10), consumer.next()).await {
         let message = next.unwrap().unwrap();
         assert!(seen.insert(message.sequence), "{} was redelivered", message.sequence);
         message.ack_confirmed().await.unwrap();

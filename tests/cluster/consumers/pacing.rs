@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use mainstem::client::Consumer;
 
 use super::{client_of, publish, says, stream};
-use crate::harness::{Node, Options};
+use crate::harness::{Node, Options, random_bytes};
 
 /// Acknowledges `count` messages and returns the elapsed time.
 async fn take(consumer: &mut Consumer, count: usize) -> Duration {
@@ -25,8 +25,7 @@ async fn rate_limit_is_shared_by_all_clients() {
     client.create_stream(stream(1, 1)).await.unwrap();
     let publisher = client.publisher("jobs").open().await.unwrap();
     for n in 0..100 {
-        // Use an incompressible payload.
-        let payload: Vec<u8> = (0..10_000).map(|_| rand::random()).collect();
+        let payload = random_bytes(10_000);
         let subject = if n % 2 == 0 { "jobs.even" } else { "jobs.odd" };
         publisher.send(subject, &payload).await.unwrap();
     }

@@ -8,7 +8,7 @@ use mainstem::client::{Client, ClientConfig};
 
 use crate::consumers::{client_of, number, publish, stream};
 use crate::harness::net::Flow;
-use crate::harness::{Cluster, Node, Options, until};
+use crate::harness::{Cluster, Node, Options, TIMEOUT, until};
 
 fn spec(name: &str) -> ConsumerSpec {
     ConsumerSpec {
@@ -98,11 +98,15 @@ async fn client_leaves_a_partitioned_leader() {
 async fn closed_client_claims_no_messages() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let (client, leader) = on_every_node(&mut cluster).await;
+    client
+        .create_consumer("jobs", super::delivery::long_ack_wait("patient"))
+        .await
+        .unwrap();
     let far = client_of(vec![cluster.nodes[(leader + 1) % 3].client_addr()]);
     for n in 0..30 {
-        let mut consumer = far.consumer("jobs", "c").open().await.unwrap();
+        let mut consumer = far.consumer("jobs", "patient").open().await.unwrap();
         publish(&client, n..n + 1).await;
-        let next = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
+        let next = tokio::time::timeout(TIMEOUT, consumer.next()).await;
         let message = next.expect("no closed client holds the message").unwrap().unwrap();
         assert_eq!(number(&message.payload), n);
         message.ack_confirmed().await.unwrap();

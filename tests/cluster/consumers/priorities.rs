@@ -6,12 +6,12 @@ use std::time::Duration;
 use mainstem::client::{Client, Consumer};
 
 use super::{client_of, number, publish, says, stream};
-use crate::harness::{Cluster, Node, Options, until};
+use crate::harness::{Cluster, Node, Options, receive_timeout, until};
 
-/// Acknowledges messages until none arrives for `quiet`, and returns their numbers.
-async fn drain(consumer: &mut Consumer, quiet: Duration) -> BTreeSet<u64> {
+/// Acknowledges the `expected` number of messages and any surplus, and returns their numbers.
+async fn drain(consumer: &mut Consumer, expected: usize) -> BTreeSet<u64> {
     let mut got = BTreeSet::new();
-    while let Ok(next) = tokio::time::timeout(quiet, consumer.next()).await {
+    while let Ok(next) = tokio::time::timeout(receive_timeout(got.len(), expected), consumer.next()).await {
         let message = next.unwrap().unwrap();
         got.insert(number(&message.payload));
         message.ack();
@@ -29,8 +29,6 @@ async fn settle() {
     tokio::time::sleep(Duration::from_millis(500)).await;
 }
 
-const QUIET: Duration = Duration::from_secs(1);
-
 #[tokio::test(flavor = "multi_thread")]
 async fn lower_priority_client_waits_for_higher_priority() {
     let cluster = Cluster::start(3, Options::plain()).await;
@@ -41,18 +39,18 @@ async fn lower_priority_client_waits_for_higher_priority() {
     let mut first = open(&client_of(vec![cluster[2].client_addr()]), "workers", 1_000, 0).await;
     settle().await;
     publish(&client, 0..100).await;
-    let (of_first, of_second) = tokio::join!(drain(&mut first, QUIET), drain(&mut second, QUIET));
+    let (of_first, of_second) = tokio::join!(drain(&mut first, 100), drain(&mut second, 0));
     assert_eq!((of_first.len(), of_second.len()), (100, 0));
     first.close().await.unwrap();
     publish(&client, 100..110).await;
-    assert_eq!(drain(&mut second, QUIET).await, (100..110).collect());
+    assert_eq!(drain(&mut second, 10).await, (100..110).collect());
 
     // Messages that a busy client has no credit for go to lower priorities.
     let mut busy = open(&client, "workers", 10, 0).await;
     settle().await;
     publish(&client, 110..150).await;
-    assert_eq!(drain(&mut second, QUIET).await.len(), 30);
-    assert_eq!(drain(&mut busy, QUIET).await.len(), 10);
+    assert_eq!(drain(&mut second, 30).await.len(), 30);
+    assert_eq!(drain(&mut busy, 10).await.len(), 10);
     busy.close().await.unwrap();
     second.close().await.unwrap();
 }
@@ -66,19 +64,19 @@ async fn overflow_client_receives_only_during_backlog() {
     let helper = client.consumer("jobs", "workers").min_behind(50).min_ack_pending(20);
     let mut helper = helper.open().await.unwrap();
     publish(&client, 0..40).await;
-    assert_eq!(drain(&mut helper, QUIET).await.len(), 0);
+    assert_eq!(drain(&mut helper, 0).await.len(), 0);
     publish(&client, 40..60).await;
-    assert_eq!(drain(&mut helper, QUIET).await.len(), 11, "49 are left for the others");
+    assert_eq!(drain(&mut helper, 11).await.len(), 11, "49 are left for the others");
     let mut worker = open(&client, "workers", 20, 0).await;
     let mut held = Vec::new();
     while held.len() < 20 {
         held.push(worker.next().await.unwrap().unwrap());
     }
     // The worker has received new credit and may hold a few more messages.
-    let helped = drain(&mut helper, QUIET).await.len();
+    let helped = drain(&mut helper, 1).await.len();
     assert!(helped > 0, "20 messages are unacknowledged");
     held.into_iter().for_each(mainstem::client::Delivered::ack);
-    let rest = drain(&mut worker, QUIET).await.len();
+    let rest = drain(&mut worker, 29 - helped).await.len();
     assert_eq!(rest + helped + 20 + 11, 60);
     worker.close().await.unwrap();
     helper.close().await.unwrap();
@@ -94,7 +92,7 @@ async fn exclusive_consumer_can_be_released() {
     let named = async |name: &str| client.consumer("jobs", "one").client_name(name).open().await.unwrap();
     let mut first = named("first").await;
     publish(&client, 0..50).await;
-    assert_eq!(drain(&mut first, QUIET).await.len(), 50);
+    assert_eq!(drain(&mut first, 50).await.len(), 50);
     let mut second = named("second").await;
     settle().await;
     let said = says(&node, "consumer info jobs one");
@@ -102,7 +100,7 @@ async fn exclusive_consumer_can_be_released() {
     let said = says(&node, "consumer release jobs one");
     assert!(said.contains("released one from first, at "), "{said}");
     publish(&client, 50..100).await;
-    let (of_first, of_second) = tokio::join!(drain(&mut first, 3 * QUIET), drain(&mut second, 3 * QUIET));
+    let (of_first, of_second) = tokio::join!(drain(&mut first, 0), drain(&mut second, 50));
     assert_eq!((of_first.len(), of_second.len()), (0, 50));
     until("the second client is the holder", async || {
         says(&node, "consumer info jobs one").contains("held by second, at ")
@@ -110,6 +108,6 @@ async fn exclusive_consumer_can_be_released() {
     .await;
     second.close().await.unwrap();
     publish(&client, 100..110).await;
-    assert_eq!(drain(&mut first, 3 * QUIET).await.len(), 10);
+    assert_eq!(drain(&mut first, 10).await.len(), 10);
     first.close().await.unwrap();
 }

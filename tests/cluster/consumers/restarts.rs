@@ -103,9 +103,12 @@ async fn consume_through_restarts(options: Options, end: impl AsyncFn(&mut Node)
         }
     });
     for victim in 0..3 {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        until("the workers make progress", async || {
+            seen.lock().confirmed.len() >= 75 * (victim + 1)
+        })
+        .await;
         end(&mut cluster[victim]).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.wait().new_leader("jobs", victim).await;
         cluster.nodes[victim].restart().await;
         cluster.wait().healthy().await;
     }

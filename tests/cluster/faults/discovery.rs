@@ -6,8 +6,8 @@ use std::process::Command;
 use mainstem::client::ApiKey;
 use serde_json::Value;
 
-use super::namespaces::{ip, skip};
-use crate::harness::{Node, Options, binary, until};
+use super::namespaces::ip;
+use crate::harness::{Node, Options, binary, skip, until};
 
 const HOSTS: usize = 5;
 const TOKEN: &str = "a token of the test's own, long enough for discovery";
@@ -138,7 +138,7 @@ fn uses_mdns(node: &Node) -> bool {
 async fn nodes_find_each_other_and_form_one_cluster() {
     let lan = match Lan::new() {
         Ok(lan) => lan,
-        Err(why) => return skip("nodes_find_each_other_and_form_one_cluster", &why),
+        Err(why) => return skip(&format!("cannot create network namespaces: {why}")),
     };
     let founding = "--discovery mdns --bootstrap-expect 3";
 

@@ -8,14 +8,8 @@ use std::time::Duration;
 use super::random::{name_of, streams};
 use super::verify;
 use crate::harness::cluster::Place;
-use crate::harness::{Cluster, Crowd, History, Node, Options, seed, setting};
-
-/// Reports that a test cannot create network namespaces. Fails the test if `MAINSTEM_REQUIRE_TOOLS` is 1.
-pub(super) fn skip(test: &str, why: &str) {
-    let is_required = setting("MAINSTEM_REQUIRE_TOOLS", 0) == 1;
-    assert!(!is_required, "cannot create network namespaces: {why}");
-    eprintln!("SKIPPED {test}: cannot create network namespaces: {why}");
-}
+use crate::harness::ports::ReservedPort;
+use crate::harness::{Cluster, Crowd, History, Node, Options, seed, skip};
 
 pub(super) fn ip(line: &str) -> Result<(), String> {
     let out = Command::new("ip")
@@ -31,15 +25,14 @@ pub(super) fn ip(line: &str) -> Result<(), String> {
 
 /// The test's namespaces and bridges, which are deleted on drop.
 struct Networks {
-    /// Makes all names unique to this process.
-    id: u32,
+    /// Distinguishes the names and subnets of concurrent runs.
+    id: u16,
     nodes: usize,
 }
 
 impl Networks {
     /// Fails with the reason if namespaces cannot be created.
-    fn new(nodes: usize) -> Result<Self, String> {
-        let id = std::process::id() % 10_000;
+    fn new(id: u16, nodes: usize) -> Result<Self, String> {
         // Clean up after any earlier run with the same id.
         drop(Self { id, nodes });
         let networks = Self { id, nodes };
@@ -121,6 +114,8 @@ impl Networks {
 impl Drop for Networks {
     fn drop(&mut self) {
         for i in 0..self.nodes {
+            // Deleting the namespace would free the name of this link only later.
+            let _ = ip(&format!("link del msc{}n{i}", self.id));
             let _ = ip(&format!("netns del {}", self.namespace(i)));
         }
         let _ = ip(&format!("netns del {}", self.hub()));
@@ -131,9 +126,11 @@ impl Drop for Networks {
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_networks_lose_nothing() {
     let seed = seed("cut_networks_lose_nothing");
-    let networks = match Networks::new(3) {
+    // The port serves as a lock on one of the 250 subnets.
+    let lock = ReservedPort::consecutive(9_500..9_750, 1);
+    let networks = match Networks::new(lock[0].address().port(), 3) {
         Ok(networks) => networks,
-        Err(why) => return skip("cut_networks_lose_nothing", &why),
+        Err(why) => return skip(&format!("cannot create network namespaces: {why}")),
     };
     let token = Node::new("token", Options::plain());
     let file = token.place().join("token");

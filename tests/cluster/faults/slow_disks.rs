@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use mainstem::client::{Client, ClientConfig, Message, Start};
 
-use crate::harness::{Cluster, Options};
+use crate::harness::{Cluster, Options, random_bytes};
 use crate::membership::operations::create_replicated;
 
 /// Followers keep responding during an fsync, so the leader keeps its leadership and serves reads.
@@ -98,7 +98,7 @@ async fn hung_state_disk_triggers_a_leadership_transfer() {
     cluster[leader].faults("sync-delay-us 600000000 /state/");
     let publisher = client.publisher("s").open().await.unwrap();
     for sequence in 1..=40 {
-        let payload: Vec<u8> = (0..1 << 16).flat_map(|_| rand::random::<[u8; 8]>()).collect();
+        let payload = random_bytes(512 << 10);
         let ack = publisher.publish(&Message::new("s", payload)).await.unwrap().await;
         assert_eq!(
             ack.expect("the publish must wait instead of failing").sequence,
@@ -118,9 +118,7 @@ async fn hung_payload_file_of_the_leader_does_not_stop_acks() {
     cluster.wait().settled().await;
     let leader = cluster.wait().leader("s").await;
     let publisher = client.publisher("s").open().await.unwrap();
-    let payloads: Vec<Vec<u8>> = (0..20)
-        .map(|_| (0..PAYLOAD_BYTES).map(|_| rand::random()).collect())
-        .collect();
+    let payloads: Vec<Vec<u8>> = (0..20).map(|_| random_bytes(PAYLOAD_BYTES)).collect();
     for (n, payload) in payloads.iter().enumerate() {
         if n == 10 {
             let written = cluster[leader].metric("storage_state_write_bytes_total").await;

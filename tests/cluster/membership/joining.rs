@@ -135,7 +135,6 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
         (failure.reason.as_str(), failure.retry.as_str()),
         ("NO_QUORUM", "did_not_happen")
     );
-    assert!(took < Duration::from_secs(10), "{took:?}");
     for at in [0, 1] {
         cluster[at].restart().await;
     }

@@ -1,7 +1,6 @@
 //! Operator-facing behaviour: lag reports, health checks, metrics, zones and tags, peer certificates, advertised
 //! addresses and cluster versions.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -13,6 +12,8 @@ use mainstem::machine::CLUSTER_VERSION;
 use mainstem::wire::internal as pb;
 
 use crate::harness::net::Link;
+use crate::harness::net::own_address;
+use crate::harness::ports::ReservedPort;
 use crate::harness::{Cluster, Node, Options, cli, until};
 
 fn client(addresses: &[String]) -> Client {
@@ -293,14 +294,11 @@ async fn zones_and_tags_are_honoured() {
     assert_eq!(refused.reason, "NOT_ENOUGH_NODES", "{refused}");
 }
 
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 /// A node can join through any of several addresses, and is contacted at its advertised address.
 #[tokio::test(flavor = "multi_thread")]
 async fn join_lists_and_advertised_addresses() {
-    let first = free_port();
+    let reserved = [(); 3].map(|()| ReservedPort::any());
+    let [first, dead, port] = reserved.each_ref().map(|port| port.address().port());
     let advertised = format!("localhost:{first}");
     let options = Options::plain()
         .flag("--name", "node-1")
@@ -312,13 +310,11 @@ async fn join_lists_and_advertised_addresses() {
     member.ready().await;
     let info = client(&[member.client_addr()]).server_info().await.unwrap();
     assert_eq!(info.nodes[0].client_address, advertised);
-    let dead = free_port();
     let peers = format!("127.0.0.1:{dead},{}", member.peer_addr());
     let mut joiner = Node::new(
         "joiner",
         Options::plain().flag("--name", "node-2").flag("--join", &peers),
     );
-    let port = free_port();
     joiner.set_peer_listen(&format!("127.0.0.1:{port}"));
     joiner.options = joiner
         .options
@@ -487,7 +483,7 @@ async fn newer_node_waits_for_the_others_to_upgrade() {
             node: pb::JoinNode {
                 name: "later".into(),
                 incarnation: 1,
-                peer_address: format!("127.0.0.1:{}", free_port()),
+                peer_address: own_address(),
                 cluster_version_max: CLUSTER_VERSION + 1,
                 ..pb::JoinNode::default()
             },

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use mainstem::client::proto::StreamSpec;
 use mainstem::client::{Client, ClientConfig, Message};
 
-use crate::harness::{Cluster, Options, cli, until};
+use crate::harness::{Cluster, Options, TIMEOUT, cli, until};
 
 /// Runs a CLI command, and returns whether it succeeded and its stderr.
 async fn run(server: &str, line: &str) -> (bool, String) {
@@ -82,7 +82,7 @@ async fn streams_shrinking_during_a_crash_stay_available() {
             let subject = format!("s{n}");
             tokio::time::sleep(Duration::from_secs(12).saturating_sub(killed.elapsed())).await;
             let sent = client.publish(&subject, vec![Message::new(&subject, b"x".to_vec())], None);
-            (n, tokio::time::timeout(Duration::from_secs(12), sent).await)
+            (n, tokio::time::timeout(TIMEOUT, sent).await)
         }
     });
     let (published, waited) = tokio::join!(join_all(publishes), join_all(waits));

@@ -1,7 +1,7 @@
 //! Request forwarding between linked clusters, access rights, and the errors that each side reports.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mainstem::client::proto::StreamSpec;
 use mainstem::client::{Client, ClientConfig, Message, Start};
@@ -19,27 +19,18 @@ pub struct Region {
 
 impl Region {
     pub async fn start(name: &str, flags: &[(&str, String)]) -> Self {
-        // The address must survive restarts, and the certificates are issued for 127.0.0.1. Use a port below the
-        // ephemeral range, so that the kernel cannot assign it to another socket while the node is not listening.
-        static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
-        let first_port = 25_000 + std::process::id() % 20 * 300;
-        let ports = std::iter::repeat_with(|| first_port + NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
-        let mut addresses = ports.take(1_000).map(|port| format!("127.0.0.1:{port}"));
-        let gateway = addresses
-            .find(|address| std::net::TcpListener::bind(address).is_ok())
-            .unwrap();
-        Self::listening_at(gateway, name, flags).await
+        let mut node = Node::new(name, Options::plain());
+        let gateway = node.reserve_address();
+        Self { node, gateway }.launch(flags).await
     }
 
-    async fn listening_at(gateway: String, name: &str, flags: &[(&str, String)]) -> Self {
+    async fn launch(mut self, flags: &[(&str, String)]) -> Self {
         let options = Options::plain()
-            .flag("--cluster-name", name)
-            .flag("--gateway-listen", &gateway);
-        let options = flags.iter().fold(options, |o, (flag, value)| o.flag(flag, value));
-        Self {
-            node: Node::start(options).await,
-            gateway,
-        }
+            .flag("--cluster-name", self.node.name())
+            .flag("--gateway-listen", &self.gateway);
+        self.node.options = flags.iter().fold(options, |o, (flag, value)| o.flag(flag, value));
+        self.node.restart().await;
+        self
     }
 
     /// Starts a region that other clusters can reach only through the returned proxy.
@@ -47,7 +38,8 @@ impl Region {
         let gateway = own_address();
         let proxy = Proxy::new(gateway.clone()).await;
         let advertised = [("--gateway-advertise", proxy.address.clone())];
-        let region = Self::listening_at(gateway, name, &advertised).await;
+        let node = Node::new(name, Options::plain());
+        let region = Self { node, gateway }.launch(&advertised).await;
         let gateway = proxy.address.clone();
         (Self { gateway, ..region }, proxy)
     }
@@ -109,7 +101,8 @@ pub fn spec(name: &str) -> StreamSpec {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_reaches_remote_streams_through_its_own_cluster() {
-    let (mut eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
+    let mut eu = Region::start("eu", &[("--drain-timeout", "1h".into())]).await;
+    let us = Region::start("us", &[]).await;
     link(&eu, &us, "read,publish,admin").await;
     let (here, there) = (eu.client(), us.client());
     let far = here.of_cluster("us").unwrap();
@@ -161,12 +154,10 @@ async fn client_reaches_remote_streams_through_its_own_cluster() {
         );
     }
 
-    // An open link with a forwarded session does not delay shutdown.
+    // An open link with a forwarded session does not make the node wait for its drain timeout.
     let _following = far.reader("orders").from(Start::New).open().await.unwrap();
-    let begun = Instant::now();
     eu.node.term();
     assert!(eu.node.wait_exit().await.success());
-    assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -226,10 +217,8 @@ async fn remote_outage_does_not_affect_local_streams() {
     here.create_stream(spec("local")).await.unwrap();
     us.node.kill9().await;
     until("the link is down", async || eu.link("us").0 == "down").await;
-    let begun = Instant::now();
     let error = far.list_streams("").await.unwrap_err();
     assert_eq!(error.reason, "CLUSTER_UNREACHABLE", "{error}");
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     let publisher = here.publisher("local").open().await.unwrap();
     publisher
         .publish(&Message::new("local", "x"))

@@ -221,7 +221,7 @@ async fn publish(history: &History, node: &Node, stream: &str, count: usize) -> 
 /// Publishes incompressible data in messages of 256 KiB.
 async fn publish_bulk(node: &Node, stream: &str, mebibytes: usize) {
     let mut payload = vec![0; 256 << 10];
-    rand::rng().fill_bytes(&mut payload);
+    crate::harness::rng().fill_bytes(&mut payload);
     let message = message_of(&Record::new(stream, payload));
     let api = node.api().await;
     for _ in 0..mebibytes * 4 {

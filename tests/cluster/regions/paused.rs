@@ -37,25 +37,18 @@ fn local_calls(node: &Node, new_stream: &str) -> Duration {
 
 /// Partitions eu, lets it accept messages that are not mirrored, and pauses it.
 ///
-/// Also checks that local calls in us do not wait for eu while the link still appears to be up. That check is retried,
-/// because a loaded machine can slow any single call.
+/// Also checks that local calls in us do not wait for eu while the link still appears to be up.
 async fn lose(eu: &Node, us: &Node, wan: &Wan) {
-    let mut slowest = Vec::new();
-    for attempt in 0..3 {
-        links_are(us, LinkState::Up).await;
-        follows(us, eu, ORDERS).await;
-        wan.set(Flow::Held);
-        grows(eu, ORDERS).await;
-        eu.pause();
-        let took = local_calls(us, &format!("new-{attempt}"));
-        if took < LOCAL_CALL_LIMIT {
-            return;
-        }
-        slowest.push(took);
-        eu.resume();
-        wan.set(Flow::Open);
-    }
-    panic!("local calls wait for the paused region: {slowest:?}");
+    links_are(us, LinkState::Up).await;
+    follows(us, eu, ORDERS).await;
+    wan.set(Flow::Held);
+    grows(eu, ORDERS).await;
+    eu.pause();
+    let took = local_calls(us, "new");
+    assert!(
+        took < LOCAL_CALL_LIMIT,
+        "a local call waited for the paused region: {took:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

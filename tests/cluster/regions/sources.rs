@@ -129,8 +129,13 @@ async fn mutual_sources_do_not_loop() {
     publish(&eu, "b", 0, 7).await;
     assert_eq!(wait_for(&eu, "a", 12).await.len(), 12);
     assert_eq!(wait_for(&eu, "b", 12).await.len(), 12);
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    assert_eq!(read(&eu, "a").await.len(), 12);
+    // Sources are copied in order, so a message that looped would arrive before this one.
+    publish(&eu, "b", 7, 1).await;
+    until("the last message is copied", async || {
+        read(&eu, "a").await.iter().any(|(_, payload)| payload == "7")
+    })
+    .await;
+    assert_eq!(read(&eu, "a").await.len(), 13);
     let said = eu.says("stream edit a --source a");
     assert!(said.contains("its own source"), "{said}");
 }

@@ -24,10 +24,10 @@ fn account(n: usize) -> String {
 /// Transfers money between random accounts until `ended` is set. Each transfer is conditional on the balances that it
 /// read.
 async fn transfer(client: Client, ended: Arc<AtomicBool>) -> u64 {
-    let mut done = 0;
+    let (mut done, mut rng) = (0, crate::harness::rng());
     while !ended.load(Ordering::Relaxed) {
-        let from = rand::rng().random_range(0..ACCOUNTS);
-        let to = (from + rand::rng().random_range(1..ACCOUNTS)) % ACCOUNTS;
+        let from = rng.random_range(0..ACCOUNTS);
+        let to = (from + rng.random_range(1..ACCOUNTS)) % ACCOUNTS;
         let mut expect = Expectations::new();
         let mut messages = Vec::new();
         for (place, sum) in [(from, -1), (to, 1)] {

@@ -298,13 +298,13 @@ async fn lock_passes_on_when_its_holder_dies() {
     holder.wait().unwrap();
     let next = bucket.lock("nightly", wait).await.unwrap();
     assert!(next.token() > first && next.is_held());
-    drop(next);
-    let again = bucket.lock("nightly", wait);
-    let again = tokio::time::timeout(wait / 2, again)
-        .await
-        .expect("dropping the lock releases it immediately");
-    again.unwrap().release().await.unwrap();
+    next.release().await.unwrap();
     assert!(bucket.get("nightly").await.unwrap().is_none());
+    drop(bucket.lock("nightly", Duration::from_secs(3_600)).await.unwrap());
+    until("dropping the lock releases it", async || {
+        bucket.get("nightly").await.unwrap().is_none()
+    })
+    .await;
 }
 
 /// A get may come from the cache of last values, whereas a key's history is always read from storage.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstem::client::proto::{self, DiscardPolicy, Limits, StreamSpec};
 use mainstem::client::{Client, ClientConfig, ClientError, Message, Purge, RetryClass};
 
-use crate::harness::{Cluster, Node, Options};
+use crate::harness::{Cluster, Node, Options, until};
 
 fn client_of(address: String) -> Client {
     Client::new(ClientConfig::new(vec![address])).unwrap()
@@ -46,7 +46,7 @@ async fn sealed_stream_never_changes() {
     clients[0].create_stream(spec).await.unwrap();
     let writers = (0..6).map(|n| tokio::spawn(fill(clients[n % 3].clone(), format!("s.{n}"))));
     let writers: Vec<_> = writers.collect();
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    until("messages are stored", async || messages(&clients[0]).await >= 30).await;
     let seal = |sealed| StreamSpec {
         name: "s".into(),
         sealed,

@@ -238,7 +238,7 @@ async fn schedules_from_the_command_line() {
 
     says("pub jobs one --delay 300ms");
     says("pub jobs two --at 2020-01-01T00:00:00Z");
-    says("pub jobs old --subject jobs.report --delay 1s --target jobs.run");
+    says("pub jobs old --subject jobs.report --delay 1h --target jobs.run");
     says("pub jobs new --subject jobs.report --delay 1s --target jobs.run");
     says("pub jobs tick --subject jobs.clock --every 1s --target jobs.ticks");
     until("all are delivered", async || {

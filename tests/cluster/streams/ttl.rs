@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mainstem::client::proto::Consistency;
 use mainstem::client::{BucketSettings, Client, ClientConfig, Start};
 
-use crate::harness::{Cluster, Node, Options, until};
+use crate::harness::{Cluster, Node, Options, receive_timeout, until};
 
 fn client_of(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
@@ -51,12 +51,11 @@ async fn keys_expire_on_all_replicas_across_crashes() {
     let leader = cluster.wait().leader("KV_state").await;
     cluster.kill(leader).await;
     // Keep the node offline while the keys expire.
-    tokio::time::sleep(ttl).await;
-    cluster.nodes[leader].restart().await;
     until("the expired keys are deleted", async || {
         client.bucket("state").keys().await.is_ok_and(|keys| keys.len() == 11)
     })
     .await;
+    cluster.nodes[leader].restart().await;
     cluster.wait().healthy().await;
     let expected = read_replica(&cluster.addresses()[0], "KV_state").await;
     assert_eq!(expected.len(), 30, "11 values and 19 markers");
@@ -68,7 +67,7 @@ async fn keys_expire_on_all_replicas_across_crashes() {
     }
     // The watcher sees each expiry exactly once.
     let mut ended: BTreeMap<String, u32> = BTreeMap::new();
-    while let Ok(Ok(Some(entry))) = tokio::time::timeout(Duration::from_secs(2), watch.next()).await {
+    while let Ok(Ok(Some(entry))) = tokio::time::timeout(receive_timeout(ended.len(), 19), watch.next()).await {
         if entry.value.is_none() {
             *ended.entry(entry.key).or_default() += 1;
         }

@@ -12,22 +12,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Builds the library and returns its path. `cargo test` does not rebuild a `cdylib`.
+/// Returns the path of the library, which Cargo builds beside this test.
 fn library() -> PathBuf {
-    static BUILT: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
-    BUILT
-        .get_or_init(|| {
-            let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-            let mut build = Command::new(cargo);
-            build.args(["build", "--quiet", "--locked", "-p", "mainstem-faults"]);
-            if !cfg!(debug_assertions) {
-                build.arg("--release");
-            }
-            assert!(build.status().unwrap().success());
-            let exe = std::env::current_exe().unwrap();
-            exe.parent().unwrap().parent().unwrap().join("libmainstem_faults.so")
-        })
-        .clone()
+    let path = std::env::current_exe().unwrap().with_file_name("libmainstem_faults.so");
+    assert!(path.exists(), "{} does not exist", path.display());
+    path
 }
 
 /// Runs this test binary as a child process in the given role, with the library preloaded.

@@ -1,5 +1,5 @@
-//! A cluster of server processes. The first node bootstraps the cluster and the others join it. The operating system
-//! assigns the ports, and a restarted node keeps its peer port.
+//! A cluster of server processes. The first node bootstraps the cluster and the others join it. Each node reserves
+//! its ports, and a restarted node keeps its peer port.
 //!
 //! [`Cluster::networked`] puts a proxy in front of each node's peer listener, so that nodes can be partitioned from
 //! each other while clients can still reach them. It also keeps client addresses stable across restarts.
@@ -11,6 +11,7 @@ use mainstem_client::wire::v1;
 
 use super::net::{Flow, Link, Net, own_address};
 use super::node::{Node, Options};
+use super::ports::ANY_PORT;
 use super::until;
 
 pub struct Cluster {
@@ -163,7 +164,7 @@ impl Cluster {
     /// Assigns a node's addresses according to the topology.
     async fn wire(&mut self, node: &mut Node) {
         match &mut self.net {
-            Topology::Direct => node.set_peer_listen("127.0.0.1:0"),
+            Topology::Direct => node.set_peer_listen(ANY_PORT),
             Topology::Proxies { net, addresses } => {
                 let peer = own_address();
                 let proxy = net.add(peer.clone(), node.pid_cell()).await;
@@ -194,7 +195,7 @@ impl Cluster {
         let number = self.nodes.len();
         let options = with_peers(&self.options, number).flag("--join", &self.peer_address(through));
         let mut node = Node::new(&format!("node {number}"), options);
-        node.set_peer_listen("127.0.0.1:0");
+        node.set_peer_listen(ANY_PORT);
         node
     }
 
@@ -411,6 +412,11 @@ impl Wait<'_> {
         })
         .await;
         found.expect("a leader")
+    }
+
+    /// Waits until the first shard of a stream has a leader other than node `old`.
+    pub async fn new_leader(self, stream: &str, old: usize) {
+        until("another node leads", async || self.0.wait().leader(stream).await != old).await;
     }
 
     /// Waits until the cluster is healthy and the planner has no pending actions, such as rebalancing the leaders of a

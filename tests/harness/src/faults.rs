@@ -1,29 +1,17 @@
-//! Builds the fault injection library and sends commands to it.
+//! Locates the fault injection library and sends commands to it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// Returns the path of the library, building it if necessary. `MAINSTEM_FAULTS_LIB` overrides the path.
-pub fn library() -> &'static Path {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| {
-        if let Some(path) = std::env::var_os("MAINSTEM_FAULTS_LIB") {
-            return path.into();
-        }
-        let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let mut build = Command::new(cargo);
-        build.args(["build", "--quiet", "--locked", "-p", "mainstem-faults"]);
-        if !cfg!(debug_assertions) {
-            build.arg("--release");
-        }
-        let built = build.status().expect("cargo can be run");
-        assert!(built.success(), "the preload library does not build");
-        crate::binary().with_file_name("libmainstem_faults.so")
-    })
+/// Returns the path of the library, which Cargo builds as a dependency of the tests. `MAINSTEM_FAULTS_LIB` overrides it.
+pub fn library() -> PathBuf {
+    let built = || std::env::current_exe().unwrap().with_file_name("libmainstem_faults.so");
+    let path = std::env::var_os("MAINSTEM_FAULTS_LIB").map_or_else(built, PathBuf::from);
+    // The dynamic loader would ignore a missing library.
+    assert!(path.exists(), "{} does not exist", path.display());
+    path
 }
 
 /// Sends a command to a server's fault library and returns the response, or `None` if the server died first. The

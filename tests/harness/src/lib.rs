@@ -18,6 +18,7 @@ pub mod load;
 pub mod messages;
 pub mod net;
 pub mod node;
+pub mod ports;
 pub mod retained;
 pub mod traffic;
 
@@ -29,8 +30,13 @@ pub use history::History;
 pub use load::{Load, Producer, Unary};
 pub use node::{Node, Options};
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
 
 /// Default timeout for any step of a test. It is generous because the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,15 +53,35 @@ pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(default)
 }
 
-/// Returns the seed for a randomized test, from `SEED` or the current time. Prints it so that a failure can be
+const DEFAULT_SEED: u64 = 1;
+
+/// Returns the seed for a randomized test, which is fixed unless `SEED` is set. Prints it so that a failure can be
 /// reproduced.
 pub fn seed(test: &str) -> u64 {
-    let now = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .unwrap();
-    let seed = setting("SEED", now.as_micros() as u64 % 1_000_000_000);
+    let seed = setting("SEED", DEFAULT_SEED);
     println!("{test}: SEED={seed}");
     seed
+}
+
+/// Returns a generator that derives from the seed. Each call returns a different one.
+pub fn rng() -> StdRng {
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+    StdRng::seed_from_u64(setting("SEED", DEFAULT_SEED) ^ (CALLS.fetch_add(1, Ordering::Relaxed) << 32))
+}
+
+/// Returns an incompressible payload.
+pub fn random_bytes(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    rng().fill_bytes(&mut bytes);
+    bytes
+}
+
+/// Reports that a test cannot run on this machine. Fails the test if `MAINSTEM_REQUIRE_TOOLS` is 1.
+pub fn skip(reason: &str) {
+    assert!(setting("MAINSTEM_REQUIRE_TOOLS", 0) != 1, "{reason}");
+    // `cargo test` would capture `eprintln!`. The current line may already hold the name of the test.
+    let line = format!("\nSKIPPED: {reason}\n");
+    std::io::stderr().write_all(line.as_bytes()).unwrap();
 }
 
 /// Polls until `condition` holds. Panics with `what` after [`TIMEOUT`].
@@ -67,6 +93,16 @@ pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
             "timed out after {TIMEOUT:?} waiting until: {what}"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Returns how long to wait for another message: [`TIMEOUT`] until all expected messages have arrived, and then briefly,
+/// to detect surplus ones.
+pub fn receive_timeout(received: usize, expected: usize) -> Duration {
+    if received < expected {
+        TIMEOUT
+    } else {
+        Duration::from_secs(1)
     }
 }
 

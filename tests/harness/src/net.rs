@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rand::Rng as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -205,6 +206,7 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Rece
     let mut gate = link.clone();
     let take = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
+        let mut rng = crate::rng();
         let mut last = Instant::now();
         while let Ok(n) = from.read(&mut buffer).await {
             if n == 0 {
@@ -214,7 +216,7 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Rece
             if let Some(rate) = now.bytes_per_second {
                 tokio::time::sleep(Duration::from_secs_f64(n as f64 / f64::from(rate))).await;
             }
-            let again = rand::random_bool(now.loss.clamp(0.0, 1.0));
+            let again = rng.random_bool(now.loss.clamp(0.0, 1.0));
             let at = Instant::now() + now.delay + if again { RETRANSMIT_DELAY } else { Duration::ZERO };
             // TCP preserves order, so later chunks wait for a retransmitted one.
             last = last.max(at);

@@ -12,6 +12,7 @@ use mainstem_client::ApiKey;
 use tempfile::TempDir;
 
 use super::api::Api;
+use super::ports::{ANY_PORT, ReservedPort};
 use super::{TIMEOUT, cli, faults};
 
 /// Options for starting a node.
@@ -109,6 +110,8 @@ pub struct Node {
     child: Option<Child>,
     starts: u32,
     ports: Option<Ports>,
+    /// The ports of all runs, because clients and peers may still use an earlier address.
+    reserved: Vec<ReservedPort>,
     /// How long the last start took until the node was ready.
     pub ready_in: Duration,
 }
@@ -145,6 +148,7 @@ impl Node {
             child: None,
             starts: 0,
             ports: None,
+            reserved: Vec::new(),
             ready_in: Duration::ZERO,
         }
     }
@@ -174,6 +178,32 @@ impl Node {
         self.place.path().join(format!("log-{}", self.starts))
     }
 
+    /// Returns a new address on 127.0.0.1 that no other test can get until this node is dropped.
+    pub fn reserve_address(&mut self) -> String {
+        let port = ReservedPort::any();
+        let address = port.address().to_string();
+        self.reserved.push(port);
+        address
+    }
+
+    /// Returns the listen addresses and extra flags for the next start, with a reserved address for each [`ANY_PORT`].
+    fn arguments(&mut self) -> Vec<String> {
+        let client = self.client.as_deref().unwrap_or(ANY_PORT);
+        let mut arguments: Vec<String> = ["--listen", client]
+            .into_iter()
+            .chain(self.peer.iter().flat_map(|peer| ["--peer-listen", peer]))
+            .map(str::to_owned)
+            .chain(self.options.flags.clone())
+            .collect();
+        // A network namespace has its own ports.
+        if self.options.namespace.is_none() {
+            for argument in arguments.iter_mut().filter(|argument| *argument == ANY_PORT) {
+                *argument = self.reserve_address();
+            }
+        }
+        arguments
+    }
+
     /// Starts the process and does not wait for it.
     pub fn launch(&mut self) {
         assert!(self.child.is_none(), "{} is already running", self.name);
@@ -196,11 +226,9 @@ impl Node {
         c.arg("server")
             .arg("--data-dir")
             .arg(&self.data)
-            .args(["--listen", self.client.as_deref().unwrap_or("127.0.0.1:0")])
-            .args(["--monitor-listen", "127.0.0.1:0", "--ports-file"])
+            .args(["--monitor-listen", ANY_PORT, "--ports-file"])
             .arg(self.ports_file())
-            .args(self.peer.iter().flat_map(|peer| ["--peer-listen", peer]))
-            .args(&self.options.flags)
+            .args(self.arguments())
             .envs(self.options.env.iter().map(|(k, v)| (k, v)))
             .env("RUST_BACKTRACE", "1")
             .stdin(Stdio::null())

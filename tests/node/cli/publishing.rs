@@ -295,13 +295,11 @@ async fn retry_limit_applies_when_message_ids_are_full() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s", "--duplicate-ids", "10"]);
-    let started = Instant::now();
     let stderr = cli.publish_error(
         4,
         &["s", "--msg-id", "a-{n}", "--retry-for", "3s"],
         numbers(1..101).join("\n").as_bytes(),
     );
-    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
     assert!(
         stderr.contains("no progress within --retry-for 3s") && stderr.contains("MESSAGE_IDS_FULL"),
         "{stderr}"

@@ -4,27 +4,27 @@
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 
 use mainstem::client::proto::{Limits, StreamSpec};
 use mainstem::client::{Client, Codec, Message};
 
-use crate::harness::{Cluster, Node, Options, until};
+use crate::harness::{Cluster, Node, Options, skip, until};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/python");
 
 /// Returns a Python interpreter with grpcio. If there is none, prints the reason and returns `None`.
 fn python() -> Option<PathBuf> {
     make_python()
-        .inspect_err(|why| println!("skipped: no Python with grpcio: {why}"))
+        .inspect_err(|why| skip(&format!("no Python with grpcio: {why}")))
         .ok()
 }
 
 /// Creates the virtual environment unless it is up to date.
 fn make_python() -> Result<PathBuf, String> {
-    static MAKING: Mutex<()> = Mutex::new(());
-    let _one_at_a_time = MAKING.lock().unwrap();
     let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-example");
+    // Tests in other processes share the environment.
+    let lock = std::fs::File::create(venv.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
     let python = venv.join("bin/python");
     let ready = venv.join("ready");
     let file = format!("{EXAMPLE}/requirements.txt");
