@@ -1,27 +1,16 @@
 #!/usr/bin/env bash
-# Lints all Python code in the repository, and tests the client's wheel against a server. Arguments are passed to pytest.
-# Without arguments, it also tests the commands and programs in the manual. With --lint, it runs no tests.
-#
-# MAINSTEM_PROGRAM is the server binary. The default is the output of `make build`, or else `mainstem` on the PATH.
+# Checks that the generated code is current, lints all Python code, and checks the types of the code that is not a test.
 set -euo pipefail
 cd "$(dirname "$0")"
 
-built=${CARGO_TARGET_DIR:-$HOME/.cache/mainstem/target}/release/mainstem
-if [[ -z ${MAINSTEM_PROGRAM:-} && -x $built ]]; then
-  export MAINSTEM_PROGRAM=$built
+if [[ $# != 0 && $* != --lint ]]; then
+  echo 'check.sh only lints; to run tests, use `src/python/venv.sh pytest`' >&2
+  exit 2
 fi
 
-./generate.sh --check
-
-root=../..
-./venv.sh ruff check --config pyproject.toml . "$root"/{bench,deploy,docs,tests}
-./venv.sh ruff format --config pyproject.toml --check . "$root"/{bench,deploy,docs,tests}
-./venv.sh mypy
-# One run for each directory, because several of them have a module named `conftest`.
-find "$root"/{deploy,tests} -name '*.py' -printf '%h\n' | sort -u | xargs -n 1 ./venv.sh mypy
-[[ ${1:-} != --lint ]] || exit 0
-
-./venv.sh pytest "$@"
-if (($# == 0)); then
-  ./venv.sh pytest "$root/tests/manual"
-fi
+status=0
+./generate.sh --check || status=1
+./venv.sh --all ruff check --config pyproject.toml . ../../{bench,deploy,docs,tests} || status=1
+./venv.sh --all ruff format --config pyproject.toml --check . ../../{bench,deploy,docs,tests} || status=1
+./venv.sh --all mypy || status=1
+exit $status

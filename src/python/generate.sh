@@ -5,22 +5,34 @@
 set -euo pipefail
 cd "$(dirname "$0")"
 
-python=${PYTHON:-python3}
-tools=(grpcio-tools==1.62.3 "setuptools<80")
-venv=${XDG_CACHE_HOME:-$HOME/.cache}/mainstem/python/generate
+source ./environment.sh
+
 out=mainstem
 if [[ ${1:-} == --check ]]; then
   out=$(mktemp -d)
   trap 'rm -rf "$out"' EXIT
 fi
 
-if ! "$venv/bin/python" -c 'import grpc_tools' 2>/dev/null; then
-  "$python" -m venv "$venv"
-  "$venv/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: "${tools[@]}" || {
-    echo "${tools[0]} is not available for $("$python" --version): set PYTHON to a Python from 3.8 to 3.12" >&2
-    exit 1
-  }
+# That protoc has no wheel for Python 3.13 or later, so another installed interpreter may be needed.
+find_python() {
+  local candidate
+  for candidate in "${PYTHON:-python3}" python3.{12,11,10} /usr/bin/python3; do
+    if "$candidate" -ISc 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 13))' 2>/dev/null; then
+      PYTHON=$candidate
+      return 0
+    fi
+  done
+  return 1
+}
+
+if ! find_python; then
+  echo 'the code generator needs Python 3.10, 3.11 or 3.12: install one, or set PYTHON' >&2
+  [[ ${1:-} == --check && -z ${MAINSTEM_REQUIRE_TOOLS:-} ]] || exit 1
+  echo 'skipped the check of the generated code' >&2
+  exit 0
 fi
+select_environment generate
+prepare generate
 
 generated=$(mktemp -d)
 # Generate all public files and their stubs, because this package shadows any `mainstem.v1` that a program generates.

@@ -1,30 +1,42 @@
 #!/usr/bin/env bash
-# Runs a tool from the virtual environment of all Python tests, which contains the client's wheel and the test tools.
-# The environment is updated first if the client or the requirements have changed.
+# Runs a tool from a virtual environment with locked packages, after updating the environment if necessary. Concurrent calls
+# are safe. PYTHON selects the interpreter.
 #
-#   src/python/venv.sh pytest tests/manual
+#   venv.sh TOOL [ARGUMENT..]              with the client's wheel, its codecs, pytest and nats-py
+#   venv.sh --all TOOL [ARGUMENT..]        adds the linters and the tools of the other test suites
+#   venv.sh --bin                          prints the bin directory of that environment, and installs nothing
+#   venv.sh --examples TOOL [ARGUMENT..]   in a separate environment for docs/examples/python, without the client
 set -euo pipefail
+source "$(dirname "$0")/environment.sh"
 
-tool=${1:?usage: venv.sh TOOL [ARGUMENT..]}
-shift
-here=$(dirname "$0")
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/mainstem/python
-bin=$cache/check/bin
-stamp=$cache/check/installed
+name=tools groups=(test)
+case ${1:-} in
+--all) groups+=(all) && shift ;;
+--examples) name=examples groups=(examples) && shift ;;
+esac
+select_environment "$name"
+case ${1:-} in
+--bin) exec echo "$venv/bin" ;;
+'' | -*)
+  echo 'usage: venv.sh [--all | --examples] TOOL [ARGUMENT..], or venv.sh --bin' >&2
+  exit 2
+  ;;
+esac
 
-update() {
-  local inputs wheel
-  inputs=$(cd "$here" && find mainstem pyproject.toml requirements-test.txt -type f ! -name '*.pyc' -exec cksum {} + | sort | cksum)
-  [[ ! -f $stamp || $(<"$stamp") != "$inputs" ]] || return 0
-  wheel=$("$here/wheel.sh" "$cache/wheel")
-  "$bin/pip" --quiet --disable-pip-version-check install "${wheel}[dev]" --requirement "$here/requirements-test.txt"
-  "$bin/pip" --quiet --disable-pip-version-check install --force-reinstall --no-deps "$wheel"
-  echo "$inputs" >"$stamp"
+client_checksum() (
+  cd "$here"
+  {
+    grep '^version = ' "$root/Cargo.toml"
+    find "${client_sources[@]}" -name __pycache__ -prune -o -type f -exec cksum {} +
+  } | LC_ALL=C sort | cksum
+)
+
+install_client() {
+  local wheel
+  wheel=$(build_wheel "$venv/wheel")
+  pip_install --force-reinstall "$wheel"
 }
 
-mkdir -p "$cache"
-{
-  flock 9
-  update
-} 9>"$cache/lock" >&2
-exec "$bin/$tool" "$@"
+prepare "${groups[@]}"
+[[ $name != tools ]] || once client "$(client_checksum)" install_client
+exec "$venv/bin/$1" "${@:2}"

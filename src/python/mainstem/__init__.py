@@ -3,6 +3,8 @@
 `Client` is blocking. `mainstem.aio.Client` has the same methods for asyncio.
 """
 
+from importlib import metadata as _metadata
+
 from mainstem import aio
 from mainstem.access import Grant, Identity
 from mainstem.admin import ConsumerInfo, ServerInfo, ShardInfo, Source, StreamInfo, StreamLimits, SubjectInfo
@@ -34,6 +36,12 @@ from mainstem.errors import (
 )
 from mainstem.messages import Ack, HeaderList, Message, Start, StoredMessage
 from mainstem.mirrors import MirrorInfo, Rejoined
+
+try:
+    __version__ = _metadata.version("mainstem")
+except _metadata.PackageNotFoundError:
+    # The package was imported from a source directory.
+    __version__ = "0+unknown"
 
 __all__ = [
     "AccessDenied",
