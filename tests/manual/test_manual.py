@@ -392,10 +392,12 @@ def test_deployment_and_recovery(terminal: Terminal) -> None:
 def command_help(path: tuple[str, ...]) -> tuple[set[str], set[str]]:
     """Returns the subcommands and flags that `--help` lists for a command."""
     text = subprocess.run([program(), *path, "--help"], check=True, capture_output=True, text=True).stdout
-    section = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    section = "\n".join(re.findall(r"^(?:\w.* c|C)ommands:\n((?:.+\n)+)", text, re.MULTILINE))
     flags = re.findall(r"^ {2,6}(?:(-\w), )?(--[\w-]+)", text, re.MULTILINE)
     aliases = re.findall(r"--[\w-]+", " ".join(re.findall(r"\[alias(?:es)?:[^]]*]", text)))
-    return set(re.findall(r"^  ([a-z][\w-]*)", section, re.MULTILINE)), {*sum(flags, ()), *aliases}
+    # `mainstem dev` accepts the server's flags without listing them.
+    hidden = command_help(("server",))[1] if path == ("dev",) else set()
+    return set(re.findall(r"^  ([a-z][\w-]*)", section, re.MULTILINE)), {*sum(flags, ()), *aliases, *hidden}
 
 
 def unknown_word(command: str) -> str | None:
