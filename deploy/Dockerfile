@@ -34,6 +34,7 @@ COPY . .
 # The commit that `mainstem --version` names. The build context has no .git.
 ARG COMMIT=
 RUN make install MAINSTEM_COMMIT="$COMMIT" CARGO_TARGET_DIR=/src/target PREFIX=/out
+RUN deploy/deps.sh python && deploy/licenses.py >/out/THIRD-PARTY-LICENSES
 
 FROM ${BASE}
 RUN groupadd --gid 10001 mainstem \
@@ -56,3 +57,6 @@ HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["bas
 ENTRYPOINT ["mainstem"]
 CMD ["server"]
 COPY --from=build /out/bin/mainstem /usr/local/bin/mainstem
+COPY --from=build /src/LICENSE /out/THIRD-PARTY-LICENSES /usr/local/share/doc/mainstem/
+# Fails if the binary needs a library that the image does not have.
+RUN ["mainstem", "--version"]

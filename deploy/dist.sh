@@ -6,6 +6,7 @@
 #   FORMATS="tar deb wheel"    the packages to build
 #   COMPRESSION=fast           larger packages in less time
 #   MAINTAINER="Name <mail>"   the maintainer of the Debian package
+#   ALLOW_LOCAL_LIBRARIES=1    for tests: accepts a binary with a shared RocksDB, and appends ".local" to the version
 set -euo pipefail
 umask 022
 
@@ -24,7 +25,6 @@ read -ra formats <<<"${FORMATS:-tar deb wheel}"
 for format in "${formats[@]}"; do
     [[ $format =~ ^(tar|deb|wheel)$ ]] || die "unknown format '$format': FORMATS can contain tar, deb and wheel"
     [[ $format != deb ]] || deploy/deps.sh deb || die 'to skip the Debian package, set FORMATS="tar wheel"'
-    [[ $format != wheel ]] || deploy/deps.sh python
 done
 case ${COMPRESSION:-best} in
 best) gzip_level=9 deb_compression=(-Zxz) ;;
@@ -34,15 +34,20 @@ esac
 
 [[ $("$binary" --version) =~ ^mainstem\ ([0-9.]+)(\ \(([0-9a-f]+)(-dirty)?\))?$ ]] || die "$binary is not a Mainstem binary"
 version=${BASH_REMATCH[1]} commit=${BASH_REMATCH[3]} dirty=${BASH_REMATCH[4]}
-if [[ $(readelf --dynamic "$binary") == *librocksdb* ]]; then
-    die "$binary needs a shared RocksDB library: build it without ROCKSDB_PREFIX"
+dynamic=$(readelf --dynamic "$binary") local_libraries=''
+if [[ $dynamic =~ librocksdb|\((RPATH|RUNPATH)\) ]]; then
+    problem="$binary needs a shared RocksDB or a library directory of this machine"
+    [[ ${ALLOW_LOCAL_LIBRARIES:-} == 1 ]] || die "$problem: run \`make dist\` without PROGRAM and ROCKSDB_PREFIX"
+    echo "dist: $problem; do not distribute these packages" >&2
+    local_libraries=yes
 fi
+deploy/deps.sh python
 if [[ -z ${SOURCE_DATE_EPOCH:-} ]]; then
     SOURCE_DATE_EPOCH=$(git show --no-patch --format=%ct "${commit:-HEAD}" 2>/dev/null || stat -c %Y "$binary")
 fi
 export SOURCE_DATE_EPOCH
 # Many commits share a version number. The commit time makes apt treat a later commit as an upgrade.
-version+=+$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)${commit:+.$commit}${dirty:+.dirty}
+version+=+$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)${commit:+.$commit}${dirty:+.dirty}${local_libraries:+.local}
 
 work=$(mktemp -d "${TMPDIR:-/tmp}/mainstem-dist.XXXXXX")
 trap 'rm -rf -- "$work"' EXIT
@@ -67,6 +72,7 @@ stage() {
     install -D -m 644 -t "$share/mainstem/prometheus" deploy/prometheus/{prometheus,rules}.yml
     install -D -m 644 -t "$share/mainstem/grafana" deploy/grafana/mainstem.json
     mkdir -p "$share/doc/mainstem"
+    "${PYTHON:-python3}" deploy/licenses.py >"$share/doc/mainstem/THIRD-PARTY-LICENSES"
     # The manual, and the files that it links to.
     tar -c --exclude=__pycache__ --exclude='.*' --exclude=venv -- *.md LICENSE docs proto/mainstem/v1 bench/README.md \
         src/client/README.md deploy/{Dockerfile*,compose,grafana,kubernetes,prometheus,systemd} |
@@ -100,7 +106,7 @@ build_deb() {
 
     # dpkg-shlibdeps runs only in a directory that has a debian/control.
     install -D /dev/null "$work/debian/control"
-    libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/mainstem")
+    libraries=$(cd "$work" && dpkg-shlibdeps ${local_libraries:+--ignore-missing-info} -O "$root/usr/bin/mainstem")
     architecture=$(dpkg --print-architecture)
     control=$(<deploy/debian/control)
     control=${control/@VERSION@/$version}

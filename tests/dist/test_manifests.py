@@ -55,4 +55,6 @@ def test_kubernetes_manifests_match_the_schemas() -> None:
     result = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stdout + result.stderr
     # A resource without a schema causes only a warning.
-    assert result.stdout.count("passed for resource") == len(list(yaml.safe_load_all(KUBERNETES.read_text()))), result.stdout
+    assert result.stdout.count("passed for resource") == len(list(yaml.safe_load_all(KUBERNETES.read_text()))), (
+        result.stdout
+    )

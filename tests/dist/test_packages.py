@@ -18,6 +18,8 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_SECONDS = 300
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+(VERSION,) = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)
+LICENSES = "share/doc/mainstem/THIRD-PARTY-LICENSES"
 
 
 def attempt(*command: str | Path, cwd: Path | None = None, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -46,10 +48,15 @@ def only(directory: Path, pattern: str) -> Path:
     return path
 
 
+def has_shared_rocksdb(program: Path) -> bool:
+    return "librocksdb" in run("readelf", "--dynamic", program)
+
+
 @pytest.fixture(scope="module")
 def dist(program: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     directory = tmp_path_factory.mktemp("dist")
-    run("make", "dist", f"PROGRAM={program}", f"DIST={directory}", "COMPRESSION=fast", cwd=ROOT)
+    settings = ["COMPRESSION=fast", f"ALLOW_LOCAL_LIBRARIES={has_shared_rocksdb(program):d}"]
+    run("make", "dist", f"PROGRAM={program}", f"DIST={directory}", *settings, cwd=ROOT)
     yield directory
     shutil.rmtree(directory)
 
@@ -80,8 +87,8 @@ def server(binary: Path, directory: Path, *flags: str | Path) -> Iterator[str]:
             node.terminate()
 
 
-def check_installation(prefix: Path, program: Path, home: Path) -> None:
-    """Checks the files that both binary packages contain, and runs the packaged demo."""
+def check_installation(prefix: Path, program: Path) -> None:
+    """Checks the files that both binary packages contain."""
     share = prefix / "share"
     assert run(prefix / "bin/mainstem", "--version") == run(program, "--version")
     assert "--replicas" in run("man", "--manpath", share / "man", "mainstem-stream-create", LC_ALL="C")
@@ -92,22 +99,58 @@ def check_installation(prefix: Path, program: Path, home: Path) -> None:
     for name in ("prometheus/rules.yml", "prometheus/prometheus.yml", "grafana/mainstem.json"):
         assert (share / "mainstem" / name).read_bytes() == (ROOT / "deploy" / name).read_bytes()
 
-    lines = home / "lines.txt"
-    lines.write_text("".join(f"line {number} of the input\n" for number in range(20_000)))
-    # The demo must find the packaged binary, and must ignore a key that belongs to another cluster.
-    variables = {"PATH": SYSTEM_PATH, "HOME": str(home), "TMPDIR": str(home), "MAINSTEM_KEY": "mst_other"}
-    printed = run(share / "mainstem/demo.sh", cwd=home, INPUT=str(lines), **variables)
-    assert "acknowledged lines are stored once, in order" in printed
-    assert f"{prefix}/bin/mainstem dev" in printed
-
 
 def test_checksums_cover_every_package(dist: Path) -> None:
     checked = run("sha256sum", "--check", "SHA256SUMS", cwd=dist, LC_ALL="C").splitlines()
     assert sorted(checked) == sorted(f"{only(dist, f'*.{kind}').name}: OK" for kind in ("tar.gz", "deb", "whl"))
 
 
+def test_packages_have_the_workspace_version(dist: Path, program: Path) -> None:
+    version = run("dpkg-deb", "--field", only(dist, "*.deb"), "Version").strip()
+    assert version.startswith(f"{VERSION}+")
+    assert version.endswith(".local") == has_shared_rocksdb(program)
+    assert only(dist, "*.tar.gz").name.startswith(f"mainstem-{version}-linux-")
+    assert only(dist, "*.whl").name.startswith(f"mainstem-{VERSION}-")
+
+
+def test_third_party_licenses(prefix: Path) -> None:
+    index, *sections = (prefix / LICENSES).read_text().split(f"\n{'=' * 100}\n")
+    texts = {
+        re.sub(r" v\S+:", ":", name): text
+        for names, text in zip(sections[::2], sections[1::2], strict=True)
+        for name in names.splitlines()
+    }
+    for name, phrase in {
+        "librocksdb-sys: rocksdb/LICENSE.Apache": "Apache License",
+        "librocksdb-sys: rocksdb/LICENSE.leveldb": "The LevelDB Authors",
+        "lz4-sys: liblz4/lib/LICENSE": "Yann Collet",
+        "zstd-sys: zstd/LICENSE": "Meta Platforms",
+        "tikv-jemalloc-sys: jemalloc/COPYING": "Jason Evans",
+        "tokio: LICENSE": "Permission is hereby granted",
+        "openraft: Apache-2.0": "Apache License",
+    }.items():
+        assert phrase in texts[name]
+    crates = set(re.findall(r"^(\S+) v\d", index, re.MULTILINE))
+    assert crates | {"Rust standard library"} == {name.partition(":")[0] for name in texts}
+    assert not crates & {"bindgen", "mainstem-core", "proptest", "serde_derive", "windows-sys"}
+    assert [name for name, text in texts.items() if "GENERAL PUBLIC LICENSE" in text or not text.strip()] == []
+
+
 def test_tarball(prefix: Path, program: Path, tmp_path: Path) -> None:
-    check_installation(prefix, program, tmp_path)
+    check_installation(prefix, program)
+
+    lines = tmp_path / "lines.txt"
+    lines.write_text("".join(f"line {number} of the input\n" for number in range(20_000)))
+    # The demo must find the packaged binary, and must ignore a key that belongs to another cluster.
+    variables = {"PATH": SYSTEM_PATH, "HOME": str(tmp_path), "TMPDIR": str(tmp_path), "MAINSTEM_KEY": "mst_other"}
+    printed = run(prefix / "share/mainstem/demo.sh", cwd=tmp_path, INPUT=str(lines), **variables)
+    assert "acknowledged lines are stored once, in order" in printed
+    assert f"{prefix}/bin/mainstem dev" in printed
+
+
+def test_man_pages_render_without_warnings(prefix: Path) -> None:
+    render = "zcat *.1.gz | groff -k -t -mandoc -Tutf8 -wmac -z"
+    assert run("bash", "-o", "pipefail", "-c", render, cwd=prefix / "share/man/man1", LC_ALL="C.UTF-8") == ""
 
 
 def test_links_of_the_packaged_manual_resolve(prefix: Path) -> None:
@@ -121,7 +164,9 @@ def test_wheel(dist: Path, prefix: Path, tmp_path: Path) -> None:
     """Runs the first program of the packaged Python guide in a new virtual environment."""
     python = tmp_path / "venv/bin/python"
     run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
-    run(sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", only(dist, "*.whl"))
+    flags = ["--no-compile", f"--constraint={ROOT}/src/python/requirements/test.txt"]
+    run(sys.executable, "-m", "pip", "--python", python, "install", *flags, only(dist, "*.whl"))
+    assert run(python, "-I", "-c", "import mainstem; print(mainstem.__version__)").strip() == VERSION
     guide = (prefix / "share/doc/mainstem/docs/develop/python.md").read_text()
     source = guide.split("```python\n")[1].split("```")[0]
     with server(prefix / "bin/mainstem", tmp_path, "--data-dir", tmp_path / "data") as address:
@@ -139,7 +184,7 @@ def dpkg(root: Path, *arguments: str | Path) -> str:
     return run("fakeroot", "dpkg", *flags, *arguments, PATH=SYSTEM_PATH, LC_ALL="C")
 
 
-def test_deb_lifecycle(dist: Path, program: Path, tmp_path: Path) -> None:
+def test_deb_lifecycle(dist: Path, prefix: Path, program: Path, tmp_path: Path) -> None:
     deb, root = only(dist, "*.deb"), tmp_path / "root"
     binary, config = root / "usr/bin/mainstem", root / "etc/mainstem/mainstem.toml"
     key, data = root / "etc/mainstem/admin.key", root / "var/lib/mainstem"
@@ -148,7 +193,9 @@ def test_deb_lifecycle(dist: Path, program: Path, tmp_path: Path) -> None:
     dpkg(root, "--install", deb)
     assert re.search(r"^mainstem:x:\d{1,3}:.*:/var/lib/mainstem:.*/nologin$", (root / "etc/passwd").read_text(), re.M)
     assert not (root / "etc/systemd").exists(), "the service must not be enabled before it is configured"
-    check_installation(root / "usr", program, tmp_path)
+    check_installation(root / "usr", program)
+    for name in (LICENSES, "bin/mainstem", "share/mainstem/demo.sh", "share/mainstem/demo-lib.sh"):
+        run("cmp", root / "usr" / name, prefix / name)
 
     # systemd-analyze looks for the unit's commands on this machine.
     unit = (root / "usr/lib/systemd/system/mainstem.service").read_text()
@@ -186,10 +233,27 @@ def test_deb_lifecycle(dist: Path, program: Path, tmp_path: Path) -> None:
     assert Path("/etc/passwd").read_text() == host_users
 
 
-def test_deb_follows_debian_policy(dist: Path) -> None:
-    deb = only(dist, "*.deb")
-    run("lintian", "--allow-root", "--fail-on", "error,warning", deb)
-    assert re.match(r"libc6 \(>= [\d.]+\), .*libstdc\+\+6", run("dpkg-deb", "--field", deb, "Depends"))
+def test_deb_follows_debian_policy(dist: Path, program: Path) -> None:
+    deb, shared = only(dist, "*.deb"), has_shared_rocksdb(program)
+    # These two checks take most of lintian's time. The man pages have their own test.
+    exceptions = ["--dont-check-part=binaries/spelling,documentation/manual"]
+    if shared:
+        exceptions.append("--suppress-tags=custom-library-search-path")
+    run("lintian", "--allow-root", "--fail-on", "error,warning", *exceptions, deb)
+    depends = run("dpkg-deb", "--field", deb, "Depends")
+    assert re.match(r"libc6 \(>= [\d.]+\), ", depends)
+    # A shared RocksDB can come with its own C++ library.
+    assert shared or "libstdc++6" in depends
+
+
+@pytest.mark.parametrize("flag", ["-Wl,-rpath,/opt/rocksdb/lib", "-Wl,--no-as-needed,-L.,-lrocksdb"])
+def test_binaries_that_need_local_libraries_are_rejected(tmp_path: Path, flag: str) -> None:
+    (tmp_path / "main.c").write_text('#include <stdio.h>\nint main(void) { puts("mainstem 1.0.0"); }\n')
+    run("cc", "-shared", "-xc", "/dev/null", "-o", "librocksdb.so", cwd=tmp_path)
+    run("cc", "main.c", flag, "-o", "mainstem", cwd=tmp_path)
+    result = attempt(ROOT / "deploy/dist.sh", "mainstem", "out", cwd=tmp_path, LD_LIBRARY_PATH=str(tmp_path))
+    assert result.returncode != 0 and "needs a shared RocksDB or a library directory" in result.stdout, result.stdout
+    assert not (tmp_path / "out").exists()
 
 
 @pytest.mark.parametrize(
