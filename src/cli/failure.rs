@@ -7,7 +7,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitCode;
 
 use crate::api_key::redact;
-use crate::client::{ClientError, RetryClass, reason};
+use crate::client::{ClientError, RetryClass, TlsMismatch, reason};
 
 /// The exit code of a command that did not succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +52,8 @@ pub struct Failure {
     pub outcome: Cow<'static, str>,
     /// The suggested next step.
     pub hint: Option<String>,
+    /// The reason of the client error that caused the failure.
+    reason: Option<Box<str>>,
     /// Overrides `exit`, to pass on the exit code of a child process.
     code: Option<u8>,
     /// Suppresses the error. Set if the output pipe was closed by its reader.
@@ -66,6 +68,7 @@ impl Failure {
             message: message.into(),
             outcome: Cow::Borrowed(""),
             hint: None,
+            reason: None,
             code: None,
             quiet: false,
         }
@@ -92,6 +95,11 @@ impl Failure {
     /// Returns whether the failure is a not-found error.
     pub fn is_not_found(&self) -> bool {
         self.exit == Exit::NotFound
+    }
+
+    /// Returns whether the cause is a client error with this reason.
+    pub(crate) fn has_reason(&self, reason: &str) -> bool {
+        self.reason.as_deref() == Some(reason)
     }
 
     /// Sets the suggested next step.
@@ -139,8 +147,9 @@ impl From<ClientError> for Failure {
         } else {
             Exit::Failed
         };
+        let tls = e.details().tls;
         let outcome = match e.retry {
-            _ if wants_tls(&e) => "nothing was changed",
+            _ if tls == Some(TlsMismatch::Required) => "nothing was changed",
             RetryClass::DidNotHappen => "nothing was changed",
             RetryClass::MayHaveHappened => "unknown; the operation may have taken effect",
             RetryClass::CannotWork => "nothing was changed",
@@ -148,27 +157,35 @@ impl From<ClientError> for Failure {
         Failure {
             exit,
             outcome: outcome.into(),
-            hint: hint(&e),
+            hint: tls.and_then(tls_hint).or_else(|| hint(&e)),
             message: e.to_string(),
+            reason: Some(e.reason.into()),
             code: None,
             quiet: false,
         }
     }
 }
 
-/// Returns whether a plaintext client connected to a TLS port. A current server states this in its response. Older
-/// servers send a TLS alert, which HTTP/2 parses as an oversized frame.
-fn wants_tls(e: &ClientError) -> bool {
-    e.message.contains("this port speaks TLS")
-        || (e.reason == reason::CONNECTION_LOST && e.message.contains("frame with invalid size"))
+fn tls_hint(mismatch: TlsMismatch) -> Option<String> {
+    let advice = match mismatch {
+        TlsMismatch::Required => {
+            "the server appears to require TLS: pass its CA certificate with --tls-ca FILE, or use a context that has \
+             it with --context NAME"
+        }
+        TlsMismatch::NotOffered => {
+            "the server is reachable but speaks no TLS: omit --tls-ca, and do not use a context with TLS settings"
+        }
+        TlsMismatch::ServerCertificate => {
+            "the server is reachable but its certificate is not trusted: pass its CA certificate with --tls-ca, or \
+             the name in the certificate with --tls-server-name"
+        }
+        TlsMismatch::ClientCertificate => "the server requires a client certificate: pass --tls-cert and --tls-key",
+        _ => return None,
+    };
+    Some(advice.to_owned())
 }
 
 fn hint(e: &ClientError) -> Option<String> {
-    if wants_tls(e) {
-        let advice = "the server appears to require TLS: pass its CA certificate with --tls-ca FILE, or use a \
-            context that has it with --context NAME";
-        return Some(advice.to_owned());
-    }
     if e.is_expectation_failed()
         && let Some(actual) = e.actual
     {
@@ -177,19 +194,9 @@ fn hint(e: &ClientError) -> Option<String> {
         ));
     }
     let advice = match e.reason.as_str() {
-        "UNIMPLEMENTED" if e.message.is_empty() => {
+        "UNIMPLEMENTED" => {
             "the server does not support this request: the address is a peer or gateway port, or the server is too \
              old"
-        }
-        reason::UNREACHABLE if e.message.contains("InvalidContentType") => {
-            "the server is reachable but speaks no TLS: omit --tls-ca, and do not use a context with TLS settings"
-        }
-        reason::UNREACHABLE if e.message.contains("invalid peer certificate") => {
-            "the server is reachable but its certificate is not trusted: pass its CA certificate with --tls-ca, or \
-             the name in the certificate with --tls-server-name"
-        }
-        reason::UNREACHABLE if e.message.contains("CertificateRequired") => {
-            "the server requires a client certificate: pass --tls-cert and --tls-key"
         }
         reason::UNREACHABLE => {
             "start a server with `mainstem dev`, or select another with --server ADDRESS or `mainstem context use \

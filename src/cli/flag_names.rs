@@ -1,5 +1,7 @@
-//! Rewrites the server's errors about settings in terms of the command line: flags instead of protocol fields, and
+//! Formats the details of an error about settings in terms of the command line: flags instead of protocol fields, and
 //! durations instead of microseconds.
+
+use std::collections::HashMap;
 
 use super::failure::Failure;
 use super::units::show_duration_us;
@@ -20,20 +22,36 @@ const RENAMED: &[(&str, &str)] = &[
     ("start", "--from"),
 ];
 
-/// Words in server errors that look like field names but have no matching flag, and so stay unchanged.
+/// Fields that have no flag.
 const WITHOUT_FLAG: &[&str] = &[
     "name",
     "durability",
     "sealed",
+    "limits",
     "paths",
     "update_mask",
-    "time_us",
     "paused_until_us",
+];
+
+/// Fields that the description of another field's problem can refer to.
+const RELATED: &[&str] = &[
+    "ack_wait_us",
+    "allow_ttl",
+    "backoff_us",
+    "delete_marker_ttl_us",
+    "deny_purge",
+    "discard_new_per_subject",
+    "last_per_subject",
+    "limits.discard",
+    "limits.max_message_bytes",
+    "max_deliver",
+    "max_per_subject",
 ];
 
 fn flag_of(field: &str) -> String {
     match RENAMED.iter().find(|(name, _)| *name == field) {
         Some((_, flag)) => (*flag).to_owned(),
+        None if WITHOUT_FLAG.contains(&field) => field.to_owned(),
         None => format!(
             "--{}",
             field
@@ -44,88 +62,56 @@ fn flag_of(field: &str) -> String {
     }
 }
 
-/// Splits a message into words and the single characters between them. Quoted text is one piece.
-fn pieces(mut text: &str) -> Vec<&str> {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
-    let mut pieces = Vec::new();
-    while let Some(first) = text.chars().next() {
-        let end = match first {
-            '"' | '`' => text[1..].find(first).map_or(text.len(), |end| end + 2),
-            first if is_word(first) => text.find(|c| !is_word(c)).unwrap_or(text.len()),
-            first => first.len_utf8(),
-        };
-        let (piece, rest) = text.split_at(end);
-        pieces.push(piece);
-        text = rest;
+/// Formats the value of a field, with durations in place of microseconds.
+fn show_value(field: &str, value: &str) -> String {
+    if !field.ends_with("_us") || WITHOUT_FLAG.contains(&field) {
+        return value.to_owned();
     }
-    pieces
+    let numbers = value.trim_matches(['[', ']']).split(", ");
+    let durations: Result<Vec<_>, _> = numbers.map(|us| us.parse().map(show_duration_us)).collect();
+    durations.map_or_else(|_| value.to_owned(), |durations| durations.join(","))
 }
 
-/// Translates one `;`-separated clause of a server error. `in_microseconds` records that the last field was a duration,
-/// because its numbers can continue in the next clause, as in `ttl_us: it is 0; at least 5`.
-fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) -> String {
-    // Field names are listed in two places: the invalid fields at the start of the error, and the immutable fields
-    // before "cannot be changed".
-    let heading = if is_first {
-        clause.split_once(": ").map(|(fields, _)| fields)
-    } else {
-        None
+fn invalid_field(details: &HashMap<String, String>) -> Option<String> {
+    let field = details.get("field")?;
+    let show = |key: &str| details.get(key).map(|value| show_value(field, value));
+    let problem = match (show("value"), show("min"), show("max")) {
+        (Some(value), Some(min), Some(max)) => format!("it is {value}; {min} to {max} is allowed"),
+        (Some(value), Some(min), None) => format!("it is {value}; at least {min} is needed"),
+        _ => RELATED
+            .iter()
+            .fold(details.get("problem")?.clone(), |problem, related| {
+                problem.replace(&format!(" {related}"), &format!(" {}", flag_of(related)))
+            }),
     };
-    let listed = heading
-        .or(clause.strip_suffix(" cannot be changed"))
-        .unwrap_or_default();
-    let is_list = listed.split(", ").all(|field| !field.contains(' '));
-    let mut translated = String::new();
-    let (mut offset, mut in_value) = (0, false);
-    for piece in pieces(clause) {
-        offset += piece.len();
-        let rest = &clause[offset..];
-        // A setting that differs from the existing one reads "field (OLD there, NEW asked)". The two values are the
-        // user's own text, so they are not translated.
-        let is_compared = rest.starts_with(" (") && rest.contains(" there, ");
-        let is_identifier = piece.starts_with(|c: char| c.is_ascii_lowercase())
-            && (piece.starts_with("limits.") || !piece.contains(['.', '-']));
-        let is_marked = piece.contains('_') || is_compared || (is_list && offset <= listed.len());
-        if is_identifier && is_marked && !in_value && !WITHOUT_FLAG.contains(&piece) {
-            *in_microseconds = piece.ends_with("_us") && !rest.starts_with(": there are");
-            in_value = is_compared;
-            translated.push_str(&flag_of(piece));
-        } else if *in_microseconds
-            // The server gives durations without a unit, so a number that is followed by "bytes" is not a duration.
-            && !rest.starts_with(" bytes")
-            && let Ok(us) = piece.parse()
-        {
-            translated.push_str(&show_duration_us(us));
-        } else {
-            translated.push_str(piece);
-        }
-    }
-    translated
+    Some(format!("{}: {problem}", flag_of(field)))
 }
 
-fn translate(message: &str) -> String {
-    let unbounded = format!(" to {} is allowed", u64::MAX);
-    let mut in_microseconds = false;
+fn differences(reason: &str, details: &HashMap<String, String>) -> Option<String> {
     let mut clauses = Vec::new();
-    for (index, clause) in message.split("; ").enumerate() {
-        let clause = match (clause.strip_suffix(&unbounded), clause.split_once(" (")) {
-            _ if clause.ends_with(" may be changed") => {
-                clauses.push("`--help` lists the settings that can be changed".to_owned());
-                continue;
-            }
-            (Some(least), _) => format!("at least {least} is needed"),
-            (None, Some((least, rest))) if rest.ends_with(" ms) is needed") => format!("{least} is needed"),
-            (None, Some(_) | None) => clause.to_owned(),
-        };
-        clauses.push(translate_clause(&clause, index == 0, &mut in_microseconds));
+    for (index, field) in details.get("fields")?.split(',').enumerate() {
+        let show = |key: &str| Some(show_value(field, details.get(&format!("{key}_{index}"))?));
+        let (current, requested) = (show("current")?, show("requested")?);
+        clauses.push(format!("{} ({current} there, {requested} asked)", flag_of(field)));
     }
-    clauses.join("; ")
+    if let Some(immutable) = details.get("immutable") {
+        let flags: Vec<_> = immutable.split(',').map(flag_of).collect();
+        clauses.push(format!("{} cannot be changed", flags.join(", ")));
+    }
+    let heading = match reason {
+        "STREAM_DIFFERS" => "the stream exists and differs in",
+        "CONSUMER_DIFFERS" => "the consumer exists and differs in",
+        _ => "the edit changes",
+    };
+    Some(format!("{heading} {}", clauses.join("; ")))
 }
 
-/// Converts the error of a create or edit request into a failure that names flags instead of protocol fields.
+/// Converts the error of a create or edit request into a failure that names flags instead of protocol fields. An error
+/// without details keeps the server's message.
 pub(super) fn failure(mut error: ClientError) -> Failure {
-    if error.code == tonic::Code::InvalidArgument || error.reason.ends_with("_DIFFERS") {
-        error.message = translate(&error.message);
+    let details = error.details().metadata;
+    if let Some(message) = invalid_field(&details).or_else(|| differences(&error.reason, &details)) {
+        error.message = message;
     }
     error.into()
 }
@@ -134,19 +120,27 @@ pub(super) fn failure(mut error: ClientError) -> Failure {
 mod tests {
     use super::*;
 
-    #[test]
-    fn microseconds_become_durations() {
-        assert_eq!(
-            translate("ack_wait_us: it is 5000; at least 100000 (100 ms) is needed"),
-            "--ack-wait: it is 5ms; at least 100ms is needed"
-        );
+    fn details(pairs: &[(&str, &str)]) -> HashMap<String, String> {
+        pairs.iter().map(|&(key, value)| (key.into(), value.into())).collect()
     }
 
     #[test]
-    fn sizes_after_a_duration_field_are_unchanged() {
+    fn microseconds_become_durations() {
+        let range = details(&[("field", "ack_wait_us"), ("value", "5000"), ("min", "100000")]);
         assert_eq!(
-            translate("delete_marker_ttl_us: a delete marker can be up to 512 bytes: raise limits.max_message_bytes"),
-            "--delete-marker-ttl: a delete marker can be up to 512 bytes: raise --max-message-size"
+            invalid_field(&range).as_deref(),
+            Some("--ack-wait: it is 5ms; at least 100ms is needed")
+        );
+        assert_eq!(show_value("backoff_us", "[1000000, 60000000]"), "1s,1m");
+        assert_eq!(show_value("inactive_us", "none"), "none");
+    }
+
+    #[test]
+    fn related_fields_become_flags() {
+        let problem = "up to 512 bytes: raise limits.max_message_bytes";
+        assert_eq!(
+            invalid_field(&details(&[("field", "delete_marker_ttl_us"), ("problem", problem)])).as_deref(),
+            Some("--delete-marker-ttl: up to 512 bytes: raise --max-message-size")
         );
     }
 }

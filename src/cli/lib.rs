@@ -193,7 +193,7 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
         .enable_all()
         .build()
         .map_err(|e| Failure::new(Exit::Failed, format!("cannot start: {e}")))?;
-    let result = runtime.block_on(command);
+    let result = runtime.block_on(client::ErrorDetails::scope(Box::pin(command)));
     // Do not wait for the runtime's threads, because one may be blocked on input that never arrives.
     runtime.shutdown_background();
     result

@@ -205,7 +205,7 @@ impl SubArgs {
             output::status("--delimiter has no effect without --raw");
         }
         let client = self.connect.client(globals)?.with_consistency(self.consistency.get());
-        suggest::for_missing_stream(&client, self.read(client.clone()).await).await
+        suggest::for_stream(&client, self.stream.clone(), self.read(client.clone()).await).await
     }
 
     async fn read(self, client: Client) -> Result<(), Failure> {

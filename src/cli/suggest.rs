@@ -1,5 +1,7 @@
 //! Suggestions for a stream name that does not exist.
 
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
 use super::failure::Failure;
 use crate::client::Client;
 use crate::client::model::subject::texts_overlap;
@@ -33,15 +35,40 @@ pub(super) fn stream_for_subject<'a>(streams: &'a [Stream], subject: &str) -> Op
     Some(&spec.name)
 }
 
+// The stream that a command or its subcommand names, in an argument called `stream` or else `name`. Flattening this into
+// a command adds no arguments. It must be the first field, because clap removes the values that it has parsed.
+#[derive(Debug)]
+pub(super) struct NamedStream(pub(super) String);
+
+impl FromArgMatches for NamedStream {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let matches = matches.subcommand().map_or(matches, |(_, matches)| matches);
+        let value = |id| matches.try_get_one::<String>(id).ok()?.cloned();
+        Ok(Self(value("stream").or_else(|| value("name")).unwrap_or_default()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for NamedStream {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}
+
 /// Replaces the generic advice of STREAM_NOT_FOUND if the name is a subject, or resembles the name of a stream.
-pub(super) async fn for_missing_stream(client: &Client, result: Result<(), Failure>) -> Result<(), Failure> {
+pub(super) async fn for_stream(client: &Client, name: String, result: Result<(), Failure>) -> Result<(), Failure> {
     let Err(failure) = result else { return Ok(()) };
-    if !failure.message.ends_with("[STREAM_NOT_FOUND]") {
+    if !failure.has_reason("STREAM_NOT_FOUND") || name.is_empty() {
         return Err(failure);
     }
-    let Some(name) = failure.message.split('"').nth(1) else {
-        return Err(failure);
-    };
     let streams = client.list_streams_with("", true).await.unwrap_or_default();
     // For a removed stream, the generic advice to undelete it is right.
     if streams
@@ -54,9 +81,9 @@ pub(super) async fn for_missing_stream(client: &Client, result: Result<(), Failu
     let by_name = if name.contains(['.', '*', '>']) {
         None
     } else {
-        similar_stream(&streams, name)
+        similar_stream(&streams, &name)
     };
-    let hint = match (by_name, stream_for_subject(&streams, name)) {
+    let hint = match (by_name, stream_for_subject(&streams, &name)) {
         (Some(stream), _) => format!("did you mean {stream}? `mainstem stream ls` lists the streams"),
         (None, Some(stream)) => format!(
             "{name} selects subjects of stream {stream}, and this command takes a stream name; for example, `mainstem sub \

@@ -5,6 +5,7 @@ use std::error::Error as _;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
+use crate::error_details::{ErrorDetails, TlsMismatch};
 pub use crate::retry::RetryClass;
 use crate::retry::cause;
 use crate::wire::{code_name, v1};
@@ -262,6 +263,20 @@ impl ClientError {
 
 impl From<Status> for ClientError {
     fn from(status: Status) -> Self {
+        let error = Self::from_status(&status);
+        ErrorDetails::record(&error.reason, || {
+            let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN);
+            ErrorDetails {
+                metadata: info.map(|info| info.metadata).unwrap_or_default(),
+                tls: TlsMismatch::of(&status),
+            }
+        });
+        error
+    }
+}
+
+impl ClientError {
+    fn from_status(status: &Status) -> Self {
         if let Some(info) = status.get_details_error_info()
             && info.domain == DOMAIN
         {
@@ -279,17 +294,17 @@ impl From<Status> for ClientError {
                 code: status.code(),
             };
         }
-        if let Some(why) = connect_failure(&status) {
+        if let Some(why) = connect_failure(status) {
             return ClientError::local(Code::Unavailable, reason::UNREACHABLE, why);
         }
-        // tonic tries to decode the body of a plain HTTP response, and appends the HTTP status to the decoding error.
-        if status.message().ends_with("response with status: 404 Not Found") {
+        let untyped = untyped_cause(status);
+        if untyped == Some(UntypedCause::HttpNotFound) {
             let message = "this address is not a client port: an HTTP server responds there with 404 Not Found; use the client \
                            address of a node, not its monitoring address";
             return ClientError::invalid(reason::BAD_CONFIG, message);
         }
         // The status did not come from Mainstem, but from a proxy, the transport or this library's own limits.
-        let code = if has_expired(&status) {
+        let code = if untyped == Some(UntypedCause::Expired) || cause::<tonic::TimeoutExpired>(status).is_some() {
             Code::DeadlineExceeded
         } else {
             status.code()
@@ -344,10 +359,21 @@ impl From<Status> for ClientError {
     }
 }
 
-/// Returns whether the call's deadline has expired. tonic reports this as CANCELLED, on both client and server.
-fn has_expired(status: &Status) -> bool {
-    cause::<tonic::TimeoutExpired>(status).is_some()
-        || (status.code() == Code::Cancelled && status.message() == tonic::TimeoutExpired(()).to_string())
+#[derive(PartialEq, Eq)]
+enum UntypedCause {
+    HttpNotFound,
+    Expired,
+}
+
+/// Recognizes the causes that tonic reports only as text.
+fn untyped_cause(status: &Status) -> Option<UntypedCause> {
+    // tonic tries to decode the body of a plain HTTP response, and appends the HTTP status to the decoding error.
+    if status.message().ends_with("response with status: 404 Not Found") {
+        return Some(UntypedCause::HttpNotFound);
+    }
+    // An expired deadline is reported as CANCELLED, on both client and server.
+    let has_expired = status.code() == Code::Cancelled && status.message() == tonic::TimeoutExpired(()).to_string();
+    has_expired.then_some(UntypedCause::Expired)
 }
 
 /// Returns the cause if the status is a failure to connect, in which case nothing was sent.

@@ -580,7 +580,9 @@ async fn tls_by_flags_and_by_context() {
     cli.ok(&[&["pub", "s", "secret"][..], &tls, &own].concat());
     let rejected = cli.fails(4, &[&["info"][..], &tls].concat());
     assert!(rejected.contains("--tls-cert"), "{rejected}");
-    assert!(!cli.run(&["info"]).status.success(), "no TLS");
+    assert!(cli.fails(1, &["info"]).contains("appears to require TLS"));
+    let wrong_name = cli.fails(4, &["info", "--tls-ca", &ca_file, "--tls-server-name", "other"]);
+    assert!(wrong_name.contains("its certificate is not trusted"), "{wrong_name}");
     let address = node.client_addr();
     cli.ok(&[&["context", "add", "safe", "--server", &address][..], &tls, &own].concat());
     assert_eq!(cli.text(&["sub", "s", "--raw", "--context", "safe"]), "secret\n");

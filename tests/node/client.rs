@@ -3,6 +3,7 @@
 mod access;
 mod buckets;
 mod calls;
+mod error_details;
 pub(super) mod python_example;
 mod released_api;
 

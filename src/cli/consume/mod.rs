@@ -106,7 +106,7 @@ struct ConsumeStats {
 impl ConsumeArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
-        suggest::for_missing_stream(&client, self.run_with(client.clone()).await).await
+        suggest::for_stream(&client, self.stream.clone(), self.run_with(client.clone()).await).await
     }
 
     async fn run_with(self, client: Client) -> Result<(), Failure> {

@@ -27,6 +27,8 @@ use crate::client::{Client, StoredMessage};
 /// Create, inspect, edit and remove consumers
 #[derive(Debug, Args)]
 pub struct ConsumerArgs {
+    #[command(flatten)]
+    stream: suggest::NamedStream,
     #[command(subcommand)]
     command: ConsumerCommand,
     #[command(flatten)]
@@ -216,7 +218,7 @@ async fn note_scheduled(client: &Client, stream: &str, filters: &[String], forma
 impl ConsumerArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
-        suggest::for_missing_stream(&client, self.run_with(client.clone()).await).await
+        suggest::for_stream(&client, self.stream.0.clone(), self.run_with(client.clone()).await).await
     }
 
     async fn run_with(self, client: Client) -> Result<(), Failure> {

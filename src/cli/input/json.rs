@@ -170,7 +170,7 @@ fn event_time_us(value: Option<&RawValue>) -> Result<Option<u64>, String> {
     }
 }
 
-/// Formats a parse error, with a hint if one applies.
+/// Formats a parse error, with a hint if one applies. serde_json reports an unknown field only as text.
 fn explain(e: &serde_json::Error) -> String {
     // Each line is parsed separately, so serde's line number is always 1 and is dropped.
     let why = e.to_string().replace("at line 1 column", "at column");

@@ -226,7 +226,7 @@ impl PubArgs {
         self.add_flag_headers()?;
         let client = self.connect.client(globals)?;
         self.resolve_subject(&client).await?;
-        suggest::for_missing_stream(&client, self.publish(&client).await).await
+        suggest::for_stream(&client, self.stream.clone(), self.publish(&client).await).await
     }
 
     async fn publish(self, client: &Client) -> Result<(), Failure> {

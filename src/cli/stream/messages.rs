@@ -323,7 +323,7 @@ impl GetArgs {
                 };
                 got.map_err(|mut failure| {
                     // The server's message gives the time in microseconds, which is hard to read.
-                    if failure.exit == Exit::NotFound && failure.message.contains("NO_MESSAGE") {
+                    if failure.has_reason("NO_MESSAGE") {
                         let time = show_time_us(time_us);
                         failure.message = format!("there is no message at or after {time} [NO_MESSAGE]");
                     }

@@ -40,6 +40,8 @@ use crate::client::proto::{Stream, StreamState};
 /// Create, inspect, edit and remove streams
 #[derive(Debug, Args)]
 pub struct StreamArgs {
+    #[command(flatten)]
+    stream: suggest::NamedStream,
     #[command(subcommand)]
     command: StreamCommand,
     #[command(flatten)]
@@ -151,7 +153,8 @@ async fn mention_removed(client: &Client, name: &str) {
 impl StreamArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
-        suggest::for_missing_stream(&client, self.run_with(client.clone(), globals).await).await
+        let name = self.stream.0.clone();
+        suggest::for_stream(&client, name, self.run_with(client.clone(), globals).await).await
     }
 
     async fn run_with(self, mut client: Client, globals: &Globals) -> Result<(), Failure> {

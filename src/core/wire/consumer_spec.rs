@@ -1,6 +1,7 @@
 //! Validates consumer specs, fills in their defaults, and compares them.
 
-use super::spec::{SpecError, check_metadata, check_name, check_range, namespace, shortened};
+use super::spec::{SpecError, check_metadata, check_name, namespace, shortened};
+use super::spec_details::{Bounded, Details, OutOfRange, differences, invalid, out_of_range};
 use super::v1::start_position::At;
 use super::v1::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, StartPosition};
 use crate::model::Filter;
@@ -15,15 +16,21 @@ const ACK_WAIT_MIN_US: u64 = 100_000;
 /// every few seconds.
 pub const INACTIVE_MIN_US: u64 = 10_000_000;
 
-fn check_min(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
-    if value < least {
-        Err(SpecError::new(
-            field,
-            format!("it is {value}; at least {least} ({} ms) is needed", least / 1_000),
-        ))
-    } else {
-        Ok(())
-    }
+fn bounded(spec: &ConsumerSpec) -> Vec<Bounded> {
+    vec![
+        ("ack_wait_us", spec.ack_wait_us, ACK_WAIT_MIN_US..=u64::MAX),
+        (
+            "backoff_us",
+            spec.backoff_us.iter().min().copied(),
+            ACK_WAIT_MIN_US..=u64::MAX,
+        ),
+        (
+            "max_ack_pending",
+            Some(spec.max_ack_pending.into()),
+            0..=ACK_PENDING_MAX,
+        ),
+        ("inactive_us", spec.inactive_us, INACTIVE_MIN_US..=u64::MAX),
+    ]
 }
 
 /// The field paths that an update may change.
@@ -75,19 +82,23 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
         let why = "a start position cannot be combined with last_per_subject";
         return Err(SpecError::new("start", why.to_owned()));
     }
-    if let Some(wait) = spec.ack_wait_us {
-        check_min("ack_wait_us", wait, ACK_WAIT_MIN_US)?;
+    match out_of_range(bounded(spec)).next() {
+        // Only durations have no maximum.
+        Some(OutOfRange {
+            field,
+            value,
+            min,
+            max: u64::MAX,
+        }) => {
+            let why = format!("it is {value}; at least {min} ({} ms) is needed", min / 1_000);
+            return Err(SpecError::new(field, why));
+        }
+        Some(range) => return Err(range.into()),
+        None => {}
     }
     if spec.backoff_us.len() > BACKOFF_MAX {
         let why = format!("there are {}; at most {BACKOFF_MAX} are allowed", spec.backoff_us.len());
         return Err(SpecError::new("backoff_us", why));
-    }
-    for wait in &spec.backoff_us {
-        check_min("backoff_us", *wait, ACK_WAIT_MIN_US)?;
-    }
-    check_range("max_ack_pending", u64::from(spec.max_ack_pending), 0, ACK_PENDING_MAX)?;
-    if let Some(inactive) = spec.inactive_us {
-        check_min("inactive_us", inactive, INACTIVE_MIN_US)?;
     }
     check_metadata(&spec.metadata)?;
     let ack = match AckPolicy::try_from(spec.ack) {
@@ -208,8 +219,7 @@ fn differing(
 /// A pause is ignored unless the request sets one, because a client that creates a consumer need not know that an
 /// operator has paused it.
 pub fn difference(current: &ConsumerSpec, requested: &ConsumerSpec) -> Option<String> {
-    let is_compared = |name: &str| name != "paused_until_us" || requested.paused_until_us.is_some();
-    let (names, text) = differing(current, requested, is_compared);
+    let (names, text) = differing(current, requested, |name| is_compared(name, requested));
     let fixed: Vec<&str> = names.iter().copied().filter(|name| FIXED.contains(name)).collect();
     match (names.is_empty(), fixed.is_empty()) {
         (true, _) => None,
@@ -218,8 +228,37 @@ pub fn difference(current: &ConsumerSpec, requested: &ConsumerSpec) -> Option<St
     }
 }
 
-/// Returns `current` with the fields in `paths` taken from `wanted`. The result is validated and normalised.
-pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String]) -> Result<ConsumerSpec, SpecError> {
+fn is_compared(name: &str, requested: &ConsumerSpec) -> bool {
+    name != "paused_until_us" || requested.paused_until_us.is_some()
+}
+
+fn is_fixed(name: &str) -> bool {
+    FIXED.contains(&name)
+}
+
+/// Describes why `requested` is invalid, or how it differs from the `current` consumer.
+pub fn create_details(current: Option<&ConsumerSpec>, requested: &ConsumerSpec) -> Option<Details> {
+    Some(match normalise(requested) {
+        Err(error) => invalid(error, bounded(requested)),
+        Ok(spec) => differences(
+            fields(current?),
+            fields(&spec),
+            |name| is_compared(name, &spec),
+            is_fixed,
+        ),
+    })
+}
+
+/// Describes why an update of the `current` consumer is invalid.
+pub fn update_details(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String]) -> Details {
+    match merge(current, wanted, paths) {
+        Err(error) => invalid(error, bounded(wanted)),
+        Ok(spec) => differences(fields(current), fields(&spec), is_fixed, is_fixed),
+    }
+}
+
+/// Like [`apply_mask`], but also changes immutable fields.
+fn merge(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String]) -> Result<ConsumerSpec, SpecError> {
     let mut spec = current.clone();
     if paths.is_empty() {
         return Err(SpecError::new(
@@ -253,8 +292,13 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
             }
         }
     }
-    let spec = normalise(&spec)?;
-    let (fixed, text) = differing(current, &spec, |name| FIXED.contains(&name));
+    normalise(&spec)
+}
+
+/// Returns `current` with the fields in `paths` taken from `wanted`. The result is validated and normalised.
+pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String]) -> Result<ConsumerSpec, SpecError> {
+    let spec = merge(current, wanted, paths)?;
+    let (fixed, text) = differing(current, &spec, is_fixed);
     if fixed.is_empty() {
         return Ok(ConsumerSpec {
             start: current.start.clone(),

@@ -6,6 +6,7 @@ pub mod access;
 pub mod consumer_spec;
 pub mod settled;
 pub mod spec;
+pub mod spec_details;
 
 pub use mainstem_client::wire::*;
 

@@ -1,12 +1,13 @@
 //! Validates stream specs, fills in their defaults, and compares them.
 
 mod constraints;
+mod details;
 mod ids;
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 
 use super::internal::v1 as pb;
+use super::spec_details::out_of_range;
 use super::stream_options::{self, OPTIONS, Value};
 use super::v1::partitioning::By;
 use super::v1::{
@@ -15,15 +16,15 @@ use super::v1::{
 use crate::model::Filter;
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::limits::{
-    DESCRIPTION_BYTES_MAX, DUPLICATE_IDS_MAX, DUPLICATE_WINDOW_DEFAULT_US, DUPLICATE_WINDOW_MAX_US, FIRST_SEQUENCE_MAX,
-    LABEL_BYTES_MAX, MAX_AGE_MIN_US, MESSAGE_BYTES_MAX, METADATA_BYTES_MAX, METADATA_PAIRS_MAX, NAME_BYTES_MAX,
-    NAMESPACE_BYTES_MAX, PER_SUBJECT_MAX, PLACEMENT_TAGS_MAX, PLACEMENT_ZONES_MAX, PRODUCER_IDLE_US, PRODUCERS_MAX,
-    REPLICAS_MAX, SHARDS_MAX, SOURCES_MAX, STREAM_SUBJECTS_MAX,
+    DESCRIPTION_BYTES_MAX, DUPLICATE_WINDOW_DEFAULT_US, LABEL_BYTES_MAX, METADATA_BYTES_MAX, METADATA_PAIRS_MAX,
+    NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, PLACEMENT_TAGS_MAX, PLACEMENT_ZONES_MAX, PRODUCER_IDLE_US, PRODUCERS_MAX,
+    SOURCES_MAX, STREAM_SUBJECTS_MAX,
 };
 use crate::model::partition;
 use crate::model::transform::Transform;
 
 pub use constraints::{changes_rules, permanent_setting_error, transform_text};
+pub use details::{create_details, update_details};
 pub use ids::{for_level, ids_max, keeping_ids_max};
 pub use mainstem_client::wire::newer_settings;
 pub use mainstem_client::wire::stream_options::UPDATABLE;
@@ -33,8 +34,8 @@ pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// A validation error for one field of a spec.
 ///
-/// The command-line client parses these error messages and the output of [`difference`], to replace field names with
-/// flag names. The structure of the text must therefore stay compatible with released clients.
+/// Released command-line clients parse these error messages and the output of [`difference`], to replace field names with
+/// flag names. The structure of the text must therefore not change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}")]
 pub struct SpecError {
@@ -86,16 +87,6 @@ fn check_word(field: &str, text: &str, bytes_max: usize) -> Result<(), SpecError
     Ok(())
 }
 
-pub(super) fn check_range<T: PartialOrd + Debug>(field: &str, value: T, least: T, most: T) -> Result<T, SpecError> {
-    if value < least || value > most {
-        return Err(SpecError::new(
-            field,
-            format!("it is {value:?}; {least:?} to {most:?} is allowed"),
-        ));
-    }
-    Ok(value)
-}
-
 /// Validates a spec, sorts its unordered lists, and fills in the defaults documented in `types.proto`. The default of
 /// `duplicate_ids_max` is not filled in. This function is idempotent.
 pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
@@ -112,8 +103,9 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     }
     let partitioning = normalise_partitioning(spec.partitioning.as_ref())?;
     let window = spec.duplicate_window_us.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US);
-    check_range("duplicate_window_us", window, 0, DUPLICATE_WINDOW_MAX_US)?;
-    check_range("duplicate_ids_max", ids_max(spec), 1, DUPLICATE_IDS_MAX)?;
+    if let Some(range) = out_of_range(details::bounded(spec)).next() {
+        return Err(range.into());
+    }
     check_metadata(&spec.metadata)?;
     let durability = match Durability::try_from(spec.durability) {
         Ok(Durability::Unspecified | Durability::QuorumSynced) => Durability::QuorumSynced,
@@ -138,8 +130,8 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         description: spec.description.clone(),
         subjects: normalise_subjects(&spec.name, &spec.subjects)?,
         partitioning: Some(partitioning),
-        shards: check_range("shards", spec.shards.max(1), 1, SHARDS_MAX)?,
-        replicas: check_range("replicas", spec.replicas.max(1), 1, REPLICAS_MAX)?,
+        shards: spec.shards.max(1),
+        replicas: spec.replicas.max(1),
         limits: Some(normalise_limits(&spec.limits.unwrap_or_default())?),
         duplicate_window_us: Some(window),
         duplicate_ids_max: spec.duplicate_ids_max,
@@ -154,12 +146,12 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
             Err(_) => return Err(SpecError::new("retention", format!("unknown value {}", spec.retention))),
         }
         .into(),
-        max_per_subject: check_range("max_per_subject", spec.max_per_subject, 0, PER_SUBJECT_MAX)?,
+        max_per_subject: spec.max_per_subject,
         sealed: spec.sealed,
         deny_delete: spec.deny_delete,
         deny_purge: spec.deny_purge,
         discard_new_per_subject: spec.discard_new_per_subject,
-        first_sequence: match check_range("first_sequence", spec.first_sequence, 0, FIRST_SEQUENCE_MAX)? {
+        first_sequence: match spec.first_sequence {
             1 => 0,
             first => first,
         },
@@ -251,18 +243,6 @@ fn normalise_subjects(name: &str, subjects: &[String]) -> Result<Vec<String>, Sp
 }
 
 fn normalise_limits(limits: &Limits) -> Result<Limits, SpecError> {
-    if let Some(age) = limits.max_age_us {
-        check_range("limits.max_age_us", age, MAX_AGE_MIN_US, u64::MAX)?;
-    }
-    if let Some(bytes) = limits.max_bytes {
-        check_range("limits.max_bytes", bytes, 1, u64::MAX)?;
-    }
-    if let Some(messages) = limits.max_messages {
-        check_range("limits.max_messages", messages, 1, u64::MAX)?;
-    }
-    if let Some(bytes) = limits.max_message_bytes {
-        check_range("limits.max_message_bytes", bytes, 1, MESSAGE_BYTES_MAX as u32)?;
-    }
     let discard = match DiscardPolicy::try_from(limits.discard) {
         Ok(DiscardPolicy::Unspecified | DiscardPolicy::Old) => DiscardPolicy::Old,
         Ok(DiscardPolicy::New) => DiscardPolicy::New,

@@ -47,7 +47,7 @@ class MainstemError(Exception):
         """A stable, machine-readable reason. The server's reasons are listed in docs/reference/errors.md."""
         self.retry = retry
         self.metadata: Mapping[str, str] = dict(metadata or {})
-        """Details from the server, such as `leader` and `actual`."""
+        """Details from the server, such as `leader`, `actual`, and the `field` of an invalid setting."""
         self.code = code
         """The gRPC status code, if a server or a connection is the cause."""
         self.outcomes: Sequence[object] = ()
@@ -189,8 +189,6 @@ _PERMANENT_CODES = {
     StatusCode.UNIMPLEMENTED,
     StatusCode.UNAUTHENTICATED,
 }
-# gRPC found no connection for the call, so it was not sent.
-_NEVER_SENT = ("failed to connect to all addresses", "connections to all backends failing")
 _CODES = {code.value[0]: code for code in StatusCode}
 
 
@@ -208,6 +206,12 @@ def error_of(
     return kind(message, reason=reason, retry=known, metadata=metadata, code=code)
 
 
+def _was_never_sent(code: StatusCode, message: str) -> bool:
+    """Returns whether gRPC found no connection for the call. grpcio reports this only as text."""
+    prefixes = ("failed to connect to all addresses", "connections to all backends failing")
+    return code is StatusCode.UNAVAILABLE and message.startswith(prefixes)
+
+
 def error_of_rpc(error: grpc.aio.AioRpcError) -> MainstemError:
     """Converts a gRPC error."""
     code, message = error.code(), error.details() or "the call failed"
@@ -219,7 +223,7 @@ def error_of_rpc(error: grpc.aio.AioRpcError) -> MainstemError:
                     if info.domain == _DOMAIN:
                         metadata = dict(info.metadata)
                         return error_of(message, info.reason, metadata.get("retry", ""), code, metadata)
-    if code is StatusCode.UNAVAILABLE and message.startswith(_NEVER_SENT):
+    if _was_never_sent(code, message):
         return error_of(message, "UNREACHABLE", Retry.DID_NOT_HAPPEN, code)
     retry = Retry.CANNOT_WORK if code in _PERMANENT_CODES else Retry.MAY_HAVE_HAPPENED
     reason = {StatusCode.UNAVAILABLE: _CONNECTION_LOST, StatusCode.DEADLINE_EXCEEDED: _TIMED_OUT}.get(code, code.name)

@@ -176,6 +176,7 @@ fn tls_required_frame(stream: [u8; 4]) -> Vec<u8> {
         // FAILED_PRECONDITION, because a retry cannot succeed.
         ("grpc-status", "9"),
         ("grpc-message", TLS_REQUIRED_MESSAGE),
+        (crate::wire::TLS_REQUIRED_HEADER, "true"),
     ] {
         headers.push(0);
         headers.extend(text(name));

@@ -25,6 +25,7 @@ mod publish;
 mod read;
 mod resolver;
 mod server_info;
+mod spec_details;
 mod stream_metrics;
 mod topology;
 mod truncate;

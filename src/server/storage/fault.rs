@@ -36,6 +36,7 @@ pub(super) fn of_read(error: &io::Error) -> Fault {
     }
 }
 
+/// RocksDB's C API reports errors only as text, without the subcode or `errno`.
 fn classify(kind: ErrorKind, text: &str) -> Fault {
     let failed_check = match kind {
         ErrorKind::Corruption => true,
@@ -64,7 +65,8 @@ fn classify(kind: ErrorKind, text: &str) -> Fault {
 
 impl Poison {
     /// Classifies the fatal error that stopped the store. It can be corruption: if a background compaction finds a
-    /// corrupt file, RocksDB reports that on the next write.
+    /// corrupt file, RocksDB reports that on the next write. Like `rocksdb::Error::kind`, this relies on the prefix of
+    /// the text.
     pub(super) fn fault(&self) -> Fault {
         if self.detail.starts_with("Corruption") {
             Fault::Damage

@@ -98,13 +98,12 @@ impl Store {
             witness: contents.mark,
         };
         let payload = PayloadFiles::open(&opts, &identity)?;
-        let opened = open::open(&opts, &cache, expected, &payload).map_err(|e| payload.explain(e))?;
+        let opened = open::open(&opts, &cache, expected, &payload)?;
         let meter = Arc::new(SpaceMeter::default());
         meter
             .measure(&opts.dir, &shared)
             .map_err(|e| io("measuring free space", e))?;
-        let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &payload, &lock)
-            .map_err(|e| payload.explain(e))?;
+        let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &payload, &lock)?;
         witness.persist(opened.mark).map_err(|e| io("writing the witness", e))?;
         identity.record_start(rand::random());
         identity::write_atomically(&opts.dir, IDENTITY_FILE, &identity.to_text())

@@ -1,6 +1,6 @@
 //! Validates the stream settings for schedules and delete markers.
 
-use super::{SpecError, check_range};
+use super::SpecError;
 use crate::model::instruction::MARKER_BYTES;
 use crate::wire::v1::{RetentionPolicy, StreamSpec};
 
@@ -24,14 +24,13 @@ fn check_schedules(spec: &StreamSpec) -> Result<(), SpecError> {
 const FIELD: &str = "delete_marker_ttl_us";
 /// Minimum TTL of a delete marker. There is a minimum because storing and expiring delete markers costs extra log
 /// entries.
-const MARKER_TTL_MIN_US: u64 = 1_000_000;
+pub(super) const MARKER_TTL_MIN_US: u64 = 1_000_000;
 
 pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
     check_schedules(spec)?;
-    let Some(ttl_us) = spec.delete_marker_ttl_us else {
+    if spec.delete_marker_ttl_us.is_none() {
         return Ok(());
-    };
-    check_range(FIELD, ttl_us, MARKER_TTL_MIN_US, u64::MAX)?;
+    }
     let reject = |why: &str| Err(SpecError::new(FIELD, why));
     if !spec.allow_ttl {
         return reject(

@@ -17,6 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::proof::{self, Role, Transcript};
 use super::server::hex;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
+use crate::base::retry::cause;
 use crate::base::{Backoff, error_chain};
 use crate::model::{NodeId, ReplicaId};
 use crate::raft::transport::Dial;
@@ -35,8 +36,6 @@ const MAX_BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Error text for a join address that turns out to be a client listener.
 const CLIENT_PORT_HINT: &str =
     "that is a client address: --join takes a node's peer address (--peer-listen), port 7412 by default";
-/// Substrings of errors that occur before a connection is established.
-const CONNECT_ERROR_MARKERS: &[&str] = &["refused", "unreachable", "No route", "timed out", "elapsed", "lookup"];
 
 /// The identity that a joining node presents.
 #[derive(Debug, Clone)]
@@ -286,9 +285,9 @@ impl Joining {
     }
 
     /// Appends the likely cause to a connection error.
-    fn with_hint(&self, text: String) -> String {
-        // TLS errors already name their cause.
-        if self.dial.is_some() || CONNECT_ERROR_MARKERS.iter().any(|word| text.contains(word)) {
+    fn with_hint(&self, error: &(dyn std::error::Error + 'static), text: String) -> String {
+        // TLS errors and failures to connect already name their cause.
+        if self.dial.is_some() || cause::<tonic::ConnectError>(error).is_some() {
             return text;
         }
         format!(
@@ -319,7 +318,7 @@ impl Joining {
                 endpoint.connect_with_connector(connector).await
             }
         };
-        connected.map_err(|e| transient(self.with_hint(error_chain(&e))))
+        connected.map_err(|e| transient(self.with_hint(&e, error_chain(&e))))
     }
 
     /// Connects, sends the first message of the join protocol, and verifies that the peer holds the cluster token.
@@ -346,7 +345,7 @@ impl Joining {
                 if status.code() == Code::Unimplemented {
                     transient(CLIENT_PORT_HINT)
                 } else {
-                    transient(self.with_hint(with_sources(&status)))
+                    transient(self.with_hint(&status, with_sources(&status)))
                 }
             })?
             .into_inner();

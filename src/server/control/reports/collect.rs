@@ -137,11 +137,8 @@ impl ReportCollector {
         let answer = peers
             .call(node, PeerMethod::NodeReport, payload, timeout)
             .await
-            .map_err(|e| match e.message.strip_prefix(&format!("node {node} is down: ")) {
-                // Drop the node id, because the error is stored under that node.
-                Some(reason) => ReportError::Unreachable(reason.to_owned()),
-                None => ReportError::Unreachable(e.message),
-            })?;
+            // Prefer the reason without the node id, because the error is stored under that node.
+            .map_err(|e| ReportError::Unreachable(peers.down_reason(node).unwrap_or(e.message)))?;
         let report = pb::NodeReport::decode(answer)?;
         if report.node_id != node.get() {
             return Err(ReportError::WrongNode(report.node_id));

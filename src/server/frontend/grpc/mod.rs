@@ -61,15 +61,32 @@ fn response_with_permit<T>(message: T, memory: Option<BytePermit>) -> Response<T
     response
 }
 
+/// Calls a method of a handler. If a second method is named, it provides the details of an error.
+macro_rules! call {
+    ($handler:expr, $call:ident, $request:ident) => {
+        $handler.$call(&context_of(&$request)?, $request.into_inner()).await?
+    };
+    ($handler:expr, $call:ident, $request:ident, $details:ident) => {{
+        let (context, request) = (context_of(&$request)?, $request.into_inner());
+        match $handler.$call(&context, request.clone()).await {
+            Ok(response) => response,
+            Err(error) => {
+                let details = $handler.$details(&context, request, error.reason).await;
+                return Err(error.with_details(details));
+            }
+        }
+    }};
+}
+
 /// Implements a gRPC service by forwarding each listed `handler.method` to that handler of [`Service`]. Any other
 /// methods follow the list.
 macro_rules! grpc {
-    ($service:ident { $($handler:ident.$call:ident: $request:ident -> $response:ident;)* } $($other:tt)*) => {
+    ($service:ident { $($handler:ident.$call:ident: $request:ident -> $response:ident $(, $details:ident)?;)* } $($other:tt)*) => {
         #[tonic::async_trait]
         impl $service for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                    Ok(Response::new(self.0.$handler.$call(&context_of(&request)?, request.into_inner()).await?))
+                    Ok(Response::new(call!(self.0.$handler, $call, request $(, $details)?)))
                 }
             )*
             $($other)*
@@ -83,13 +100,13 @@ macro_rules! grpc {
 /// cluster receives the spec as it is stored, because a cluster that runs an earlier version would reject the filled-in
 /// value when it creates a mirror.
 macro_rules! stream_service {
-    ($($call:ident: $request:ident -> $response:ident.$streams:ident;)*) => {
+    ($($call:ident: $request:ident -> $response:ident.$streams:ident $(, $details:ident)?;)*) => {
         #[tonic::async_trait]
         impl StreamService for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
                     let is_from_client = !request.metadata().contains_key(crate::wire::PASSED_ON_HEADER);
-                    let mut response = self.0.streams.$call(&context_of(&request)?, request.into_inner()).await?;
+                    let mut response = call!(self.0.streams, $call, request $(, $details)?);
                     if is_from_client {
                         for spec in response.$streams.iter_mut().filter_map(|stream| stream.spec.as_mut()) {
                             spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
@@ -110,10 +127,10 @@ macro_rules! stream_service {
 }
 
 stream_service! {
-    create_stream: CreateStreamRequest -> CreateStreamResponse.stream;
+    create_stream: CreateStreamRequest -> CreateStreamResponse.stream, create_details;
     get_stream: GetStreamRequest -> GetStreamResponse.stream;
     list_streams: ListStreamsRequest -> ListStreamsResponse.streams;
-    update_stream: UpdateStreamRequest -> UpdateStreamResponse.stream;
+    update_stream: UpdateStreamRequest -> UpdateStreamResponse.stream, update_details;
     delete_stream: DeleteStreamRequest -> DeleteStreamResponse.stream;
     undelete_stream: UndeleteStreamRequest -> UndeleteStreamResponse.stream;
 }
@@ -259,10 +276,10 @@ grpc!(ReadService {
 );
 
 grpc!(ConsumerService {
-    consumers.create_consumer: CreateConsumerRequest -> CreateConsumerResponse;
+    consumers.create_consumer: CreateConsumerRequest -> CreateConsumerResponse, create_details;
     consumers.get_consumer: GetConsumerRequest -> GetConsumerResponse;
     consumers.list_consumers: ListConsumersRequest -> ListConsumersResponse;
-    consumers.update_consumer: UpdateConsumerRequest -> UpdateConsumerResponse;
+    consumers.update_consumer: UpdateConsumerRequest -> UpdateConsumerResponse, update_details;
     consumers.delete_consumer: DeleteConsumerRequest -> DeleteConsumerResponse;
     consumers.reset_consumer: ResetConsumerRequest -> ResetConsumerResponse;
     consumers.release_consumer: ReleaseConsumerRequest -> ReleaseConsumerResponse;

@@ -450,7 +450,7 @@ impl Link {
                 .map_err(|_| down(format!("no connection within {RESPONSE_TIMEOUT:?}")))?
                 .map_err(|error| {
                     if is_tls_failure(&error) {
-                        ConnectError::Rejected(format!("{address}: {}", with_advice(error_chain(&error))))
+                        ConnectError::Rejected(format!("{address}: {}", error_chain(&error)))
                     } else {
                         down(error_chain(&error))
                     }
@@ -545,17 +545,6 @@ fn is_tls_failure(error: &(dyn Error + 'static)) -> bool {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     let mut failures = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     failures.any(|failure| failure.kind() == io::ErrorKind::InvalidData)
-}
-
-fn with_advice(reason: String) -> String {
-    if reason.contains("speaks no TLS") {
-        format!(
-            "{reason}: check that the address is the other cluster's `gateway.listen`, not its client port, \
-                and that `gateway.cert` is set there"
-        )
-    } else {
-        reason
-    }
 }
 
 fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {

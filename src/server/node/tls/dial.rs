@@ -62,7 +62,14 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
 /// Connects to a node of another cluster, and checks that its certificate contains `uri`.
 pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str) -> io::Result<Box<dyn PeerStream>> {
     let stream = connect(address).await?;
-    let stream = handshake(certificates, address, stream).await?;
+    let stream = handshake(certificates, address, stream).await.map_err(|error| {
+        if !fault::is_plaintext(&error) {
+            return explained(error);
+        }
+        let advice = "check that the address is the other cluster's `gateway.listen`, not its client port, and that \
+            `gateway.cert` is set there";
+        io::Error::new(error.kind(), format!("{}: {advice}", explained(error)))
+    })?;
     let shown = stream.stream.get_ref().1.peer_certificates();
     let shown = shown.and_then(|chain| principal(chain.first()?));
     let names = match shown {
@@ -83,29 +90,31 @@ pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str)
     }
 }
 
+fn explained(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), fault::explain(&error, Callers::Peers.trust()))
+}
+
 async fn handshake_boxed(
     certificates: &Certificates,
     address: &str,
     stream: TcpStream,
 ) -> io::Result<Box<dyn PeerStream>> {
-    Ok(Box::new(handshake(certificates, address, stream).await?))
+    Ok(Box::new(
+        handshake(certificates, address, stream).await.map_err(explained)?,
+    ))
 }
 
 async fn handshake(certificates: &Certificates, address: &str, stream: TcpStream) -> io::Result<PrefixedStream> {
     stream.set_nodelay(true)?;
-    let explained = |error: io::Error| io::Error::new(error.kind(), fault::explain(&error, Callers::Peers.trust()));
     let name = ServerName::try_from(host(address).to_owned()).map_err(io::Error::other)?;
     let config = certificates.client();
     let config = config.ok_or_else(|| io::Error::other("TLS between nodes is not configured"))?;
-    let mut stream = TlsConnector::from(config)
-        .connect(name, stream)
-        .await
-        .map_err(explained)?;
+    let mut stream = TlsConnector::from(config).connect(name, stream).await?;
     // In TLS 1.3, the client's handshake finishes before the server has verified the client certificate. Wait for the
     // server's first bytes to confirm that it accepted the certificate.
     let mut first = Vec::with_capacity(FIRST_BYTES);
-    if stream.read_buf(&mut first).await.map_err(explained)? == 0 {
-        return Err(explained(io::ErrorKind::UnexpectedEof.into()));
+    if stream.read_buf(&mut first).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(PrefixedStream { first, at: 0, stream })
 }

@@ -6,9 +6,18 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription as Alert, CertificateError, Error};
 
+fn tls_cause(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Returns whether a handshake failed because the remote side does not use TLS.
+pub fn is_plaintext(error: &io::Error) -> bool {
+    matches!(tls_cause(error), Some(Error::InvalidMessage(_)))
+}
+
 /// Explains a failed handshake. `trust` is the name of the setting that holds the CAs for the remote side.
 pub fn explain(error: &io::Error, trust: &str) -> String {
-    let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
+    let Some(tls) = tls_cause(error) else {
         return if error.kind() == io::ErrorKind::UnexpectedEof {
             "the remote side closed the connection during the TLS handshake".to_owned()
         } else {
@@ -27,7 +36,7 @@ pub fn explain(error: &io::Error, trust: &str) -> String {
     if let Error::NoCertificatesPresented = tls {
         return format!("the remote side presented no certificate; it needs one signed by a CA in {trust}");
     }
-    if let Error::InvalidMessage(_) = tls {
+    if is_plaintext(error) {
         return "the remote side speaks no TLS on that port".to_owned();
     }
     tls.to_string()

@@ -264,6 +264,14 @@ impl Peers {
         }
     }
 
+    /// Returns why the connection to `node` is down, if it is.
+    pub fn down_reason(&self, node: NodeId) -> Option<String> {
+        match &*self.0.links.lock().get(&node)?.borrow() {
+            LinkState::Down(reason) => Some(reason.to_string()),
+            LinkState::Up(_) | LinkState::Connecting => None,
+        }
+    }
+
     fn link(&self, node: NodeId) -> Result<watch::Receiver<LinkState>, SessionError> {
         let mut links = self.0.links.lock();
         if let Some(state) = links.get(&node) {

@@ -388,7 +388,7 @@ impl StreamHandler {
 
     /// Adds the server's defaults to the spec of a key-value bucket that is about to be created. Other specs are
     /// returned unchanged.
-    async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, ServiceError> {
+    pub(crate) async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, ServiceError> {
         if !needs_marker_policy(&spec) {
             return Ok(spec);
         }

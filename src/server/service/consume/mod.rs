@@ -52,11 +52,11 @@ pub(super) struct ResolvedConsumer {
 }
 
 impl ResolvedConsumer {
-    fn spec(&self) -> v1::ConsumerSpec {
+    pub(crate) fn spec(&self) -> v1::ConsumerSpec {
         self.record.spec.clone().unwrap_or_default()
     }
 
-    fn filters(&self) -> &[String] {
+    pub(crate) fn filters(&self) -> &[String] {
         self.record.spec.as_ref().map_or(&[], |spec| &spec.filters)
     }
 

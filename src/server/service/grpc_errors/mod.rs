@@ -10,10 +10,15 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::base::reason;
+use crate::wire::spec_details::Details;
 use crate::{ServiceError, VALUE_BYTES, truncate_message};
 
 /// Domain of every `google.rpc.ErrorInfo`.
 const DOMAIN: &str = "mainstem.dev";
+/// Maximum encoded size of the details of a spec. With the longest message, the trailers then stay below 8 KiB.
+const DETAILS_BYTES_MAX: usize = 1_280;
+/// Upper bound on the protobuf overhead of one key-value pair.
+const PAIR_OVERHEAD_BYTES: usize = 8;
 
 /// Converts the code of an error reason to the gRPC code with the same name and number.
 pub fn grpc_code(code: reason::Code) -> Code {
@@ -23,7 +28,19 @@ pub fn grpc_code(code: reason::Code) -> Code {
 impl ServiceError {
     /// Converts the error to a gRPC status with `google.rpc.ErrorInfo`.
     pub fn into_status(self) -> Status {
+        self.with_details(None)
+    }
+
+    /// Like [`into_status`](Self::into_status), with additional metadata. Oversized details are omitted.
+    pub fn with_details(self, details: Option<Details>) -> Status {
         let mut metadata = HashMap::from([("retry".to_owned(), self.retry.as_str().to_owned())]);
+        let details = details.unwrap_or_default();
+        let sizes = details
+            .iter()
+            .map(|(key, value)| key.len() + value.len() + PAIR_OVERHEAD_BYTES);
+        if sizes.sum::<usize>() <= DETAILS_BYTES_MAX {
+            metadata.extend(details);
+        }
         // Omit an oversized leader address, which would be useless if truncated.
         if let Some(leader) = self.leader.filter(|leader| leader.len() <= VALUE_BYTES) {
             metadata.insert("leader".to_owned(), leader.into());

@@ -22,7 +22,8 @@ pub fn add_error_details(headers: &mut HeaderMap) {
 }
 
 impl ServiceError {
-    /// Classifies an error from the gRPC library. Most of these errors differ only in their message.
+    /// Classifies an error from the gRPC library. tonic has no types for these errors, so only their text tells them
+    /// apart.
     pub fn from_transport(status: &Status) -> Self {
         let text = status.message();
         let is = |part: &str| text.contains(part);

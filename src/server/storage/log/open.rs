@@ -74,7 +74,11 @@ pub(crate) fn open(
             format!("write {} does not match the digest in the witness file", mark.number),
         ));
     }
-    let groups = walk(&db, files).map_err(|e| failed("reading log/", e.fault(), &e))?;
+    let groups = walk(&db, files).map_err(|e| {
+        files
+            .explain(&e)
+            .unwrap_or_else(|| failed("reading log/", e.fault(), &e))
+    })?;
     Ok(OpenedLog { db, groups, mark })
 }
 

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use super::datadir::identity::Identity;
-use super::error::{FOLDER_MISSING, OpenError};
+use super::error::{FOLDER_MISSING, OpenError, StorageError};
 use super::format::pointer::Pointer;
 use super::options::StoreOptions;
 use file::OpenFiles;
@@ -133,11 +133,11 @@ impl PayloadFiles {
 
     /// Reports the loss of all files as a missing directory. The likely cause is an unmounted volume or an incomplete
     /// copy, for which the node must not be rebuilt.
-    pub fn explain(&self, error: OpenError) -> OpenError {
-        if error.is_damage() && self.files.lock().is_empty() && error.to_string().contains(file::KIND) {
-            let (what, file) = (FOLDER_MISSING.into(), self.dir());
-            return OpenError::LogDamaged { what, file };
-        }
-        error
+    pub fn explain(&self, error: &StorageError) -> Option<OpenError> {
+        let is_about_file = matches!(error, StorageError::Corrupt { kind: file::KIND, .. });
+        (is_about_file && self.files.lock().is_empty()).then(|| OpenError::LogDamaged {
+            what: FOLDER_MISSING.into(),
+            file: self.dir(),
+        })
     }
 }

@@ -94,7 +94,11 @@ pub(crate) fn open(
     let loaded = state.load().and_then(|()| state.recover_incoming());
     let loaded = loaded.and_then(|()| state.check_installed());
     let loaded = loaded.and_then(|()| state.check_payload_files());
-    loaded.map_err(|e| failed("reading state/", e.fault(), e.to_string()))?;
+    loaded.map_err(|e| {
+        payload
+            .explain(&e)
+            .unwrap_or_else(|| failed("reading state/", e.fault(), e.to_string()))
+    })?;
     check(&state.applied_groups().into_iter().collect(), logs, opts)?;
     Ok(state)
 }
