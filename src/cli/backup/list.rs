@@ -1,11 +1,10 @@
 //! `mainstem backup ls`.
 
 use clap::Args;
+use mainstem_backup::{Error, Location, RunSummary, backup_name, location, qualified};
 use serde::Serialize;
 
-use super::manifest::{Manifest, RunId, Selection, StreamBackup, backup_name};
-use super::qualified;
-use super::store::{Location, location};
+use super::selection::Selection;
 use crate::client::Client;
 use crate::connect::{Connect, Globals};
 use crate::failure::Failure;
@@ -30,78 +29,19 @@ pub(super) struct ListArgs {
     format: FormatArg,
 }
 
-#[derive(Debug, Serialize)]
-pub(super) struct StreamSummary {
-    namespace: String,
-    stream: String,
-    stream_id: String,
-    shards: usize,
-    messages: u64,
-    consumers: u32,
-    bytes: u64,
-    new_bytes: u64,
-}
-
-impl StreamSummary {
-    fn new(stream: &StreamBackup) -> Self {
-        let shards = || stream.shards.iter();
-        StreamSummary {
-            namespace: stream.namespace.clone(),
-            stream: stream.name.clone(),
-            stream_id: stream.stream_id.clone(),
-            shards: stream.shards.len(),
-            messages: shards().map(|s| s.messages.unwrap_or(s.messages_at_start)).sum(),
-            consumers: shards().map(|s| s.consumers).max().unwrap_or(0),
-            bytes: stream.objects().map(|object| object.bytes).sum(),
-            new_bytes: shards().map(|s| s.new_bytes).sum(),
-        }
+pub(super) fn stream_table(run: &RunSummary) -> String {
+    let mut table = output::table(&["stream", ">shards", ">messages", ">consumers", ">size", ">new"]);
+    for stream in &run.streams {
+        table.add_row([
+            qualified(&stream.namespace, &stream.stream),
+            stream.shards.to_string(),
+            show_count(stream.messages),
+            stream.consumers.to_string(),
+            show_size(stream.bytes),
+            show_size(stream.new_bytes),
+        ]);
     }
-}
-
-/// Describes a run. Sizes are those of the compressed objects.
-#[derive(Debug, Serialize)]
-pub(super) struct RunSummary {
-    #[serde(flatten)]
-    id: RunId,
-    cluster: String,
-    started_us: u64,
-    finished_us: u64,
-    pub(super) users: bool,
-    pub(super) bytes: u64,
-    pub(super) new_bytes: u64,
-    pub(super) streams: Vec<StreamSummary>,
-}
-
-impl RunSummary {
-    pub(super) fn new(id: &RunId, manifest: &Manifest) -> Self {
-        let streams: Vec<_> = manifest.streams.iter().map(StreamSummary::new).collect();
-        let access_bytes = manifest.access.as_ref().map_or(0, |object| object.bytes);
-        RunSummary {
-            id: id.clone(),
-            cluster: manifest.cluster.clone(),
-            started_us: manifest.started_us,
-            finished_us: manifest.finished_us,
-            users: manifest.access.is_some(),
-            bytes: manifest.bytes(),
-            new_bytes: streams.iter().map(|stream| stream.new_bytes).sum::<u64>() + access_bytes,
-            streams,
-        }
-    }
-
-    pub(super) fn stream_table(&self) -> String {
-        let mut table = output::table(&["stream", ">shards", ">messages", ">consumers", ">size", ">new"]);
-        for stream in &self.streams {
-            table.add_row([
-                qualified(&stream.namespace, &stream.stream),
-                stream.shards.to_string(),
-                show_count(stream.messages),
-                stream.consumers.to_string(),
-                show_size(stream.bytes),
-                show_size(stream.new_bytes),
-            ]);
-        }
-        table.to_string()
-    }
+    table.to_string()
 }
 
 #[derive(Debug, Serialize)]
@@ -125,17 +65,18 @@ impl ListArgs {
         let (store, ids) = Selection { from, name, run }.open().await?;
         let (mut runs, mut first_damage) = (Vec::new(), None);
         for id in &ids {
-            match id.inspect(&store).await? {
-                Ok(manifest) => runs.push(RunSummary::new(id, &manifest)),
-                Err(damage) if first_damage.is_none() => first_damage = Some(damage),
-                Err(damage) => output::warning(damage),
+            match RunSummary::read(&store, id).await {
+                Ok(run) => runs.push(run),
+                Err(Error::Damaged(damage)) if first_damage.is_none() => first_damage = Some(damage),
+                Err(Error::Damaged(damage)) => output::warning(damage),
+                Err(error) => return Err(error.into()),
             }
         }
         if self.format.format == Format::Json {
             output::json(&runs)?;
         } else if self.streams {
             for run in &runs {
-                output::line(format_args!("{}:\n{}\n", run.id, run.stream_table()))?;
+                output::line(format_args!("{}:\n{}\n", run.id, stream_table(run)))?;
             }
         } else {
             let mut table = output::table(&["name", "run", "?cluster", ">streams", "?users", ">size", ">new"]);
@@ -152,7 +93,7 @@ impl ListArgs {
             }
             output::line(table)?;
         }
-        first_damage.map_or(Ok(()), |damage| Err(damage.into()))
+        first_damage.map_or(Ok(()), |damage| Err(Error::Damaged(damage).into()))
     }
 }
 

@@ -1,33 +1,22 @@
-//! `mainstem backup`. The format is described in `docs/internals/backup.md`.
+//! `mainstem backup`: the flags and the output for the operations of `mainstem_backup`.
 
-mod export;
-mod lease;
+mod failure;
 mod list;
-mod manifest;
-mod object;
-mod plan;
-mod progress;
 mod prune;
 mod restore;
 mod run;
-mod store;
-mod upload;
+mod selection;
 mod verify;
 
-use std::time::{Duration, Instant};
-
 use clap::{Args, Subcommand};
+use futures_util::future::LocalBoxFuture;
+use mainstem_backup::{Error, Event};
 
-use crate::client::{ClientError, RetryClass};
 use crate::connect::{Connect, Globals};
-use crate::failure::Failure;
-use crate::{output, units};
-
-/// Maximum number of shards or objects that a command transfers at a time. Each needs memory for about three objects.
-const CONCURRENCY: usize = 4;
-/// A transfer survives an outage of this length, such as a leader election or a node restart.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+use crate::failure::{Exit, Failure};
+use crate::output;
+use crate::signals::{Signals, StopSignal};
+use crate::units::{self, show_size};
 
 /// Back up streams to a directory or to S3, and restore them
 #[derive(Debug, Args)]
@@ -97,30 +86,42 @@ fn rate(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Formats a stream's name, with its namespace unless that is the default one.
-fn qualified(namespace: &str, name: &str) -> String {
-    if namespace == "default" {
-        name.to_owned()
-    } else {
-        format!("{namespace}/{name}")
+/// Prints an event to standard error.
+fn print_event(event: Event) {
+    match event {
+        Event::Warning(warning) => output::warning(warning),
+        Event::Progress {
+            verb,
+            bytes,
+            bytes_per_second,
+        } => {
+            output::status(format_args!(
+                "{verb} {}, {}/s",
+                show_size(bytes),
+                show_size(bytes_per_second)
+            ));
+        }
+        Event::Waiting {
+            operation,
+            lease,
+            expiry,
+        } => output::status(format_args!(
+            "waiting for another `backup {operation}` to finish; if it was killed, {lease} expires within {} minutes",
+            expiry.as_secs() / 60,
+        )),
+        _ => {}
     }
 }
 
-/// Repeats an idempotent call while it fails with a transient error.
-async fn retrying<T>(mut call: impl AsyncFnMut() -> Result<T, ClientError>) -> Result<T, ClientError> {
-    let mut first_failure = None;
-    loop {
-        match call().await {
-            Err(e) if e.retry != RetryClass::CannotWork => {
-                if first_failure.is_none() {
-                    output::warning(format_args!("{e}; retrying for up to {} s", RETRY_TIMEOUT.as_secs()));
-                }
-                if first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT {
-                    return Err(e);
-                }
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-            result => return result,
-        }
-    }
+/// Runs an operation that holds a lease. A signal stops it, but lets it release the lease first.
+async fn until_signal<T>(
+    operation: impl AsyncFnOnce(LocalBoxFuture<'_, ()>) -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let (mut signals, mut received) = (Signals::watch()?, None);
+    let result = operation(Box::pin(async { received = Some(signals.next().await) })).await;
+    result.map_err(|error| match received {
+        Some(StopSignal::Interrupt) => Failure::new(Exit::Interrupted, "interrupted"),
+        Some(StopSignal::Terminate) => Failure::new(Exit::Terminated, "terminated"),
+        None => error.into(),
+    })
 }

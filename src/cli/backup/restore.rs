@@ -3,19 +3,12 @@
 use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args};
-use futures_util::{StreamExt as _, future, stream};
+use futures_util::StreamExt as _;
+use mainstem_backup::{Error, RestoreOptions, RestoredStream, Restorer, Source, StreamPlan, qualified};
 use serde::Serialize;
-use tokio::sync::Semaphore;
 
-use super::manifest::{RunId, Selection};
-use super::object::Inventory;
-use super::plan::{End, ShardPlan, Source, StreamPlan};
-use super::progress::Progress;
-use super::store::Store;
-use super::upload::ShardUpload;
-use super::{CONCURRENCY, qualified, rate, retrying};
-use crate::client::Client;
-use crate::client::proto::{AccessBackup, BeginRestoreRequest, RestoredShard, Stream, StreamSpec};
+use super::rate;
+use super::selection::Selection;
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -63,18 +56,9 @@ pub(super) struct RestoreArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct RestoredStream {
-    namespace: String,
-    stream: String,
-    stream_id: String,
+struct StreamReport {
     #[serde(flatten)]
-    source: RunId,
-    messages: u64,
-    /// The next sequence of each shard.
-    tails: Vec<u64>,
-    resumed: bool,
-    already_restored: bool,
-    disabled_settings: Vec<String>,
+    restored: RestoredStream,
     warnings: Vec<String>,
 }
 
@@ -87,7 +71,7 @@ struct FailedStream {
 
 #[derive(Debug, Default, Serialize)]
 struct Report {
-    streams: Vec<RestoredStream>,
+    streams: Vec<StreamReport>,
     failed: Vec<FailedStream>,
     /// With `--users`, the users, roles and quotas that were skipped because of a conflict.
     access_conflicts: Option<Vec<String>>,
@@ -107,7 +91,7 @@ impl RestoreArgs {
         let source = Source::select(&store, &ids, at_us).await?;
         let plans = self.plans(&source, &connect.namespace(globals)?, at_us)?;
         let access = if self.users {
-            self.read_access(&store, &source).await?
+            source.access(&store).await?
         } else {
             Vec::new()
         };
@@ -118,25 +102,24 @@ impl RestoreArgs {
             ));
         }
 
-        let restorer = Restorer {
-            args: &self,
-            client: &client,
-            store: &store,
-            inventory: Inventory::list(&store).await?,
-            progress: Progress::new("restored", self.rate),
-            transfers: Semaphore::new(CONCURRENCY),
-        };
+        let mut options = RestoreOptions::default();
+        options.new_name = self.new_name;
+        options.replicas = self.replicas;
+        options.no_placement = self.no_placement;
+        options.keep_settings = self.keep_settings;
+        options.rate = self.rate;
+        let restorer = Restorer::new(&client, &store, options).await?;
         let (mut report, mut last_failure) = (Report::default(), None::<Failure>);
-        let restorer = &restorer;
-        let results = stream::iter(&plans).map(|plan| async move { (plan, restorer.stream(plan).await) });
-        let mut results = std::pin::pin!(results.buffer_unordered(CONCURRENCY));
+        let mut results = std::pin::pin!(restorer.streams(&plans));
         while let Some((plan, result)) = results.next().await {
             match result {
                 Ok(restored) => {
-                    describe(plan, &restored);
-                    report.streams.push(restored);
+                    let warnings = warnings(plan, &restored);
+                    describe(plan, &restored, &warnings);
+                    report.streams.push(StreamReport { restored, warnings });
                 }
-                Err(failure) => {
+                Err(error) => {
+                    let failure = stream_failure(error);
                     report.failed.push(FailedStream {
                         namespace: plan.spec.namespace.clone(),
                         stream: plan.spec.name.clone(),
@@ -183,9 +166,9 @@ impl RestoreArgs {
     }
 
     fn not_found(&self, source: &Source, at_us: Option<u64>, what: &str) -> Failure {
-        let message = match (at_us, &source.earlier) {
+        let message = match (at_us, source.run()) {
             (Some(at_us), _) => format!("the backup has no {what} as of {}", show_time_us(at_us)),
-            (None, Some(run)) => format!("{} has no {what}", run.id),
+            (None, Some(run)) => format!("{run} has no {what}"),
             (None, None) => format!("the backup has no {what}"),
         };
         let hint = format!("{}; --run selects an older run", self.selection.listing_hint());
@@ -193,7 +176,7 @@ impl RestoreArgs {
     }
 
     fn plans(&self, source: &Source, namespace: &str, at_us: Option<u64>) -> Result<Vec<StreamPlan>, Failure> {
-        let available: BTreeSet<_> = source.streams().map(|s| (&*s.namespace, &*s.name)).collect();
+        let available = source.streams();
         let mut selected = BTreeSet::new();
         if self.all || self.all_namespaces {
             selected.extend(
@@ -221,33 +204,10 @@ impl RestoreArgs {
         }
         Ok(plans)
     }
-
-    async fn read_access(&self, store: &Store, source: &Source) -> Result<Vec<AccessBackup>, Failure> {
-        match source.earlier.as_ref().and_then(|run| run.manifest.access.as_ref()) {
-            Some(object) => object.read(store).await,
-            None => Err(Failure::new(Exit::NotFound, "the selected run has no users")
-                .hint("users are saved only by `mainstem backup run --users`; --run selects another run")),
-        }
-    }
-
-    fn target_spec(&self, plan: &StreamPlan) -> StreamSpec {
-        let mut spec = plan.spec.clone();
-        if let Some(name) = self.new_name.as_ref().filter(|name| **name != spec.name) {
-            // The original stream may still exist, and the subjects of two streams must not overlap.
-            spec.name.clone_from(name);
-            spec.subjects.clear();
-            spec.transform = None;
-        }
-        spec.replicas = self.replicas.unwrap_or(spec.replicas);
-        if self.no_placement {
-            spec.placement = None;
-        }
-        spec
-    }
 }
 
 /// Prints the result for one stream to standard error.
-fn describe(plan: &StreamPlan, restored: &RestoredStream) {
+fn describe(plan: &StreamPlan, restored: &RestoredStream, warnings: &[String]) {
     let name = qualified(&restored.namespace, &restored.stream);
     if restored.already_restored {
         return output::status(format_args!("{name} was already restored from {}", restored.source));
@@ -261,7 +221,7 @@ fn describe(plan: &StreamPlan, restored: &RestoredStream) {
         "restored {name} from {}: {messages}{next}",
         restored.source
     ));
-    for warning in &restored.warnings {
+    for warning in warnings {
         output::warning(format_args!("{name}: {warning}"));
     }
     let spec = &plan.spec;
@@ -289,141 +249,41 @@ fn describe(plan: &StreamPlan, restored: &RestoredStream) {
     }
 }
 
-struct Restorer<'a> {
-    args: &'a RestoreArgs,
-    client: &'a Client,
-    store: &'a Store,
-    inventory: Inventory,
-    progress: Progress,
-    /// Limits the shards in progress across all streams.
-    transfers: Semaphore,
+fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
+    let warnings = restored.warnings.iter().map(|warning| match &warning.later_run {
+        Some(id) => format!(
+            "{}. To restore the later messages as another stream, replace --at with `--run {}`",
+            warning.message, id.run
+        ),
+        None => warning.message.clone(),
+    });
+    let mut warnings: Vec<_> = warnings.collect();
+    if restored.stream != plan.spec.name && plan.spec.name.starts_with("KV_") {
+        warnings.push(format!(
+            "the keys keep the subjects of the original bucket, so read them with `mainstem sub {} --namespace {}`",
+            restored.stream, restored.namespace
+        ));
+    }
+    warnings
 }
 
-impl Restorer<'_> {
-    async fn stream(&self, plan: &StreamPlan) -> Result<RestoredStream, Failure> {
-        if let Err(damage) = plan.objects().try_for_each(|object| self.inventory.check(object)) {
-            let mut failure = Failure::from(damage);
-            failure.outcome = "nothing was changed".into();
-            return Err(failure);
-        }
-        let spec = self.args.target_spec(plan);
-        let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
-        let request = BeginRestoreRequest {
-            spec: Some(spec),
-            restore_key: plan.restore_key.clone(),
-            keep_settings: self.args.keep_settings,
-        };
-        let begun = self.client.begin_restore(request).await.map_err(|e| {
-            let hint = match e.reason.as_str() {
-                "NOT_ENOUGH_NODES" => "pass --replicas N or --no-placement",
-                _ if e.code == tonic::Code::AlreadyExists => {
-                    "restore under another name with --as NAME, or remove the existing stream first. To resume an \
+/// Converts the error of one stream. Any error but [`Error::PartlyRestored`] occurred before data was sent.
+fn stream_failure(error: Error) -> Failure {
+    if let Error::Client(e) = error {
+        let hint = match e.reason.as_str() {
+            "NOT_ENOUGH_NODES" => "pass --replicas N or --no-placement",
+            _ if e.code == tonic::Code::AlreadyExists => {
+                "restore under another name with --as NAME, or remove the existing stream first. To resume an \
                      interrupted restore, select the same data with --run or --at"
-                }
-                _ => return Failure::from(e),
-            };
-            Failure::from(e).hint(hint)
-        })?;
-        let mut stream = begun.stream.unwrap_or_default();
-        let mut warnings = plan.warnings.clone();
-        if !begun.finished {
-            let filled = self.fill(&stream, plan, &begun.tails, &mut warnings).await;
-            stream = filled.map_err(|mut failure| {
-                failure.outcome = format!(
-                    "{name} may be incomplete, and rejects publishes and reads until it is complete. Repeat the \
-                     command to resume, or abandon the restore with `mainstem stream rm {name} --namespace \
-                     {namespace}`"
-                )
-                .into();
-                failure
-            })?;
-        }
-        if name != plan.spec.name && plan.spec.name.starts_with("KV_") {
-            warnings.push(format!(
-                "the keys keep the subjects of the original bucket, so read them with `mainstem sub {name} \
-                 --namespace {namespace}`"
-            ));
-        }
-        Ok(RestoredStream {
-            namespace,
-            stream: name,
-            source: plan.run.clone(),
-            messages: stream.shards.iter().map(|shard| shard.messages).sum(),
-            tails: stream.shards.iter().map(|shard| shard.tail).collect(),
-            stream_id: stream.stream_id,
-            resumed: begun.resumed,
-            already_restored: begun.finished,
-            disabled_settings: begun.disabled_settings,
-            warnings,
-        })
-    }
-
-    /// Restores all shards, and makes the stream available.
-    async fn fill(
-        &self,
-        stream: &Stream,
-        plan: &StreamPlan,
-        tails: &[u64],
-        warnings: &mut Vec<String>,
-    ) -> Result<Stream, Failure> {
-        let shards = (0..).zip(&plan.shards).zip(tails);
-        let shards = shards.map(|((index, shard), tail)| self.shard(stream, index, shard, *tail));
-        let (expected, missing): (Vec<_>, Vec<_>) = future::try_join_all(shards).await?.into_iter().unzip();
-        warnings.extend(missing.into_iter().flatten());
-        Ok(retrying(async || self.client.finish_restore(stream, expected.clone()).await).await?)
-    }
-
-    /// Restores one shard. Also returns a warning if the later run of a point in time has deleted messages.
-    async fn shard(
-        &self,
-        stream: &Stream,
-        index: u32,
-        plan: &ShardPlan,
-        tail: u64,
-    ) -> Result<(RestoredShard, Option<String>), Failure> {
-        let _permit = self.transfers.acquire().await;
-        let (until_us, later_from) = match plan.end {
-            End::Exact(_) => (None, u64::MAX),
-            End::Time { at_us, later_from } => (Some(at_us), later_from),
+            }
+            _ => return Failure::from(e),
         };
-        let mut target = ShardUpload {
-            client: self.client,
-            store: self.store,
-            progress: &self.progress,
-            stream,
-            index,
-            tail,
-            until_us,
-            reached_until: false,
-            later_from,
-            deleted: 0,
-        };
-        let missing = plan.segments.iter().filter(|segment| segment.end > tail);
-        target.transfer(missing.map(|segment| &segment.object)).await?;
-        (target.until_us, target.reached_until) = (None, false);
-        let messages_end = target.tail;
-        target.transfer(plan.state.iter()).await?;
-        if target.tail > messages_end {
-            // The state has moved the tail of an empty shard. The consumers precede that piece, so their positions
-            // were capped at the old tail.
-            target.transfer(plan.state.iter()).await?;
-        }
-        let deleted = target.deleted.min(target.tail.saturating_sub(later_from));
-        let warning = (deleted > 0).then(|| {
-            format!(
-                "shard {index}: up to {} of the sequences {later_from} to {} may have existed at that time, but cannot \
-                 be restored because of deletions before the next run",
-                show_count(deleted),
-                target.tail - 1,
-            )
-        });
-        let expected = match plan.end {
-            End::Exact(expected) => expected,
-            End::Time { .. } => RestoredShard {
-                tail: target.tail,
-                messages: None,
-            },
-        };
-        Ok((expected, warning))
+        return Failure::from(e).hint(hint);
     }
+    let is_damaged = matches!(error, Error::Damaged(_));
+    let mut failure = Failure::from(error);
+    if is_damaged {
+        failure.outcome = "nothing was changed".into();
+    }
+    failure
 }

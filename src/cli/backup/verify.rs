@@ -1,17 +1,9 @@
 //! `mainstem backup verify`.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use serde::Serialize;
+use mainstem_backup::{RunReport, verify};
 
-use super::CONCURRENCY;
-use super::manifest::{Manifest, RunId, Selection};
-use super::object::{Inventory, ObjectRef};
-use super::progress::Progress;
-use super::store::Store;
-use crate::client::proto::{AccessBackup, BackupPiece};
+use super::selection::Selection;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
 use crate::units::{show_quantity, show_size};
@@ -30,67 +22,6 @@ pub(super) struct VerifyArgs {
     format: FormatArg,
 }
 
-#[derive(Debug, Serialize)]
-struct RunReport {
-    #[serde(flatten)]
-    id: RunId,
-    objects: u64,
-    bytes: u64,
-    problems: Vec<String>,
-}
-
-struct Verifier<'a> {
-    store: &'a Store,
-    /// Set with `--quick`.
-    inventory: Option<Inventory>,
-    progress: Progress,
-    /// The problem, if any, of each checked object. An object that several runs share is read only once.
-    checked: BTreeMap<String, Option<String>>,
-}
-
-impl Verifier<'_> {
-    async fn check_object(&self, object: &ObjectRef, is_access: bool) -> Result<Option<String>, Failure> {
-        let damage = if let Some(inventory) = &self.inventory {
-            inventory.check(object).err()
-        } else if is_access {
-            object.inspect::<AccessBackup>(self.store).await?.err()
-        } else {
-            let damage = object.inspect::<BackupPiece>(self.store).await?.err();
-            self.progress.advance(object.raw_bytes).await;
-            damage
-        };
-        Ok(damage.map(|damage| damage.to_string()))
-    }
-
-    async fn problems(&mut self, manifest: &Manifest) -> Result<Vec<String>, Failure> {
-        let verifier = &*self;
-        let unchecked = manifest.objects().filter(|o| !verifier.checked.contains_key(&o.key));
-        let results: Vec<_> = stream::iter(unchecked)
-            .map(|object| async move {
-                let problem = verifier.check_object(object, manifest.access.as_ref() == Some(object));
-                Ok::<_, Failure>((object.key.clone(), problem.await?))
-            })
-            .buffer_unordered(CONCURRENCY)
-            .try_collect()
-            .await?;
-        self.checked.extend(results);
-
-        let problem = |object: &ObjectRef| self.checked.get(&object.key).cloned().flatten();
-        let mut problems: Vec<_> = manifest.access.iter().filter_map(problem).collect();
-        for stream in &manifest.streams {
-            let name = super::qualified(&stream.namespace, &stream.name);
-            let mut found: Vec<_> = stream.objects().filter_map(problem).collect();
-            found.extend(stream.decode_spec().err().map(|damage| damage.to_string()));
-            for (index, shard) in stream.shards.iter().enumerate() {
-                let gaps = shard.segments.windows(2).filter(|pair| pair[0].end < pair[1].first);
-                found.extend(gaps.map(|pair| format!("shard {index} has a gap at sequence {}", pair[0].end)));
-            }
-            problems.extend(found.into_iter().map(|problem| format!("{name}: {problem}")));
-        }
-        Ok(problems)
-    }
-}
-
 impl VerifyArgs {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let (store, mut ids) = self.selection.open().await?;
@@ -98,32 +29,7 @@ impl VerifyArgs {
             let backups = ids.chunk_by(|a, b| a.name == b.name);
             ids = backups.filter_map(|runs| runs.last().cloned()).collect();
         }
-        let mut verifier = Verifier {
-            store: &store,
-            inventory: if self.quick {
-                Some(Inventory::list(&store).await?)
-            } else {
-                None
-            },
-            progress: Progress::new("checked", None),
-            checked: BTreeMap::new(),
-        };
-        let mut reports = Vec::new();
-        for id in ids {
-            let (objects, bytes, problems) = match id.inspect(&store).await? {
-                Ok(manifest) => {
-                    let problems = verifier.problems(&manifest).await?;
-                    (manifest.objects().count() as u64, manifest.bytes(), problems)
-                }
-                Err(damage) => (0, 0, vec![damage.to_string()]),
-            };
-            reports.push(RunReport {
-                id,
-                objects,
-                bytes,
-                problems,
-            });
-        }
+        let reports = verify(&store, ids, self.quick).await?;
         let printed = self.print(&reports);
         let damaged = reports.iter().filter(|report| !report.problems.is_empty()).count();
         if damaged == 0 {

@@ -1,18 +1,25 @@
 //! Chooses the runs and objects that a restore reads.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
+use mainstem_client::proto::{AccessBackup, RestoredShard, StreamSpec};
+
+use super::Error;
 use super::manifest::{Manifest, RunId, Segment, ShardBackup, StreamBackup};
 use super::object::{Damage, ObjectRef};
 use super::store::Store;
-use crate::client::proto::{RestoredShard, StreamSpec};
-use crate::failure::Failure;
-use crate::units::show_time_s;
 
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) id: RunId,
     pub(super) manifest: Manifest,
+}
+
+impl Run {
+    fn started(&self) -> humantime::Rfc3339Timestamp {
+        humantime::format_rfc3339_seconds(super::system_time(self.manifest.started_us))
+    }
 }
 
 #[derive(Debug)]
@@ -105,7 +112,7 @@ enum Missing {
 }
 
 impl Missing {
-    fn describe(&self, earlier: Option<&Run>, later: &Run) -> String {
+    fn describe(&self, shard: usize, earlier: Option<&Run>, later: &Run) -> RestoreWarning {
         let removed = |range: Range<u64>| match range.end - range.start {
             1 => format!("sequence {} was removed before the next run", range.start),
             _ => format!(
@@ -115,33 +122,57 @@ impl Missing {
             ),
         };
         match *self {
-            Missing::Removed(ref range) => format!("{} and cannot be restored", removed(range.clone())),
+            Missing::Removed(ref range) => RestoreWarning::new(format!(
+                "shard {shard}: {} and cannot be restored",
+                removed(range.clone())
+            )),
             Missing::LaterRun { from, later_floor } => {
                 let reason = if later_floor > from {
                     format!("{}, and a shard cannot have a gap", removed(from..later_floor))
                 } else {
                     "the next run is a full copy that may lack some of these messages".to_owned()
                 };
-                format!(
-                    "restored only up to {}, before sequence {from}, because {reason}. To restore the later messages \
-                     as another stream, replace --at with `--run {}`",
-                    show_time_s(earlier.unwrap_or(later).manifest.started_us),
-                    later.id.run,
-                )
+                let time = earlier.unwrap_or(later).started();
+                RestoreWarning {
+                    message: format!(
+                        "shard {shard}: restored only up to {time}, before sequence {from}, because {reason}"
+                    ),
+                    later_run: Some(later.id.clone()),
+                }
             }
         }
     }
 }
 
+/// Describes data that a restore to a point in time does not include.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct RestoreWarning {
+    pub message: String,
+    /// A run from which the later messages can be restored as another stream.
+    pub later_run: Option<RunId>,
+}
+
+impl RestoreWarning {
+    pub(super) fn new(message: impl Into<String>) -> Self {
+        RestoreWarning {
+            message: message.into(),
+            later_run: None,
+        }
+    }
+}
+
+/// The settings and objects from which one stream is restored.
 #[derive(Debug)]
-pub(super) struct StreamPlan {
-    pub(super) spec: StreamSpec,
+#[non_exhaustive]
+pub struct StreamPlan {
+    pub spec: StreamSpec,
     /// The newest run that is read.
     pub(super) run: RunId,
     /// Identifies the data, so that only a command that restores the same data can resume the restore.
     pub(super) restore_key: String,
     pub(super) shards: Vec<ShardPlan>,
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<RestoreWarning>,
 }
 
 impl StreamPlan {
@@ -163,17 +194,18 @@ impl StreamPlan {
 
 /// The runs that a restore reads.
 #[derive(Debug)]
-pub(super) struct Source {
-    /// The newest run, or with `--at` the newest run that finished by that time.
-    pub(super) earlier: Option<Run>,
-    /// The time of `--at`, and the first run that started after it. If there is none, a run that was in progress then.
+#[non_exhaustive]
+pub struct Source {
+    /// The newest run, or for a point in time the newest run that finished by that time.
+    earlier: Option<Run>,
+    /// The point in time, and the first run that started after it. If there is none, a run that was in progress then.
     later: Option<(u64, Run)>,
     at_us: Option<u64>,
 }
 
 impl Source {
     /// Selects from `ids`, which are the runs of one backup from oldest to newest.
-    pub(super) async fn select(store: &Store, ids: &[RunId], at_us: Option<u64>) -> Result<Self, Failure> {
+    pub async fn select(store: &Store, ids: &[RunId], at_us: Option<u64>) -> Result<Self, Error> {
         let (mut earlier, mut later) = (None, None);
         for id in ids.iter().rev() {
             let (id, manifest) = (id.clone(), id.read(store).await?);
@@ -188,17 +220,29 @@ impl Source {
         Ok(Source { earlier, later, at_us })
     }
 
-    /// Returns the streams that existed at the selected time. A name can occur twice.
-    pub(super) fn streams(&self) -> impl Iterator<Item = &StreamBackup> {
+    /// Returns the newest run that had finished at the selected time.
+    pub fn run(&self) -> Option<&RunId> {
+        self.earlier.as_ref().map(|run| &run.id)
+    }
+
+    /// Reads the users, roles and quotas of that run, for [`Client::restore_access`](mainstem_client::Client::restore_access).
+    pub async fn access(&self, store: &Store) -> Result<Vec<AccessBackup>, Error> {
+        let object = self.earlier.as_ref().and_then(|run| run.manifest.access.as_ref());
+        object.ok_or(Error::NoUsers)?.read(store).await
+    }
+
+    /// Returns the namespace and name of each stream that existed at the selected time.
+    pub fn streams(&self) -> BTreeSet<(&str, &str)> {
         let later = self.later.iter().flat_map(|(at_us, run)| {
             let streams = run.manifest.streams.iter();
             streams.filter(move |stream| stream.created_us <= *at_us)
         });
-        self.earlier.iter().flat_map(|run| &run.manifest.streams).chain(later)
+        let streams = self.earlier.iter().flat_map(|run| &run.manifest.streams).chain(later);
+        streams.map(|stream| (&*stream.namespace, &*stream.name)).collect()
     }
 
     /// Returns `None` if the runs do not have the stream.
-    pub(super) fn plan(&self, namespace: &str, name: &str) -> Result<Option<StreamPlan>, Damage> {
+    pub fn plan(&self, namespace: &str, name: &str) -> Result<Option<StreamPlan>, Error> {
         let earlier = self.earlier.as_ref();
         let earlier = earlier.and_then(|run| Some((run, run.manifest.stream(namespace, name)?)));
         let later = self.later.as_ref().and_then(|(at_us, run)| {
@@ -209,9 +253,9 @@ impl Source {
             let Some((run, stream)) = earlier else { return Ok(None) };
             let mut plan = StreamPlan::whole(run, stream)?;
             if self.at_us.is_some() {
-                let time = show_time_s(run.manifest.started_us);
+                let time = run.started();
                 let warning = format!("no later run has this stream, so it is restored as of {time}");
-                plan.warnings.push(warning);
+                plan.warnings.push(RestoreWarning::new(warning));
             }
             return Ok(Some(plan));
         };
@@ -232,18 +276,18 @@ impl Source {
         for (index, later) in stream.shards.iter().enumerate() {
             let base = earlier.and_then(|(_, stream)| stream.shards.get(index));
             let (shard, missing) = ShardPlan::at(at_us, base, later, plan.spec.first_sequence.max(1));
-            let gap = missing.map(|missing| missing.describe(earlier.map(|(run, _)| run), run));
-            plan.warnings.extend(gap.map(|gap| format!("shard {index}: {gap}")));
+            let gap = missing.map(|missing| missing.describe(index, earlier.map(|(run, _)| run), run));
+            plan.warnings.extend(gap);
             plan.shards.push(shard);
         }
         let is_stateless = |shard: &ShardPlan| matches!(shard.end, End::Time { .. }) && shard.state.is_empty();
         if stream.shards.iter().any(|shard| shard.consumers > 0) && plan.shards.iter().any(is_stateless) {
             let warning = "consumers are not restored, because no matching run from before that time has them";
-            plan.warnings.push(warning.to_owned());
+            plan.warnings.push(RestoreWarning::new(warning));
         }
         if run.manifest.started_us < at_us {
             let warning = "the newest run was in progress at that time, so the last messages may be missing";
-            plan.warnings.push(warning.to_owned());
+            plan.warnings.push(RestoreWarning::new(warning));
         }
         Ok(Some(plan))
     }

@@ -6,39 +6,30 @@ use std::path::PathBuf;
 use async_nats::{ConnectOptions, ServerAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mainstem_client::proto::NatsMessage;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::client::proto::NatsMessage;
-use crate::failure::{Exit, Failure};
+use super::Error;
 
 /// With messages of 1 MiB, more requests would exceed the source's limit for slow consumers.
 const CONCURRENT_REQUESTS: usize = 32;
 const NO_MESSAGE: u64 = 10037;
 
-#[derive(Debug, Args)]
-pub(super) struct SourceArgs {
-    /// URL of the NATS server, with `USER:PASSWORD@` or `TOKEN@` before the host if it needs them
-    #[arg(long, value_name = "URL", env = "NATS_URL", hide_env_values = true)]
-    from: String,
-    /// Credentials file of a NATS user
-    #[arg(long, value_name = "FILE")]
-    from_creds: Option<PathBuf>,
-    /// File with the nkey seed of a NATS user
-    #[arg(long, value_name = "FILE", conflicts_with = "from_creds")]
-    from_nkey: Option<PathBuf>,
-    /// CA that signs the NATS server's certificate (PEM)
-    #[arg(long, value_name = "FILE")]
-    from_ca: Option<PathBuf>,
-    /// Client certificate for the NATS server (PEM)
-    #[arg(long, value_name = "FILE", requires = "from_key")]
-    from_cert: Option<PathBuf>,
-    /// Private key of that certificate (PEM)
-    #[arg(long, value_name = "FILE", requires = "from_cert")]
-    from_key: Option<PathBuf>,
+/// The files with which to authenticate a connection to NATS.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct SourceOptions {
+    /// Credentials of a NATS user.
+    pub credentials: Option<PathBuf>,
+    /// The nkey seed of a NATS user.
+    pub nkey: Option<PathBuf>,
+    /// The CA that signs the server's certificate (PEM).
+    pub ca: Option<PathBuf>,
+    /// A client certificate and its private key (PEM).
+    pub identity: Option<(PathBuf, PathBuf)>,
 }
 
 #[derive(Deserialize)]
@@ -64,25 +55,24 @@ struct StoredMessage {
     data: Option<String>,
 }
 
-fn source_error(error: impl std::fmt::Display) -> Failure {
-    Failure::new(Exit::Unavailable, format!("cannot read from NATS: {error}"))
+fn source_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+    Error::Source(error.into())
 }
 
-fn decode<T: DeserializeOwned>(value: Value) -> Result<T, Failure> {
+fn decode<T: DeserializeOwned>(value: Value) -> Result<T, Error> {
     serde_json::from_value(value).map_err(source_error)
 }
 
-pub(super) struct Source(async_nats::Client);
+/// A connection to a JetStream account.
+#[non_exhaustive]
+pub struct Source(async_nats::Client);
 
 impl Source {
-    pub async fn connect(args: &SourceArgs) -> Result<Self, Failure> {
-        let address: ServerAddr = args
-            .from
-            .parse()
-            .map_err(|error| Failure::usage(format!("--from: {error}")))?;
+    /// Connects to `url`, which can have `USER:PASSWORD@` or `TOKEN@` before the host.
+    pub async fn connect(url: &str, files: &SourceOptions) -> Result<Self, Error> {
+        let address: ServerAddr = url.parse().map_err(Error::InvalidUrl)?;
         let read = |path: &PathBuf| {
-            let text =
-                std::fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())));
+            let text = std::fs::read_to_string(path).map_err(|error| Error::File(path.clone(), error));
             text.map(|text| text.trim_start_matches('\u{feff}').to_owned())
         };
         let unescape = |text| {
@@ -95,18 +85,16 @@ impl Source {
             (Some(token), None) => ConnectOptions::with_token(token),
             (None, _) => ConnectOptions::new(),
         };
-        if let Some(path) = &args.from_creds {
-            options = options
-                .credentials(&read(path)?)
-                .map_err(|error| Failure::usage(format!("--from-creds: {error}")))?;
+        if let Some(path) = &files.credentials {
+            options = options.credentials(&read(path)?).map_err(Error::InvalidCredentials)?;
         }
-        if let Some(path) = &args.from_nkey {
+        if let Some(path) = &files.nkey {
             options = options.nkey(read(path)?.trim().to_owned());
         }
-        if let Some(path) = &args.from_ca {
+        if let Some(path) = &files.ca {
             options = options.add_root_certificates(path.clone()).require_tls(true);
         }
-        if let Some((certificate, key)) = args.from_cert.clone().zip(args.from_key.clone()) {
+        if let Some((certificate, key)) = files.identity.clone() {
             options = options.add_client_certificate(certificate, key).require_tls(true);
         }
         Ok(Self(
@@ -119,9 +107,9 @@ impl Source {
     }
 
     /// Fails on any error except a missing message.
-    async fn request(&self, call: &str, body: Value) -> Result<Value, Failure> {
+    async fn request(&self, call: &str, body: Value) -> Result<Value, Error> {
         let response = self.0.request(format!("$JS.API.{call}"), body.to_string().into()).await;
-        let response = response.map_err(|error| source_error(format_args!("$JS.API.{call}: {error}")))?;
+        let response = response.map_err(|error| source_error(format!("$JS.API.{call}: {error}")))?;
         let response: Value = serde_json::from_slice(&response.payload).map_err(source_error)?;
         match response.get("error") {
             Some(error) if error["err_code"] != NO_MESSAGE => {
@@ -131,7 +119,7 @@ impl Source {
         }
     }
 
-    async fn names(&self, call: &str, field: &str) -> Result<Vec<String>, Failure> {
+    async fn names(&self, call: &str, field: &str) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         loop {
             let mut response = self.request(call, json!({ "offset": names.len() })).await?;
@@ -146,23 +134,23 @@ impl Source {
         }
     }
 
-    pub async fn stream_names(&self) -> Result<Vec<String>, Failure> {
+    pub async fn stream_names(&self) -> Result<Vec<String>, Error> {
         self.names("STREAM.NAMES", "streams").await
     }
 
-    pub async fn stream(&self, name: &str) -> Result<StreamInfo, Failure> {
+    pub(super) async fn stream(&self, name: &str) -> Result<StreamInfo, Error> {
         decode(self.request(&format!("STREAM.INFO.{name}"), json!({})).await?)
     }
 
     /// Returns the infos of the consumers that are durable or have acks. Clients recreate the others, such as watches.
-    pub async fn consumers(&self, stream: &str) -> Result<Vec<String>, Failure> {
+    pub(super) async fn consumers(&self, stream: &str) -> Result<Vec<String>, Error> {
         let (mut infos, mut offset) = (Vec::new(), 0);
         loop {
             let mut response = self
                 .request(&format!("CONSUMER.LIST.{stream}"), json!({ "offset": offset }))
                 .await?;
             if let Some(missing) = response["missing"].as_array().and_then(|names| names.first()) {
-                return Err(source_error(format_args!("consumer {missing} is offline")));
+                return Err(source_error(format!("consumer {missing} is offline")));
             }
             let page = decode::<Option<Vec<Value>>>(response["consumers"].take())?.unwrap_or_default();
             let has_state =
@@ -175,7 +163,7 @@ impl Source {
         }
     }
 
-    async fn message(&self, stream: &str, selector: Value) -> Result<Option<NatsMessage>, Failure> {
+    async fn message(&self, stream: &str, selector: Value) -> Result<Option<NatsMessage>, Error> {
         let mut response = self.request(&format!("STREAM.MSG.GET.{stream}"), selector).await?;
         if response["error"].is_object() {
             return Ok(None);
@@ -197,12 +185,12 @@ impl Source {
     }
 
     /// Returns the first message at or after a sequence.
-    pub async fn next_message(&self, stream: &str, sequence: u64) -> Result<Option<NatsMessage>, Failure> {
+    pub(super) async fn next_message(&self, stream: &str, sequence: u64) -> Result<Option<NatsMessage>, Error> {
         self.message(stream, json!({ "seq": sequence, "next_by_subj": ">" }))
             .await
     }
 
-    pub async fn messages(&self, stream: &str, range: Range<u64>) -> Result<Vec<NatsMessage>, Failure> {
+    pub(super) async fn messages(&self, stream: &str, range: Range<u64>) -> Result<Vec<NatsMessage>, Error> {
         let requests = stream::iter(range).map(|sequence| self.message(stream, json!({ "seq": sequence })));
         let found: Vec<_> = requests.buffered(CONCURRENT_REQUESTS).try_collect().await?;
         Ok(found.into_iter().flatten().collect())

@@ -11,9 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::store::Store;
-use crate::failure::{Exit, Failure};
-use crate::output;
-use crate::signals::{Signals, StopSignal};
+use super::{Error, Event};
 
 const PREFIX: &str = "leases";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
@@ -46,7 +44,6 @@ impl Purpose {
     }
 }
 
-#[derive(Debug)]
 pub(super) struct Lease<'a> {
     store: &'a Store,
     purpose: Purpose,
@@ -68,13 +65,16 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Acquires the lease, runs `work`, and releases the lease, also after an error or a stop signal.
-    pub(super) async fn hold<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let mut signals = Signals::watch()?;
+    /// Acquires the lease, runs `work`, and releases the lease, also after an error or when `stop` completes.
+    pub(super) async fn hold<T>(
+        &self,
+        work: impl Future<Output = Result<T, Error>>,
+        stop: impl Future<Output = ()>,
+    ) -> Result<T, Error> {
         let acquired = Notify::new();
         let upkeep = async {
-            if let Err(failure) = self.acquire().await {
-                return failure;
+            if let Err(error) = self.acquire().await {
+                return error;
             }
             acquired.notify_one();
             self.renew_until_lost().await
@@ -82,11 +82,8 @@ impl<'a> Lease<'a> {
         let mut upkeep = std::pin::pin!(upkeep.fuse());
         let result = tokio::select! {
             result = acquired.notified().then(|()| work) => result,
-            failure = &mut upkeep => Err(failure),
-            signal = signals.next() => Err(match signal {
-                StopSignal::Interrupt => Failure::new(Exit::Interrupted, "interrupted"),
-                StopSignal::Terminate => Failure::new(Exit::Terminated, "terminated"),
-            }),
+            error = &mut upkeep => Err(error),
+            () = stop => Err(Error::Stopped),
         };
         let release = async {
             // A cancelled write can still take effect, and would recreate the lease. Let it finish first.
@@ -103,16 +100,15 @@ impl<'a> Lease<'a> {
     }
 
     /// Fails if other commands may regard the lease as expired.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), Error> {
         let age = self.renewed.lock().elapsed().unwrap_or_default();
         if age < VALIDITY {
             return Ok(());
         }
-        let message = format!("the lease in {} could not be renewed in time", self.store.location);
-        Err(Failure::new(Exit::Unavailable, message).hint("run the command again"))
+        Err(Error::LeaseLost(self.store.location.clone()))
     }
 
-    async fn write(&self) -> Result<SystemTime, Failure> {
+    async fn write(&self) -> Result<SystemTime, Error> {
         let _writing = self.writing.lock().await;
         let started = SystemTime::now();
         let holder = format!("process {}\n", std::process::id());
@@ -120,7 +116,7 @@ impl<'a> Lease<'a> {
         Ok(started)
     }
 
-    async fn acquire(&self) -> Result<(), Failure> {
+    async fn acquire(&self) -> Result<(), Error> {
         let mut is_reported = false;
         loop {
             let written = self.write().await?;
@@ -132,11 +128,11 @@ impl<'a> Lease<'a> {
                 self.store.delete(&self.key).await?;
             }
             if !std::mem::replace(&mut is_reported, true) {
-                output::status(format_args!(
-                    "waiting for another `backup {}` to finish; if it was killed, {other} expires within {} minutes",
-                    self.purpose.excluded().name(),
-                    EXPIRY.as_secs() / 60,
-                ));
+                self.store.notify(Event::Waiting {
+                    operation: self.purpose.excluded().name(),
+                    lease: other,
+                    expiry: EXPIRY,
+                });
             }
             tokio::time::sleep(POLL_INTERVAL.mul_f64(0.5 + rand::random::<f64>())).await;
         }
@@ -144,11 +140,10 @@ impl<'a> Lease<'a> {
 
     /// Returns the key of a live lease that excludes this one. Ages are measured against this lease's own timestamp, so
     /// only the store's clock matters. A prune also deletes the expired leases.
-    async fn conflicting_lease(&self) -> Result<Option<String>, Failure> {
+    async fn conflicting_lease(&self) -> Result<Option<String>, Error> {
         let leases = self.store.list(PREFIX).await?;
         let Some(own) = leases.iter().find(|lease| lease.key == self.key) else {
-            let message = format!("{} does not list an object that was just written", self.store.location);
-            return Err(Failure::new(Exit::Failed, message).hint("use a store with strongly consistent listings"));
+            return Err(Error::InconsistentListing(self.store.location.clone()));
         };
         let excluded = format!("{PREFIX}/{}-", self.purpose.excluded().name());
         let own_kind = format!("{PREFIX}/{}-", self.purpose.name());
@@ -166,13 +161,13 @@ impl<'a> Lease<'a> {
         Ok(None)
     }
 
-    async fn renew_until_lost(&self) -> Failure {
+    async fn renew_until_lost(&self) -> Error {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
             let written = self.write().await;
             // A write that completes after the lease has lapsed does not revive it.
-            if let Err(failure) = self.check() {
-                return failure;
+            if let Err(error) = self.check() {
+                return error;
             }
             if let Ok(written) = written {
                 *self.renewed.lock() = written;

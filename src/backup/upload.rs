@@ -3,14 +3,14 @@
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use mainstem_client::proto::{BackupPiece, RestoreShardResponse, Stream};
+use mainstem_client::{Client, ClientError};
 
+use super::Error;
 use super::object::ObjectRef;
 use super::progress::Progress;
 use super::retrying;
 use super::store::Store;
-use crate::client::proto::{BackupPiece, RestoreShardResponse, Stream};
-use crate::client::{Client, ClientError};
-use crate::failure::Failure;
 
 /// Size limit of a request with more than one piece.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -46,10 +46,7 @@ pub(super) struct ShardUpload<'a> {
 
 impl<'a> ShardUpload<'a> {
     /// Sends the pieces of each object while the next object is downloaded. Returns when all of them are stored.
-    pub(super) async fn transfer<'o>(
-        &mut self,
-        mut objects: impl Iterator<Item = &'o ObjectRef>,
-    ) -> Result<(), Failure> {
+    pub(super) async fn transfer<'o>(&mut self, mut objects: impl Iterator<Item = &'o ObjectRef>) -> Result<(), Error> {
         let store = self.store;
         let read = async |object: Option<&ObjectRef>| match object {
             Some(object) => object.read::<BackupPiece>(store).await.map(Some),
@@ -68,7 +65,7 @@ impl<'a> ShardUpload<'a> {
         self.drain(&mut pipeline, 0).await
     }
 
-    async fn send(&mut self, pipeline: &mut Pipeline<'a>, mut pieces: Vec<BackupPiece>) -> Result<(), Failure> {
+    async fn send(&mut self, pipeline: &mut Pipeline<'a>, mut pieces: Vec<BackupPiece>) -> Result<(), Error> {
         pieces.retain(|piece| piece.range.is_none_or(|range| range.end > self.tail));
         let until_us = self.until_us.unwrap_or(u64::MAX);
         let is_too_late = |piece: &BackupPiece| piece.range.is_some_and(|range| range.first_time_us > until_us);
@@ -96,7 +93,7 @@ impl<'a> ShardUpload<'a> {
     }
 
     /// Starts a request, and waits until the next request may start.
-    async fn submit(&mut self, pipeline: &mut Pipeline<'a>, pieces: Vec<BackupPiece>) -> Result<(), Failure> {
+    async fn submit(&mut self, pipeline: &mut Pipeline<'a>, pieces: Vec<BackupPiece>) -> Result<(), Error> {
         let (client, stream, index, until_us) = (self.client, self.stream, self.index, self.until_us);
         // Another request can follow only if the tail after this request is known in advance.
         let is_stored_whole = |piece: &BackupPiece| {
@@ -124,7 +121,7 @@ impl<'a> ShardUpload<'a> {
     }
 
     /// Completes the oldest requests until at most `keep` are in flight.
-    async fn drain(&mut self, pipeline: &mut Pipeline<'a>, keep: usize) -> Result<(), Failure> {
+    async fn drain(&mut self, pipeline: &mut Pipeline<'a>, keep: usize) -> Result<(), Error> {
         let (client, stream, index, until_us) = (self.client, self.stream, self.index, self.until_us);
         while pipeline.requests.len() > keep
             && let Some((pieces, result)) = pipeline.requests.next().await
@@ -133,7 +130,10 @@ impl<'a> ShardUpload<'a> {
                 Ok(response) => response,
                 // The request may have failed only because an earlier one did. All earlier pieces are stored by now.
                 Err(_) => {
-                    retrying(async || client.restore_shard(stream, index, pieces.clone(), until_us).await).await?
+                    retrying(self.store, async || {
+                        client.restore_shard(stream, index, pieces.clone(), until_us).await
+                    })
+                    .await?
                 }
             };
             self.tail = self.tail.max(response.tail);

@@ -8,8 +8,8 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::Error;
 use super::store::Store;
-use crate::failure::{Exit, Failure};
 
 /// The prefix of all data objects.
 const PREFIX: &str = "data";
@@ -33,7 +33,8 @@ pub(super) struct ObjectRef {
 
 /// Why an object or a manifest cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Damage {
+#[non_exhaustive]
+pub enum Damage {
     #[error("{0} is missing")]
     Missing(String),
     #[error("{key} has {actual} bytes instead of {expected}")]
@@ -50,15 +51,6 @@ impl Damage {
             key: key.to_owned(),
             cause: cause.to_string(),
         }
-    }
-}
-
-impl From<Damage> for Failure {
-    fn from(damage: Damage) -> Self {
-        Failure::new(Exit::Failed, format!("the backup is damaged: {damage}")).hint(
-            "`mainstem backup verify --all` shows which runs are intact; select one with --run. `mainstem backup run \
-             --full` makes a new, independent copy",
-        )
     }
 }
 
@@ -86,7 +78,7 @@ impl ObjectBuffer {
     }
 
     /// Compresses the content and stores it as `data/{stem}-DIGEST`.
-    pub(super) async fn write(self, store: &Store, stem: &str) -> Result<ObjectRef, Failure> {
+    pub(super) async fn write(self, store: &Store, stem: &str) -> Result<ObjectRef, Error> {
         let raw_bytes = self.0.len();
         let compressed = tokio::task::spawn_blocking(move || {
             let stored = zstd::bulk::compress(&self.0, COMPRESSION_LEVEL)?;
@@ -118,7 +110,7 @@ impl ObjectRef {
     }
 
     /// Downloads, checks and decodes the object. The outer error is a failure of the store.
-    pub(super) async fn inspect<M>(&self, store: &Store) -> Result<Result<Vec<M>, Damage>, Failure>
+    pub(super) async fn inspect<M>(&self, store: &Store) -> Result<Result<Vec<M>, Damage>, Error>
     where
         M: Message + Default + 'static,
     {
@@ -131,7 +123,7 @@ impl ObjectRef {
     }
 
     /// Like [`inspect`](Self::inspect), but damage is a failure.
-    pub(super) async fn read<M: Message + Default + 'static>(&self, store: &Store) -> Result<Vec<M>, Failure> {
+    pub(super) async fn read<M: Message + Default + 'static>(&self, store: &Store) -> Result<Vec<M>, Error> {
         Ok(self.inspect(store).await??)
     }
 
@@ -156,7 +148,7 @@ pub(super) struct Inventory(pub(super) BTreeMap<String, u64>);
 
 impl Inventory {
     /// Ignores files whose names do not end in a digest, because no backup wrote them.
-    pub(super) async fn list(store: &Store) -> Result<Self, Failure> {
+    pub(super) async fn list(store: &Store) -> Result<Self, Error> {
         let is_digest = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let entries = store.list(PREFIX).await?.into_iter();
         let objects = entries.filter(|entry| entry.key.rsplit('-').next().is_some_and(is_digest));

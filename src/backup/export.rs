@@ -2,39 +2,18 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use mainstem_client::proto::{BackupPiece, BackupRange, ExportStart, ExportedShard, Stream};
+use mainstem_client::{Client, ShardExport};
 
+use super::Error;
 use super::manifest::{Segment, ShardBackup};
 use super::object::ObjectBuffer;
 use super::progress::Progress;
 use super::retrying;
 use super::store::Store;
-use crate::client::proto::{BackupPiece, BackupRange, ExportStart, ExportedShard, Stream};
-use crate::client::{Client, ClientError, ShardExport};
-use crate::failure::{Exit, Failure};
 
 /// With a rate limit, small pieces spread the load on the nodes evenly over time.
 const THROTTLED_PIECE_BYTES: u32 = 256 << 10;
-
-#[derive(Debug)]
-pub(super) enum ExportError {
-    StreamRemoved,
-    Other(Failure),
-}
-
-impl From<Failure> for ExportError {
-    fn from(failure: Failure) -> Self {
-        ExportError::Other(failure)
-    }
-}
-
-impl From<ClientError> for ExportError {
-    fn from(e: ClientError) -> Self {
-        match e.reason.as_str() {
-            "STREAM_NOT_FOUND" | "STREAM_REMOVED" => ExportError::StreamRemoved,
-            _ => ExportError::Other(e.into()),
-        }
-    }
-}
 
 /// A segment that has not been written yet.
 #[derive(Debug)]
@@ -56,6 +35,7 @@ enum PendingObject {
 /// Groups the pieces of an export into objects.
 struct Collector<'a> {
     export: ShardExport,
+    store: &'a Store,
     progress: &'a Progress,
     start: Option<ExportStart>,
     done: Option<ExportedShard>,
@@ -65,7 +45,7 @@ struct Collector<'a> {
 
 impl Collector<'_> {
     /// Returns the next object to write, or `None` after the last one.
-    async fn next(&mut self) -> Result<Option<PendingObject>, ExportError> {
+    async fn next(&mut self) -> Result<Option<PendingObject>, Error> {
         loop {
             let is_done = self.done.is_some();
             if let Some(segment) = self.segment.take_if(|segment| is_done || segment.buffer.is_full()) {
@@ -77,8 +57,8 @@ impl Collector<'_> {
             if is_done {
                 return Ok(None);
             }
-            let response = retrying(async || self.export.next().await).await?;
-            let response = response.ok_or_else(incomplete)?;
+            let response = retrying(self.store, async || self.export.next().await).await?;
+            let response = response.ok_or(Error::ExportEnded)?;
             self.start = self.start.take().or(response.start);
             self.done = response.done;
             if let Some(piece) = response.piece {
@@ -110,12 +90,7 @@ impl Collector<'_> {
     }
 }
 
-fn incomplete() -> Failure {
-    Failure::new(Exit::Failed, "the server ended the export before it was complete")
-}
-
 /// The settings that all shards of a run share.
-#[derive(Debug)]
 pub(super) struct Exporter<'a> {
     pub(super) client: &'a Client,
     pub(super) store: &'a Store,
@@ -131,7 +106,7 @@ impl Exporter<'_> {
         stream: &Stream,
         index: u32,
         base: Option<&ShardBackup>,
-    ) -> Result<(ShardBackup, u64), ExportError> {
+    ) -> Result<(ShardBackup, u64), Error> {
         let continuation = base.and_then(|base| BASE64.decode(&base.continuation).ok());
         let mut export = self
             .client
@@ -141,6 +116,7 @@ impl Exporter<'_> {
         }
         let mut collector = Collector {
             export,
+            store: self.store,
             progress: self.progress,
             start: None,
             done: None,
@@ -148,7 +124,7 @@ impl Exporter<'_> {
             state: ObjectBuffer::default(),
         };
         let mut pending = collector.next().await?;
-        let start = collector.start.ok_or_else(incomplete)?;
+        let start = collector.start.ok_or(Error::ExportEnded)?;
         let mut shard = ShardBackup {
             lineage: format!("{:016x}", rand::random::<u64>()),
             messages_at_start: start.messages,
@@ -164,7 +140,7 @@ impl Exporter<'_> {
         while let Some(object) = pending {
             (pending, ()) = tokio::try_join!(collector.next(), self.write(&directory, object, &mut shard))?;
         }
-        let done = collector.done.ok_or_else(incomplete)?;
+        let done = collector.done.ok_or(Error::ExportEnded)?;
         shard
             .segments
             .retain(|segment| segment.end > done.floor || segment.first == done.floor);
@@ -176,7 +152,7 @@ impl Exporter<'_> {
         Ok((shard, done.overtaken))
     }
 
-    async fn write(&self, directory: &str, pending: PendingObject, shard: &mut ShardBackup) -> Result<(), ExportError> {
+    async fn write(&self, directory: &str, pending: PendingObject, shard: &mut ShardBackup) -> Result<(), Error> {
         match pending {
             PendingObject::State(buffer) => {
                 let object = buffer.write(self.store, &format!("{directory}/state")).await?;

@@ -3,16 +3,14 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use mainstem_client::Client;
+use mainstem_client::proto::import_nats_request::Content;
+use mainstem_client::proto::{BeginRestoreRequest, NatsConsumers, NatsRange, RestoredShard, Stream};
 use prost::Message as _;
 
-use super::NatsArgs;
+use super::Error;
 use super::source::{Source, StreamState};
-use crate::client::Client;
-use crate::client::proto::import_nats_request::Content;
-use crate::client::proto::{BeginRestoreRequest, NatsConsumers, NatsRange, RestoredShard, Stream};
-use crate::failure::{Exit, Failure};
-use crate::output;
-use crate::units::show_count;
+use super::{Options, Outcome, Progress};
 
 /// Maximum size of the messages in one call, and the maximum number of sequences that it covers.
 const RANGE_BYTES: usize = 1 << 20;
@@ -32,27 +30,27 @@ pub(super) struct Transfer<'a> {
     target: Stream,
     tail: u64,
     reported: Instant,
+    on_progress: &'a dyn Fn(Progress),
 }
 
 impl<'a> Transfer<'a> {
-    /// Returns a description of the result.
     pub async fn run(
         client: &'a Client,
         source: &'a Source,
         name: &'a str,
-        args: &NatsArgs,
-    ) -> Result<String, Failure> {
+        options: &Options,
+        on_progress: &'a dyn Fn(Progress),
+    ) -> Result<Outcome, Error> {
         let info = source.stream(name).await?;
         let mut spec = client
             .convert_nats_stream(info.config.to_string(), source.consumers(name).await?)
             .await?;
-        if args.dry_run {
-            return Ok(format!(
-                "the settings are supported; its {} messages were not checked",
-                show_count(info.state.messages)
-            ));
+        if options.dry_run {
+            return Ok(Outcome::Supported {
+                messages: info.state.messages,
+            });
         }
-        spec.replicas = args.replicas.unwrap_or(spec.replicas);
+        spec.replicas = options.replicas.unwrap_or(spec.replicas);
         // A run does not resume if the source stream was recreated or edited.
         let restore_key = format!(
             "nats {} {:x}",
@@ -68,16 +66,10 @@ impl<'a> Transfer<'a> {
             .await?;
         let tail = begun.tails.first().copied().unwrap_or(1);
         if begun.finished && info.state.last_seq < tail {
-            return Ok("was imported earlier; nothing was copied".to_owned());
+            return Ok(Outcome::AlreadyImported);
         }
         if begun.finished {
-            let failure = Failure::new(
-                Exit::Failed,
-                "the source has received messages since the import finished",
-            );
-            return Err(
-                failure.hint("a finished import cannot catch up; remove the imported stream, and import it again")
-            );
+            return Err(Error::AlreadyFinished);
         }
         let mut transfer = Self {
             client,
@@ -86,23 +78,23 @@ impl<'a> Transfer<'a> {
             target: begun.stream.unwrap_or_default(),
             tail,
             reported: Instant::now(),
+            on_progress,
         };
         transfer.catch_up(info.state).await?;
-        if args.no_finish {
-            return Ok(format!(
-                "copied up to sequence {}; unavailable until a run without --no-finish",
-                transfer.tail - 1
-            ));
+        if options.no_finish {
+            return Ok(Outcome::Copied {
+                last_sequence: transfer.tail - 1,
+            });
         }
         transfer.finish().await
     }
 
-    async fn store(&mut self, content: Content) -> Result<(), Failure> {
+    async fn store(&mut self, content: Content) -> Result<(), Error> {
         self.tail = self.client.import_nats(&self.target, content).await?.tail;
         Ok(())
     }
 
-    async fn catch_up(&mut self, state: StreamState) -> Result<(), Failure> {
+    async fn catch_up(&mut self, state: StreamState) -> Result<(), Error> {
         let end = state.last_seq + 1;
         self.store(Content::Floor(if state.messages == 0 { end } else { state.first_seq }))
             .await?;
@@ -110,8 +102,8 @@ impl<'a> Transfer<'a> {
     }
 
     /// Makes the stream available once it has the source's last sequence and number of messages.
-    async fn finish(&mut self) -> Result<String, Failure> {
-        let mut failure = Failure::new(Exit::Failed, "the source is still receiving messages");
+    async fn finish(&mut self) -> Result<Outcome, Error> {
+        let mut failure = Error::StillReceiving;
         for _ in 0..ATTEMPTS {
             let infos = self.source.consumers(self.name).await?;
             let consumers = infos.len();
@@ -129,25 +121,25 @@ impl<'a> Transfer<'a> {
             };
             match self.client.finish_restore(&self.target, vec![expected]).await {
                 Ok(_) => {
-                    return Ok(format!(
-                        "imported up to sequence {} (messages: {}, consumers: {consumers})",
-                        state.last_seq,
-                        show_count(state.messages)
-                    ));
+                    return Ok(Outcome::Imported {
+                        last_sequence: state.last_seq,
+                        messages: state.messages,
+                        consumers,
+                    });
                 }
                 // The source has deleted messages since they were copied.
                 Err(error) if error.reason == "RESTORE_INCOMPLETE" => {
-                    failure = error.into();
+                    failure = Error::StillDeleting(error);
                     self.copy(state.first_seq.max(1)..self.tail).await?;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(failure.hint("stop the applications that use the source, and repeat the command"))
+        Err(failure)
     }
 
     /// Makes a range of sequences equal to the source.
-    async fn copy(&mut self, range: Range<u64>) -> Result<(), Failure> {
+    async fn copy(&mut self, range: Range<u64>) -> Result<(), Error> {
         let mut pending = NatsRange {
             first: range.start,
             ..NatsRange::default()
@@ -170,19 +162,17 @@ impl<'a> Transfer<'a> {
             }
             if self.reported.elapsed() >= REPORT_INTERVAL {
                 self.reported = Instant::now();
-                output::status(format!(
-                    "{}: at sequence {} of {}",
-                    self.name,
-                    show_count(next - 1),
-                    show_count(range.end - 1)
-                ));
+                (self.on_progress)(Progress {
+                    sequence: next - 1,
+                    last_sequence: range.end - 1,
+                });
             }
         }
         self.flush(&mut pending, range.end).await
     }
 
     /// Stores the pending messages, and the gap between them and `end`.
-    async fn flush(&mut self, pending: &mut NatsRange, end: u64) -> Result<(), Failure> {
+    async fn flush(&mut self, pending: &mut NatsRange, end: u64) -> Result<(), Error> {
         while pending.first < end {
             pending.end = end.min(pending.first + RANGE_SEQUENCES);
             let next = NatsRange {

@@ -13,8 +13,8 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
 
-use crate::connect::env;
-use crate::failure::{Exit, Failure};
+use super::Error;
+use super::Event;
 
 /// Timeout of one S3 request. The library's default of 30 s is too short for several full objects on a slow link.
 const S3_REQUEST_TIMEOUT: &str = "5m";
@@ -23,35 +23,40 @@ const S3_RETRIES_MAX: usize = 6;
 /// No retry starts later than this after the first attempt.
 const S3_RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The value of `--to` and `--from`.
+/// Where backups are stored.
 #[derive(Debug, Clone)]
-pub(super) enum Location {
+#[non_exhaustive]
+pub enum Location {
     Directory(PathBuf),
     S3 { bucket: String, prefix: Path },
 }
 
 /// Parses a directory, `file://DIRECTORY` or `s3://BUCKET/PREFIX`.
-pub(super) fn location(text: &str) -> Result<Location, String> {
+pub fn location(text: &str) -> Result<Location, Error> {
     match text.split_once("://") {
         None if !text.is_empty() => Ok(Location::Directory(text.into())),
         Some(("file", path)) if path.starts_with('/') => Ok(Location::Directory(path.into())),
         Some(("s3", rest)) => {
             let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
             if bucket.is_empty() {
-                return Err("the bucket name is missing; expected s3://BUCKET/PREFIX".to_owned());
+                return Err(Error::InvalidLocation(
+                    "the bucket name is missing; expected s3://BUCKET/PREFIX".to_owned(),
+                ));
             }
             Ok(Location::S3 {
                 bucket: bucket.to_owned(),
-                prefix: Path::parse(prefix).map_err(|e| format!("invalid prefix: {e}"))?,
+                prefix: Path::parse(prefix).map_err(|e| Error::InvalidLocation(format!("invalid prefix: {e}")))?,
             })
         }
-        _ => Err("expected a directory or s3://BUCKET/PREFIX".to_owned()),
+        _ => Err(Error::InvalidLocation(
+            "expected a directory or s3://BUCKET/PREFIX".to_owned(),
+        )),
     }
 }
 
 impl Location {
     /// Returns a location that does not depend on the working directory.
-    pub(super) fn absolute(&self) -> Self {
+    pub fn absolute(&self) -> Self {
         match self {
             Location::Directory(path) => {
                 Location::Directory(std::path::absolute(path).unwrap_or_else(|_| path.clone()))
@@ -81,27 +86,29 @@ pub(super) struct Entry {
 }
 
 /// An open backup location. Writes are atomic, and durable when they return.
-#[derive(Debug, Clone)]
-pub(super) struct Store {
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Store {
+    listener: Arc<dyn Fn(Event) + Send + Sync>,
     objects: Arc<dyn ObjectStore>,
-    pub(super) location: Location,
+    pub location: Location,
 }
 
 impl Store {
     /// Opens a location, and creates it if it is a directory that does not exist.
-    pub(super) fn create(location: &Location) -> Result<Self, Failure> {
+    pub fn create(location: &Location) -> Result<Self, Error> {
         if let Location::Directory(path) = location {
-            create_directory(path).map_err(|e| Failure::new(Exit::Failed, format!("cannot create {location}: {e}")))?;
+            create_directory(path).map_err(|e| Error::Create(location.clone(), e))?;
         }
         Self::open(location)
     }
 
     /// Opens an existing location.
-    pub(super) fn open(location: &Location) -> Result<Self, Failure> {
-        let invalid = |e: object_store::Error| Failure::usage(format!("cannot open {location}: {e}"));
+    pub fn open(location: &Location) -> Result<Self, Error> {
+        let invalid = |e: object_store::Error| Error::Open(location.clone(), e.into());
         let objects: Arc<dyn ObjectStore> = match location {
             Location::Directory(path) if !path.is_dir() => {
-                return Err(Failure::new(Exit::NotFound, format!("{location} is not a directory")));
+                return Err(Error::NoDirectory(location.clone()));
             }
             Location::Directory(path) => {
                 let directory = LocalFileSystem::new_with_prefix(path).map_err(invalid)?;
@@ -113,47 +120,60 @@ impl Store {
             }
         };
         Ok(Store {
+            listener: Arc::new(drop),
             objects,
             location: location.clone(),
         })
     }
 
-    fn failure(&self, action: &str, key: &str, e: &object_store::Error) -> Failure {
-        let failure = Failure::new(Exit::Failed, format!("cannot {action} {key} in {}: {e}", self.location));
-        match self.location {
-            Location::Directory(_) => failure,
-            Location::S3 { .. } => failure.hint(
-                "check that the bucket exists, and check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
-                 AWS_ENDPOINT_URL",
-            ),
+    /// Sets the function that receives the events of the operations on this store.
+    pub fn on_event(mut self, listener: impl Fn(Event) + Send + Sync + 'static) -> Self {
+        self.listener = Arc::new(listener);
+        self
+    }
+
+    pub(super) fn notify(&self, event: Event) {
+        (self.listener)(event);
+    }
+
+    pub(super) fn warn(&self, warning: String) {
+        self.notify(Event::Warning(warning));
+    }
+
+    fn error(&self, action: &'static str, key: &str, source: object_store::Error) -> Error {
+        Error::Store {
+            action,
+            key: key.to_owned(),
+            location: self.location.clone(),
+            source: source.into(),
         }
     }
 
-    pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<(), Failure> {
+    pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<(), Error> {
         let written = self.objects.put(&path(key)?, bytes.into()).await;
-        written.map(drop).map_err(|e| self.failure("write", key, &e))
+        written.map(drop).map_err(|e| self.error("write", key, e))
     }
 
     /// Reads an object. Returns `None` if it does not exist.
-    pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, Failure> {
+    pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
         let path = path(key)?;
         match async { self.objects.get(&path).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(e) => Err(self.failure("read", key, &e)),
+            Err(e) => Err(self.error("read", key, e)),
         }
     }
 
     /// Deletes an object if it exists.
-    pub(super) async fn delete(&self, key: &str) -> Result<(), Failure> {
+    pub(super) async fn delete(&self, key: &str) -> Result<(), Error> {
         match self.objects.delete(&path(key)?).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(e) => Err(self.failure("delete", key, &e)),
+            Err(e) => Err(self.error("delete", key, e)),
         }
     }
 
     /// Makes the deletions in a directory durable. S3 needs no such step.
-    pub(super) fn sync_deletions(&self, directory: &str) -> Result<(), Failure> {
+    pub(super) fn sync_deletions(&self, directory: &str) -> Result<(), Error> {
         if let Location::Directory(root) = &self.location {
             std::fs::File::open(root.join(directory))?.sync_all()?;
         }
@@ -161,22 +181,22 @@ impl Store {
     }
 
     /// Lists all objects below a prefix, sorted by key.
-    pub(super) async fn list(&self, prefix: &str) -> Result<Vec<Entry>, Failure> {
+    pub(super) async fn list(&self, prefix: &str) -> Result<Vec<Entry>, Error> {
         let entries = self.objects.list(Some(&path(prefix)?)).map_ok(|meta| Entry {
             key: meta.location.to_string(),
             bytes: meta.size,
             modified_ms: meta.last_modified.timestamp_millis(),
         });
         let listed = entries.try_collect::<Vec<_>>().await;
-        let mut entries = listed.map_err(|e| self.failure("list", prefix, &e))?;
+        let mut entries = listed.map_err(|e| self.error("list", prefix, e))?;
         entries.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(entries)
     }
 }
 
 /// Parses a key. `..` is rejected, so a key from a manifest cannot lead out of the location.
-fn path(key: &str) -> Result<Path, Failure> {
-    Path::parse(key).map_err(|e| Failure::new(Exit::Failed, format!("invalid object key: {e}")))
+fn path(key: &str) -> Result<Path, Error> {
+    Path::parse(key).map_err(|e| Error::InvalidKey(e.into()))
 }
 
 /// Creates a directory and its missing parents durably. Only the owner can read them, because they hold messages.
@@ -192,7 +212,8 @@ fn create_directory(path: &std::path::Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn s3_builder(bucket: &str) -> Result<AmazonS3Builder, Failure> {
+fn s3_builder(bucket: &str) -> Result<AmazonS3Builder, Error> {
+    let is_unset = |name| std::env::var(name).unwrap_or_default().is_empty();
     // This fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut builder = AmazonS3Builder::from_env()
@@ -202,13 +223,12 @@ fn s3_builder(bucket: &str) -> Result<AmazonS3Builder, Failure> {
             retry_timeout: S3_RETRY_TIMEOUT,
             ..RetryConfig::default()
         });
-    if env("AWS_TIMEOUT").is_none() {
+    if is_unset("AWS_TIMEOUT") {
         builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), S3_REQUEST_TIMEOUT);
     }
     let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
-    if endpoint.is_some_and(|url| url.starts_with("http://")) && env("AWS_ALLOW_HTTP").is_none() {
-        return Err(Failure::usage("the S3 endpoint does not use TLS")
-            .hint("use an https:// endpoint, or set AWS_ALLOW_HTTP=true if you trust the network"));
+    if endpoint.is_some_and(|url| url.starts_with("http://")) && is_unset("AWS_ALLOW_HTTP") {
+        return Err(Error::InsecureEndpoint);
     }
     Ok(builder)
 }

@@ -1,32 +1,28 @@
 //! Manifests. A run exists only after its manifest is written, and the manifest lists every object that the run needs.
 
-use std::collections::BTreeSet;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use clap::Args;
+use mainstem_client::proto::StreamSpec;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::Error;
 use super::object::{Damage, ObjectRef, sha256};
-use super::store::{Location, Store, location};
-use crate::client::proto::StreamSpec;
-use crate::failure::{Exit, Failure};
-use crate::output::shell_word;
+use super::store::Store;
 
 const PREFIX: &str = "runs";
 /// The version of the manifest and object formats. Adding a field that older releases can ignore does not change it.
-const FORMAT: u32 = 1;
-const NAME_LENGTH_MAX: usize = 64;
+pub(super) const FORMAT: u32 = 1;
+pub(super) const NAME_LENGTH_MAX: usize = 64;
 
 /// Parses the name of a backup.
-pub(super) fn backup_name(text: &str) -> Result<String, String> {
+pub fn backup_name(text: &str) -> Result<String, Error> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-';
     if (1..=NAME_LENGTH_MAX).contains(&text.len()) && text.bytes().all(is_allowed) {
         Ok(text.to_owned())
     } else {
-        Err(format!("use 1 to {NAME_LENGTH_MAX} letters, digits, '_' or '-'"))
+        Err(Error::InvalidName)
     }
 }
 
@@ -126,9 +122,10 @@ impl ShardBackup {
 
 /// Identifies a run. The IDs of a backup sort by time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(super) struct RunId {
-    pub(super) name: String,
-    pub(super) run: String,
+#[non_exhaustive]
+pub struct RunId {
+    pub name: String,
+    pub run: String,
 }
 
 impl std::fmt::Display for RunId {
@@ -147,7 +144,7 @@ impl RunId {
     }
 
     /// Lists all runs, by backup name and then from oldest to newest.
-    pub(super) async fn list(store: &Store) -> Result<Vec<RunId>, Failure> {
+    pub async fn list(store: &Store) -> Result<Vec<RunId>, Error> {
         let parse = |key: &str| {
             let (name, file) = key.strip_prefix(PREFIX)?.strip_prefix('/')?.split_once('/')?;
             Some(RunId {
@@ -161,7 +158,7 @@ impl RunId {
         Ok(runs)
     }
 
-    pub(super) async fn write(&self, store: &Store, manifest: &Manifest) -> Result<(), Failure> {
+    pub(super) async fn write(&self, store: &Store, manifest: &Manifest) -> Result<(), Error> {
         let run = serde_json::value::to_raw_value(manifest).expect("a manifest serializes to JSON");
         let envelope = Envelope {
             format: FORMAT,
@@ -173,7 +170,7 @@ impl RunId {
     }
 
     /// Reads and checks the manifest. The outer error is a failure of the store, or an unsupported format.
-    pub(super) async fn inspect(&self, store: &Store) -> Result<Result<Manifest, Damage>, Failure> {
+    pub(super) async fn inspect(&self, store: &Store) -> Result<Result<Manifest, Damage>, Error> {
         #[derive(Deserialize)]
         struct Version {
             format: u32,
@@ -186,14 +183,13 @@ impl RunId {
         if let Ok(Version { format }) = serde_json::from_slice(&text)
             && format != FORMAT
         {
-            let message = format!("{key} has backup format {format}, and this release supports format {FORMAT}");
-            return Err(Failure::new(Exit::Failed, message).hint("use the release that wrote it, or a later one"));
+            return Err(Error::UnsupportedFormat { key, format });
         }
         Ok(decode(&key, &text))
     }
 
     /// Like [`inspect`](Self::inspect), but damage is a failure.
-    pub(super) async fn read(&self, store: &Store) -> Result<Manifest, Failure> {
+    pub(super) async fn read(&self, store: &Store) -> Result<Manifest, Error> {
         Ok(self.inspect(store).await??)
     }
 }
@@ -204,58 +200,4 @@ fn decode(key: &str, text: &[u8]) -> Result<Manifest, Damage> {
         return Err(Damage::Digest(key.to_owned()));
     }
     serde_json::from_str(envelope.run.get()).map_err(|e| Damage::encoding(key, e))
-}
-
-// The flags that select runs in a location.
-#[derive(Debug, Args)]
-pub(super) struct Selection {
-    /// Directory or s3://BUCKET/PREFIX that holds the backup
-    #[arg(long, value_name = "LOCATION", value_parser = location)]
-    pub(super) from: Location,
-    /// Select only the backup with this name
-    #[arg(long, value_name = "NAME", value_parser = backup_name)]
-    pub(super) name: Option<String>,
-    /// Select only this run; `mainstem backup ls` lists the IDs
-    #[arg(long, value_name = "ID")]
-    pub(super) run: Option<String>,
-}
-
-impl Selection {
-    pub(super) fn matches(&self, id: &RunId) -> bool {
-        self.name.as_ref().is_none_or(|name| *name == id.name) && self.run.as_ref().is_none_or(|run| *run == id.run)
-    }
-
-    /// Opens the location and lists the selected runs. Fails if there are none.
-    pub(super) async fn open(&self) -> Result<(Store, Vec<RunId>), Failure> {
-        let store = Store::open(&self.from)?;
-        let mut runs = RunId::list(&store).await?;
-        if runs.is_empty() {
-            let message = format!("{} holds no complete backup run", self.from);
-            return Err(Failure::new(Exit::NotFound, message)
-                .hint("check the location. An interrupted run has no manifest and cannot be restored"));
-        }
-        runs.retain(|id| self.matches(id));
-        if runs.is_empty() {
-            let message = format!("no run in {} matches --name and --run", self.from);
-            return Err(Failure::new(Exit::NotFound, message).hint(self.listing_hint()));
-        }
-        Ok((store, runs))
-    }
-
-    /// Like [`open`](Self::open), but the runs must belong to one backup.
-    pub(super) async fn open_one_backup(&self) -> Result<(Store, Vec<RunId>), Failure> {
-        let (store, runs) = self.open().await?;
-        let names: BTreeSet<&str> = runs.iter().map(|id| id.name.as_str()).collect();
-        if names.len() > 1 {
-            let names = Vec::from_iter(names).join(", ");
-            let message = format!("{} holds several backups: {names}", self.from);
-            return Err(Failure::usage(message).hint("select one with --name"));
-        }
-        Ok((store, runs))
-    }
-
-    pub(super) fn listing_hint(&self) -> String {
-        let from = shell_word(&self.from.to_string());
-        format!("`mainstem backup ls --from {from}` lists the runs, and with --streams also their streams")
-    }
 }

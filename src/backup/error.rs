@@ -1,0 +1,71 @@
+//! The error of a backup operation.
+
+use std::io;
+
+use mainstem_client::ClientError;
+
+use super::manifest::{FORMAT, NAME_LENGTH_MAX};
+use super::{Damage, Location, RunId};
+
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+/// A failed backup operation.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("use 1 to {NAME_LENGTH_MAX} letters, digits, '_' or '-'")]
+    InvalidName,
+    #[error("{0}")]
+    InvalidLocation(String),
+    #[error("cannot create {0}: {1}")]
+    Create(Location, #[source] io::Error),
+    #[error("cannot open {0}: {1}")]
+    Open(Location, #[source] Cause),
+    #[error("{0} is not a directory")]
+    NoDirectory(Location),
+    #[error("the S3 endpoint does not use TLS")]
+    InsecureEndpoint,
+    #[error("cannot {action} {key} in {location}: {source}")]
+    Store {
+        action: &'static str,
+        key: String,
+        location: Location,
+        source: Cause,
+    },
+    #[error("invalid object key: {0}")]
+    InvalidKey(#[source] Cause),
+    #[error("{0} does not list an object that was just written")]
+    InconsistentListing(Location),
+    #[error("the lease in {0} could not be renewed in time")]
+    LeaseLost(Location),
+    #[error("the operation was stopped")]
+    Stopped,
+    #[error("{key} has backup format {format}, and this release supports format {FORMAT}")]
+    UnsupportedFormat { key: String, format: u32 },
+    #[error("the backup is damaged: {0}")]
+    Damaged(#[from] Damage),
+    /// A prune deleted no data object, because the manifest of this run is damaged.
+    #[error("the backup is damaged: {1}")]
+    PruneBlocked(RunId, #[source] Damage),
+    #[error("no stream or bucket matches {0}")]
+    NoMatch(String),
+    #[error("namespace {0} has no streams to back up")]
+    NoStreams(String),
+    #[error("the selected run has no users")]
+    NoUsers,
+    #[error("the server ended the export before it was complete")]
+    ExportEnded,
+    #[error("{shard}: {source}")]
+    Export { shard: String, source: Box<Error> },
+    /// A restore failed after it had created the stream. Repeating the restore resumes it.
+    #[error("{source}")]
+    PartlyRestored {
+        namespace: String,
+        name: String,
+        source: Box<Error>,
+    },
+}

@@ -1,0 +1,206 @@
+//! Restores streams according to their plans.
+
+use futures_util::{StreamExt as _, future, stream};
+use mainstem_client::Client;
+use mainstem_client::proto::{BeginRestoreRequest, RestoredShard, Stream, StreamSpec};
+use serde::Serialize;
+use tokio::sync::Semaphore;
+
+use super::Error;
+use super::manifest::RunId;
+use super::object::Inventory;
+use super::plan::{End, RestoreWarning, ShardPlan, StreamPlan};
+use super::progress::Progress;
+use super::store::Store;
+use super::upload::ShardUpload;
+use super::{CONCURRENCY, retrying};
+
+/// Settings of a restore.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// Another name for the stream, which then does not take over the original subjects.
+    pub new_name: Option<String>,
+    pub replicas: Option<u32>,
+    /// Whether to drop the placement constraints.
+    pub no_placement: bool,
+    /// Whether to keep the settings that delete or add messages as soon as the restore finishes.
+    pub keep_settings: bool,
+    /// Maximum number of bytes per second to send to the cluster.
+    pub rate: Option<u64>,
+}
+
+impl RestoreOptions {
+    fn target_spec(&self, plan: &StreamPlan) -> StreamSpec {
+        let mut spec = plan.spec.clone();
+        if let Some(name) = self.new_name.as_ref().filter(|name| **name != spec.name) {
+            // The original stream may still exist, and the subjects of two streams must not overlap.
+            spec.name.clone_from(name);
+            spec.subjects.clear();
+            spec.transform = None;
+        }
+        spec.replicas = self.replicas.unwrap_or(spec.replicas);
+        if self.no_placement {
+            spec.placement = None;
+        }
+        spec
+    }
+}
+
+/// The result of restoring one stream.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct RestoredStream {
+    pub namespace: String,
+    pub stream: String,
+    pub stream_id: String,
+    #[serde(flatten)]
+    pub source: RunId,
+    pub messages: u64,
+    /// The next sequence of each shard.
+    pub tails: Vec<u64>,
+    pub resumed: bool,
+    pub already_restored: bool,
+    pub disabled_settings: Vec<String>,
+    #[serde(skip)]
+    pub warnings: Vec<RestoreWarning>,
+}
+
+/// Restores streams from a store to a cluster.
+#[non_exhaustive]
+pub struct Restorer<'a> {
+    options: RestoreOptions,
+    client: &'a Client,
+    store: &'a Store,
+    inventory: Inventory,
+    progress: Progress,
+    /// Limits the shards in progress across all streams.
+    transfers: Semaphore,
+}
+
+impl<'a> Restorer<'a> {
+    pub async fn new(client: &'a Client, store: &'a Store, options: RestoreOptions) -> Result<Self, Error> {
+        Ok(Restorer {
+            client,
+            store,
+            inventory: Inventory::list(store).await?,
+            progress: Progress::new(store, "restored", options.rate),
+            transfers: Semaphore::new(CONCURRENCY),
+            options,
+        })
+    }
+
+    /// Restores several streams at a time, and yields each result when it is ready. A failure does not stop the others.
+    pub fn streams<'p>(
+        &self,
+        plans: &'p [StreamPlan],
+    ) -> impl stream::Stream<Item = (&'p StreamPlan, Result<RestoredStream, Error>)> {
+        let results = stream::iter(plans).map(move |plan| async move { (plan, self.stream(plan).await) });
+        results.buffer_unordered(CONCURRENCY)
+    }
+
+    async fn stream(&self, plan: &StreamPlan) -> Result<RestoredStream, Error> {
+        plan.objects().try_for_each(|object| self.inventory.check(object))?;
+        let spec = self.options.target_spec(plan);
+        let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
+        let request = BeginRestoreRequest {
+            spec: Some(spec),
+            restore_key: plan.restore_key.clone(),
+            keep_settings: self.options.keep_settings,
+        };
+        let begun = self.client.begin_restore(request).await?;
+        let mut stream = begun.stream.unwrap_or_default();
+        let mut warnings = plan.warnings.clone();
+        if !begun.finished {
+            let filled = self.fill(&stream, plan, &begun.tails, &mut warnings).await;
+            stream = filled.map_err(|error| Error::PartlyRestored {
+                namespace: namespace.clone(),
+                name: name.clone(),
+                source: error.into(),
+            })?;
+        }
+        Ok(RestoredStream {
+            namespace,
+            stream: name,
+            source: plan.run.clone(),
+            messages: stream.shards.iter().map(|shard| shard.messages).sum(),
+            tails: stream.shards.iter().map(|shard| shard.tail).collect(),
+            stream_id: stream.stream_id,
+            resumed: begun.resumed,
+            already_restored: begun.finished,
+            disabled_settings: begun.disabled_settings,
+            warnings,
+        })
+    }
+
+    /// Restores all shards, and makes the stream available.
+    async fn fill(
+        &self,
+        stream: &Stream,
+        plan: &StreamPlan,
+        tails: &[u64],
+        warnings: &mut Vec<RestoreWarning>,
+    ) -> Result<Stream, Error> {
+        let shards = (0..).zip(&plan.shards).zip(tails);
+        let shards = shards.map(|((index, shard), tail)| self.shard(stream, index, shard, *tail));
+        let (expected, missing): (Vec<_>, Vec<_>) = future::try_join_all(shards).await?.into_iter().unzip();
+        warnings.extend(missing.into_iter().flatten().map(RestoreWarning::new));
+        Ok(retrying(self.store, async || {
+            self.client.finish_restore(stream, expected.clone()).await
+        })
+        .await?)
+    }
+
+    /// Restores one shard. Also returns a warning if the later run of a point in time has deleted messages.
+    async fn shard(
+        &self,
+        stream: &Stream,
+        index: u32,
+        plan: &ShardPlan,
+        tail: u64,
+    ) -> Result<(RestoredShard, Option<String>), Error> {
+        let _permit = self.transfers.acquire().await;
+        let (until_us, later_from) = match plan.end {
+            End::Exact(_) => (None, u64::MAX),
+            End::Time { at_us, later_from } => (Some(at_us), later_from),
+        };
+        let mut target = ShardUpload {
+            client: self.client,
+            store: self.store,
+            progress: &self.progress,
+            stream,
+            index,
+            tail,
+            until_us,
+            reached_until: false,
+            later_from,
+            deleted: 0,
+        };
+        let missing = plan.segments.iter().filter(|segment| segment.end > tail);
+        target.transfer(missing.map(|segment| &segment.object)).await?;
+        (target.until_us, target.reached_until) = (None, false);
+        let messages_end = target.tail;
+        target.transfer(plan.state.iter()).await?;
+        if target.tail > messages_end {
+            // The state has moved the tail of an empty shard. The consumers precede that piece, so their positions
+            // were capped at the old tail.
+            target.transfer(plan.state.iter()).await?;
+        }
+        let deleted = target.deleted.min(target.tail.saturating_sub(later_from));
+        let warning = (deleted > 0).then(|| {
+            format!(
+                "shard {index}: up to {deleted} of the sequences {later_from} to {} may have existed at that time, but \
+                 cannot be restored because of deletions before the next run",
+                target.tail - 1,
+            )
+        });
+        let expected = match plan.end {
+            End::Exact(expected) => expected,
+            End::Time { .. } => RestoredShard {
+                tail: target.tail,
+                messages: None,
+            },
+        };
+        Ok((expected, warning))
+    }
+}

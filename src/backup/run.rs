@@ -1,0 +1,265 @@
+//! Writes one run of a backup.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mainstem_client::Client;
+use mainstem_client::model::access::{NamePattern, SYSTEM_NAMESPACE};
+use mainstem_client::proto::{DiscardPolicy, RetentionPolicy, Stream, StreamSpec, StreamState};
+use prost::Message as _;
+
+use super::Error;
+use super::export::Exporter;
+use super::lease::{Lease, Purpose};
+use super::manifest::{Manifest, RunId, ShardBackup, StreamBackup, backup_name};
+use super::object::{Inventory, ObjectBuffer};
+use super::progress::Progress;
+use super::store::Store;
+use super::summary::RunSummary;
+use super::{CONCURRENCY, qualified, system_time};
+
+/// The settings of a backup run.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Backup {
+    name: String,
+    namespace: String,
+    /// A client for each additional namespace to back up.
+    pub other_namespaces: Vec<Client>,
+    /// The streams and buckets to back up. Empty selects all.
+    pub patterns: Vec<NamePattern>,
+    /// Whether to include users, roles, quotas and the hashes of API keys.
+    pub users: bool,
+    /// Whether to copy all messages again, without relying on earlier runs.
+    pub full: bool,
+    /// Maximum number of bytes per second to read from the cluster.
+    pub rate: Option<u64>,
+}
+
+fn name_of(stream: &Stream) -> String {
+    let spec = stream.spec.as_ref();
+    spec.map_or_else(String::new, |spec| qualified(&spec.namespace, &spec.name))
+}
+
+/// Returns the namespaces that have streams, except for `current` and the namespace of the audit log.
+pub async fn other_namespaces(client: &Client, current: &str) -> Result<BTreeSet<String>, Error> {
+    let shards = client.cluster_report(None, Vec::new()).await?.shards;
+    let names = shards.into_iter().map(|shard| shard.namespace);
+    Ok(names
+        .filter(|name| !name.is_empty() && name != current && name != SYSTEM_NAMESPACE)
+        .collect())
+}
+
+impl Backup {
+    /// Creates an incremental backup of all streams in `namespace`.
+    pub fn new(name: &str, namespace: &str) -> Result<Self, Error> {
+        Ok(Backup {
+            name: backup_name(name)?,
+            namespace: namespace.to_owned(),
+            other_namespaces: Vec::new(),
+            patterns: Vec::new(),
+            users: false,
+            full: false,
+            rate: None,
+        })
+    }
+
+    /// Writes a run. `client` must use the backup's namespace. Fails with [`Error::Stopped`] if `stop` completes.
+    ///
+    /// A failed run does not affect earlier runs. To have the cluster monitor the backup, call
+    /// [`Client::record_backup`] afterwards.
+    pub async fn run(
+        &self,
+        client: &Client,
+        store: &Store,
+        stop: impl Future<Output = ()>,
+    ) -> Result<RunSummary, Error> {
+        let lease = Lease::new(store, Purpose::Run);
+        lease.hold(self.copy(client, store, &lease), stop).await
+    }
+
+    /// Writes the objects of a run, and then its manifest.
+    async fn copy(&self, client: &Client, store: &Store, lease: &Lease<'_>) -> Result<RunSummary, Error> {
+        let info = client.server_info().await?;
+        let streams = self.select_streams(client, store).await?;
+        let previous = self.previous_run(store).await?;
+        let mut access = None;
+        if self.users {
+            let mut buffer = ObjectBuffer::default();
+            buffer.push(&client.export_access().await?);
+            access = Some(buffer.write(store, "access/users").await?);
+        }
+        let base = previous.as_ref().filter(|_| !self.full);
+        let streams = self.copy_streams(client, store, &streams, base).await?;
+
+        // The ID must sort after the previous one, even if the clock was set back.
+        let earliest_us = previous.map_or(0, |previous| previous.finished_us.saturating_add(1_000));
+        let id_us = info.time_us.max(earliest_us);
+        let id = RunId {
+            name: self.name.clone(),
+            run: humantime::format_rfc3339_millis(system_time(id_us))
+                .to_string()
+                .replace(['-', ':'], ""),
+        };
+        let manifest = Manifest {
+            cluster: info.cluster,
+            cluster_id: info.cluster_id,
+            started_us: info.time_us,
+            finished_us: client.server_info().await?.time_us.max(id_us),
+            streams,
+            access,
+        };
+        lease.check()?;
+        id.write(store, &manifest).await?;
+        Ok(RunSummary::new(&id, &manifest))
+    }
+
+    async fn select_streams(&self, client: &Client, store: &Store) -> Result<Vec<Stream>, Error> {
+        let mut streams = client.list_streams("").await?;
+        for other in &self.other_namespaces {
+            streams.extend(other.list_streams("").await?);
+        }
+        let matches = |pattern: &NamePattern, stream: &Stream| {
+            let name = stream.spec.as_ref().map_or("", |spec| &spec.name);
+            pattern.matches(name) || name.strip_prefix("KV_").is_some_and(|bucket| pattern.matches(bucket))
+        };
+        streams.retain(|stream| {
+            let is_selected = self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches(pattern, stream));
+            let is_ready = stream.state() == StreamState::Active && !stream.restoring;
+            if is_selected && !is_ready {
+                store.warn(format!("skipping {}: it is being created or restored", name_of(stream)));
+            }
+            is_selected && is_ready
+        });
+        let is_unmatched = |pattern: &&NamePattern| !streams.iter().any(|stream| matches(pattern, stream));
+        match self.patterns.iter().find(is_unmatched) {
+            Some(pattern) => Err(Error::NoMatch(pattern.as_str().to_owned())),
+            None if streams.is_empty() && !self.users => Err(Error::NoStreams(self.namespace.clone())),
+            None => Ok(streams),
+        }
+    }
+
+    async fn previous_run(&self, store: &Store) -> Result<Option<Manifest>, Error> {
+        let runs = RunId::list(store).await?;
+        let Some(id) = runs.iter().rfind(|id| id.name == self.name) else {
+            return Ok(None);
+        };
+        let manifest = id.inspect(store).await?;
+        if let Err(damage) = &manifest {
+            store.warn(format!(
+                "copying all messages, because the previous run is damaged: {damage}"
+            ));
+        }
+        Ok(manifest.ok())
+    }
+
+    async fn copy_streams(
+        &self,
+        client: &Client,
+        store: &Store,
+        streams: &[Stream],
+        previous: Option<&Manifest>,
+    ) -> Result<Vec<StreamBackup>, Error> {
+        let inventory = Inventory::list(store).await?;
+        let progress = Progress::new(store, "read", self.rate);
+        let exporter = Exporter {
+            client,
+            store,
+            progress: &progress,
+            is_throttled: self.rate.is_some(),
+        };
+        let shard_count = |stream: &Stream| stream.spec.as_ref().map_or(0, |spec| spec.shards);
+        let jobs = streams.iter().enumerate();
+        let jobs = jobs.flat_map(|(position, stream)| (0..shard_count(stream)).map(move |i| (position, stream, i)));
+        let (exporter, inventory) = (&exporter, &inventory);
+        let mut copied: Vec<_> = stream::iter(jobs)
+            .map(|(position, stream, index)| async move {
+                let base = previous.and_then(|previous| usable_base(store, previous, inventory, stream, index));
+                let shard = copy_shard(exporter, stream, index, base).await?;
+                Ok::<_, Error>(((position, index), shard))
+            })
+            .buffer_unordered(CONCURRENCY)
+            .try_collect()
+            .await?;
+        copied.sort_by_key(|(order, _)| *order);
+
+        let mut copied = copied.into_iter().map(|(_, shard)| shard);
+        let mut backups = Vec::new();
+        for stream in streams {
+            let spec = stream.spec.clone().unwrap_or_default();
+            let shards: Vec<_> = copied.by_ref().take(spec.shards as usize).collect();
+            let Some(shards) = shards.into_iter().collect() else {
+                store.warn(format!("skipping {}: it was removed during the run", name_of(stream)));
+                continue;
+            };
+            backups.push(StreamBackup {
+                spec: BASE64.encode(spec.encode_to_vec()),
+                namespace: spec.namespace,
+                name: spec.name,
+                stream_id: stream.stream_id.clone(),
+                created_us: stream.created_us,
+                shards,
+            });
+        }
+        Ok(backups)
+    }
+}
+
+/// Returns the previous run's copy of a shard, unless one of its segments is missing or truncated.
+fn usable_base<'a>(
+    store: &Store,
+    previous: &'a Manifest,
+    inventory: &Inventory,
+    stream: &Stream,
+    index: u32,
+) -> Option<&'a ShardBackup> {
+    let backup = previous.streams.iter().find(|s| s.stream_id == stream.stream_id)?;
+    let base = backup.shards.get(index as usize)?;
+    if let Err(damage) = base.segments.iter().try_for_each(|s| inventory.check(&s.object)) {
+        let name = name_of(stream);
+        store.warn(format!(
+            "copying all of shard {index} of {name} again, because {damage}"
+        ));
+        return None;
+    }
+    Some(base)
+}
+
+/// Returns whether retention can remove a message that a consumer still needs. Without limits, a work queue or an
+/// interest stream removes only completed messages.
+fn can_remove_unconsumed(spec: &StreamSpec) -> bool {
+    let limits = spec.limits.unwrap_or_default();
+    let has_size_limit = limits.max_bytes.is_some() || limits.max_messages.is_some();
+    !matches!(spec.retention(), RetentionPolicy::WorkQueue | RetentionPolicy::Interest)
+        || (has_size_limit && limits.discard() != DiscardPolicy::New)
+        || limits.max_age_us.is_some()
+        || spec.allow_ttl
+        || spec.max_per_subject > 0
+}
+
+/// Returns `None` if the stream was removed.
+async fn copy_shard(
+    exporter: &Exporter<'_>,
+    stream: &Stream,
+    index: u32,
+    base: Option<&ShardBackup>,
+) -> Result<Option<ShardBackup>, Error> {
+    let name = format!("shard {index} of {}", name_of(stream));
+    match exporter.shard(stream, index, base).await {
+        Ok((shard, overtaken)) => {
+            if overtaken > 0 && stream.spec.as_ref().is_none_or(can_remove_unconsumed) {
+                exporter.store.warn(format!(
+                    "{name}: retention removed {overtaken} messages before they were copied"
+                ));
+            }
+            Ok(Some(shard))
+        }
+        Err(Error::Client(e)) if matches!(e.reason.as_str(), "STREAM_NOT_FOUND" | "STREAM_REMOVED") => Ok(None),
+        Err(error) => Err(Error::Export {
+            shard: name,
+            source: error.into(),
+        }),
+    }
+}

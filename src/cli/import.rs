@@ -1,0 +1,167 @@
+//! `mainstem import`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use mainstem_import::{Error, Options, Outcome, Progress, Source, SourceOptions, import};
+
+use crate::connect::{Connect, Globals};
+use crate::failure::{Exit, Failure};
+use crate::output;
+use crate::units::show_count;
+
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    #[command(subcommand)]
+    command: ImportCommand,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+#[derive(Debug, Subcommand)]
+enum ImportCommand {
+    /// Copy streams, buckets and durable consumers from a running JetStream, and keep their sequences
+    ///
+    /// The source is only read. Repeat the command to resume it. To keep the downtime short, run it with --no-finish
+    /// while the applications are running, stop them, and run it again without that flag.
+    Nats(Box<NatsArgs>),
+}
+
+#[derive(Debug, Args)]
+struct NatsArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Import only these streams, separated by commas; bucket NAME is the stream KV_NAME
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    stream: Vec<String>,
+    /// Number of replicas, instead of each stream's own
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
+    replicas: Option<u32>,
+    /// Leave the streams unavailable, so that a later run can catch up with the source
+    #[arg(long)]
+    no_finish: bool,
+    /// Only check that the settings of the streams and consumers are supported
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+struct SourceArgs {
+    /// URL of the NATS server, with `USER:PASSWORD@` or `TOKEN@` before the host if it needs them
+    #[arg(long, value_name = "URL", env = "NATS_URL", hide_env_values = true)]
+    from: String,
+    /// Credentials file of a NATS user
+    #[arg(long, value_name = "FILE")]
+    from_creds: Option<PathBuf>,
+    /// File with the nkey seed of a NATS user
+    #[arg(long, value_name = "FILE", conflicts_with = "from_creds")]
+    from_nkey: Option<PathBuf>,
+    /// CA that signs the NATS server's certificate (PEM)
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Client certificate for the NATS server (PEM)
+    #[arg(long, value_name = "FILE", requires = "from_key")]
+    from_cert: Option<PathBuf>,
+    /// Private key of that certificate (PEM)
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+}
+
+impl SourceArgs {
+    async fn connect(self) -> Result<Source, Error> {
+        let mut files = SourceOptions::default();
+        files.credentials = self.from_creds;
+        files.nkey = self.from_nkey;
+        files.ca = self.from_ca;
+        files.identity = self.from_cert.zip(self.from_key);
+        Source::connect(&self.from, &files).await
+    }
+}
+
+impl ImportArgs {
+    pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let ImportCommand::Nats(args) = self.command;
+        let (client, source) = (self.connect.client(globals)?, args.source.connect().await?);
+        let names = if args.stream.is_empty() {
+            source.stream_names().await?
+        } else {
+            args.stream.clone()
+        };
+        if names.is_empty() {
+            return Err(Failure::new(
+                Exit::NotFound,
+                "the source has no streams in this account",
+            ));
+        }
+        let mut options = Options::default();
+        options.replicas = args.replicas;
+        options.no_finish = args.no_finish;
+        options.dry_run = args.dry_run;
+        let mut failed = Vec::new();
+        for name in &names {
+            let on_progress = |at: Progress| {
+                let (sequence, last) = (show_count(at.sequence), show_count(at.last_sequence));
+                output::status(format!("{name}: at sequence {sequence} of {last}"));
+            };
+            match import(&client, &source, name, &options, on_progress).await {
+                Ok(outcome) => output::line(format!("{name}: {}", describe(outcome)))?,
+                Err(error) => {
+                    Failure::from(error).context(name).report();
+                    failed.push(name.as_str());
+                }
+            }
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "{} of {} streams failed: {}",
+            failed.len(),
+            names.len(),
+            failed.join(", ")
+        );
+        Err(Failure::new(Exit::Failed, message)
+            .hint("a partly imported stream stays unavailable until you resume its import or remove it"))
+    }
+}
+
+fn describe(outcome: Outcome) -> String {
+    match outcome {
+        Outcome::Supported { messages } => format!(
+            "the settings are supported; its {} messages were not checked",
+            show_count(messages)
+        ),
+        Outcome::AlreadyImported => "was imported earlier; nothing was copied".to_owned(),
+        Outcome::Copied { last_sequence } => {
+            format!("copied up to sequence {last_sequence}; unavailable until a run without --no-finish")
+        }
+        Outcome::Imported {
+            last_sequence,
+            messages,
+            consumers,
+        } => format!(
+            "imported up to sequence {last_sequence} (messages: {}, consumers: {consumers})",
+            show_count(messages)
+        ),
+        other => format!("{other:?}"),
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        const STOP: &str = "stop the applications that use the source, and repeat the command";
+        let message = error.to_string();
+        match error {
+            Error::Client(error) => error.into(),
+            Error::InvalidUrl(error) => Failure::usage(format!("--from: {error}")),
+            Error::InvalidCredentials(error) => Failure::usage(format!("--from-creds: {error}")),
+            Error::File(..) => Failure::usage(message),
+            Error::Source(_) => Failure::new(Exit::Unavailable, message),
+            Error::AlreadyFinished => Failure::new(Exit::Failed, message)
+                .hint("a finished import cannot catch up; remove the imported stream, and import it again"),
+            Error::StillReceiving => Failure::new(Exit::Failed, message).hint(STOP),
+            Error::StillDeleting(error) => Failure::from(error).hint(STOP),
+            _ => Failure::new(Exit::Failed, message),
+        }
+    }
+}
