@@ -85,6 +85,8 @@ fn certificate(
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, cluster);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    // Strict verification requires it, and is the default from Python 3.13.
+    params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     let certificate = params.signed_by(&key, authority)?;
     Ok((certificate.pem(), key.serialize_pem()))

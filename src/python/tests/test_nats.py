@@ -167,6 +167,7 @@ async def test_tls(tmp_path: Path) -> None:
     await asyncio.to_thread(subprocess.check_output, [program(), "certs", "--clusters", "eu", "--out", str(tmp_path)])
     with listener(tmp_path, "--tls-cert", tmp_path / "eu.pem", "--tls-key", tmp_path / "eu-key.pem") as server:
         trusted = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+        trusted.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
         async with await nats.connect(server.nats, tls=trusted, allow_reconnect=False) as nc:
             await nc.subscribe("echo", cb=echo)
             assert (await nc.request("echo", b"a", TIMEOUT)).data == b"a"
