@@ -39,7 +39,7 @@ fn paths_in(text: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn named_paths_exist() {
     let Some(files) = tracked_files() else {
-        eprintln!("skipped: not a Git checkout");
+        eprintln!("SKIPPED: not a Git checkout");
         return;
     };
     let mut missing = Vec::new();

@@ -22,7 +22,7 @@ import contextlib
 import functools
 import json
 import os
-import random
+import weakref
 import re
 import shlex
 import shutil
@@ -254,16 +254,13 @@ def test_examples_run(page: str, terminal: Terminal) -> None:
         assert block.output in (None, printed), f"{block.location} printed:\n{printed}"
 
 
-def free_ports(count: int) -> list[int]:
-    """Returns ports below the ephemeral range, so that no outgoing connection takes one while its node is stopped."""
-    ports: list[int] = []
-    for port in random.sample(range(20_000, 30_000), 1_000):
-        with contextlib.suppress(OSError), socket.socket() as probe:
-            probe.bind(("127.0.0.1", port))
-            ports.append(port)
-        if len(ports) == count:
-            return ports
-    raise AssertionError("no free ports")
+def reserve_port(owner: object) -> int:
+    """Binds a port without listening, so that the kernel assigns it to no other test while `owner` exists."""
+    reservation = socket.socket()
+    weakref.finalize(owner, reservation.close)
+    reservation.bind(("127.0.0.1", 0))
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return int(reservation.getsockname()[1])
 
 
 class Hosts:
@@ -272,7 +269,7 @@ class Hosts:
     def __init__(self, terminal: Terminal) -> None:
         self.terminal = terminal
         names = [f"{node}:{port}" for node in NODES for port in (7411, 7412)]
-        self.addresses = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
+        self.addresses = {name: f"127.0.0.1:{reserve_port(self)}" for name in names}
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.admin_key_file = "admin.key"
         self.not_run = {block.location for page in GUIDES for block in blocks(page) if block.marker == "hosts"}

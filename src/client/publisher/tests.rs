@@ -113,8 +113,8 @@ async fn messages_are_batched_while_one_is_in_flight() {
 /// Under random faults, each message is stored exactly once, in order, at the sequence in its ack.
 #[tokio::test]
 async fn faults_cause_no_loss_duplication_or_reordering() {
-    for _ in 0..8 {
-        let seed: u64 = rand::rng().random();
+    let first: u64 = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
+    for seed in first..first + 8 {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
         let shards = rng.random_range(1..4);

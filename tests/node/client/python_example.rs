@@ -2,7 +2,7 @@
 //! are skipped without them.
 
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use mainstem::client::proto::{Limits, StreamSpec};
@@ -21,20 +21,9 @@ fn python() -> Option<PathBuf> {
 
 /// Creates the virtual environment unless it is up to date.
 fn make_python() -> Result<PathBuf, String> {
-    let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-example");
-    // Tests in other processes share the environment.
-    let lock = std::fs::File::create(venv.with_extension("lock")).unwrap();
-    lock.lock().unwrap();
-    let python = venv.join("bin/python");
-    let ready = venv.join("ready");
-    let file = format!("{EXAMPLE}/requirements.txt");
-    let wanted = std::fs::read_to_string(&file).unwrap();
-    if std::fs::read_to_string(&ready).ok().as_ref() != Some(&wanted) {
-        run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv))?;
-        run(Command::new(&python).args(["-m", "pip", "install", "--quiet", "--requirement", &file]))?;
-        std::fs::write(ready, wanted).unwrap();
-    }
-    Ok(python)
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/src/python/venv.sh");
+    let path = run(Command::new(script).args(["--examples", "python", "-c", "import sys; print(sys.executable)"]))?;
+    Ok(path.trim().into())
 }
 
 fn run(command: &mut Command) -> Result<String, String> {

@@ -262,12 +262,9 @@ async fn subject_index_skips_unmatched_batches() {
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_match_reference_model() {
     const SUBJECTS: [&str; 3] = ["a", "b", "c"];
-    for round in 0..4 {
-        let seed = match std::env::var("SEED") {
-            Ok(seed) => seed.parse().unwrap(),
-            Err(_) => rand::random::<u64>(),
-        };
-        println!("SEED={seed}");
+    let first: u64 = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("SEED={first}");
+    for (round, seed) in (first..first + 4).enumerate() {
         let mut rng = StdRng::seed_from_u64(seed);
         let lab = TestBroker::start([0, 400][round % 2]).await;
         let mut model = Retained::default();

@@ -429,12 +429,9 @@ fn concurrent_staging_of_a_group_is_rejected() {
 /// installation), entries applied between comparison and installation, and space reclamation.
 #[test]
 fn random_interruptions_converge_to_sender_state() {
-    let seeds = match std::env::var("SNAPSHOT_SEED") {
-        Ok(seed) => vec![seed.parse().unwrap()],
-        Err(_) => (0..8).map(|_| rand::random::<u32>().into()).collect::<Vec<u64>>(),
-    };
-    for seed in seeds {
-        println!("seed {seed} (set SNAPSHOT_SEED={seed} to reproduce)");
+    let first: u64 = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
+    for seed in first..first + 8 {
+        println!("SEED={seed}");
         let mut rng = StdRng::seed_from_u64(seed);
         let dirs = dirs();
         let behind = rng.random_range(1..400);
