@@ -6,6 +6,8 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/mainstem/target
+override CARGO_TARGET_DIR := $(abspath $(CARGO_TARGET_DIR))
+MAKEFLAGS += --no-print-directory
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 # The commit that `mainstem --version` names. It is empty outside a clone, unless the caller sets it.
@@ -14,38 +16,26 @@ MAINSTEM_COMMIT := $(if $(wildcard .git),$(shell git describe --always --dirty -
 endif
 export MAINSTEM_COMMIT
 
-ifneq (,$(shell command -v ccache 2>/dev/null))
-# Keep a compiler that the caller has chosen. `make` defines CC and CXX by default, so `?=` would not work.
-ifeq ($(origin CC),default)
-export CC := ccache gcc
-endif
-ifeq ($(origin CXX),default)
-export CXX := ccache g++
-endif
+# By default, the dev profile uses an installed RocksDB if one is available, and deploy/rocksdb.sh compiles it otherwise.
+# - ROCKSDB_PREFIX=dir: every profile uses the shared library that is installed in dir.
+# - ROCKSDB=source: every profile uses deploy/rocksdb.sh.
+# - ROCKSDB=crate: every profile uses the much slower build of the librocksdb-sys crate.
+ifdef ROCKSDB_PREFIX
+unexport ROCKSDB_STATIC
+ROCKSDB_ENV := lib=$$(deploy/rocksdb-installed.sh "$(abspath $(ROCKSDB_PREFIX))"); printf 'export ROCKSDB_LIB_DIR=%q\n' "$$lib"
+else ifeq ($(ROCKSDB),crate)
+ROCKSDB_ENV := echo 'export ROCKSDB_COMPILE=1'
+else ifeq ($(ROCKSDB),source)
+ROCKSDB_ENV := echo 'export ROCKSDB_DEV_LIB_DIR='
+else ifeq ($(ROCKSDB),)
+ROCKSDB_ENV := printf 'export ROCKSDB_DEV_LIB_DIR=%q\n' "$$(deploy/rocksdb-installed.sh --detect "$(CARGO_TARGET_DIR)")"
+else
+$(error ROCKSDB must be source or crate, not '$(ROCKSDB)'; use ROCKSDB_PREFIX for an installed library)
 endif
 
-# RocksDB comes from one of three places:
-# - ROCKSDB_PREFIX=dir: an installed shared library, in dir/lib and dir/include.
-# - deploy/rocksdb.sh, the default on x86-64. The directory's name changes with the inputs of that build.
-# - ROCKSDB=crate: the much slower build of the librocksdb-sys crate, the default elsewhere.
-ifdef ROCKSDB_PREFIX
-export ROCKSDB_LIB_DIR := $(abspath $(ROCKSDB_PREFIX))/lib
-unexport ROCKSDB_STATIC
-ROCKSDB_ENV := export ROCKSDB_LIB_DIR="$(ROCKSDB_LIB_DIR)"; unset ROCKSDB_STATIC
-ROCKSDB_STEP := deploy/rocksdb-installed.sh "$(abspath $(ROCKSDB_PREFIX))"
-else
-ifeq ($(shell uname -sm),Linux x86_64)
-ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb-$(shell { grep -A1 -E '"(librocksdb|zstd|lz4)-sys"' Cargo.lock; cat deploy/rocksdb.sh; } | cksum | cut -d' ' -f1)
-else
-ROCKSDB ?= crate
-endif
-ifneq ($(ROCKSDB),crate)
-export ROCKSDB_LIB_DIR := $(ROCKSDB)
-export ROCKSDB_STATIC := 1
-ROCKSDB_ENV := export ROCKSDB_LIB_DIR="$(ROCKSDB_LIB_DIR)" ROCKSDB_STATIC=1
-ROCKSDB_STEP := deploy/rocksdb.sh "$(ROCKSDB_LIB_DIR)"
-endif
-endif
+# `deps` writes Cargo's environment to this file after it has installed the tools, so that every build gets the same one.
+ENV_FILE := $(CARGO_TARGET_DIR)/env.sh
+WITH_ENV := source "$(ENV_FILE)";
 
 # PGO=1 selects the build with profile-guided optimisation, for every target that uses the optimised binary.
 ifeq ($(PGO),1)
@@ -64,32 +54,38 @@ SEEDS ?= 500
 FIGURE ?=
 OPTIONS ?=
 
-.PHONY: help deps env build build-dev install dist demo demo-regions check tidy fix bench torture clean-data
-.PHONY: test test-all test-computing test-waiting test-python test-console test-monitoring test-backup test-dist test-upgrade
+.PHONY: help deps env python build build-dev install dist demo demo-regions check tidy fix bench torture clean-data
+.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-dist test-upgrade
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
-deps: ## Check the build dependencies, and install missing ones when run as root on Debian
-	@deploy/deps.sh
-	@$(ROCKSDB_STEP)
+deps: ## Check the build dependencies, and install the missing ones
+	@deploy/deps.sh >&2
+	@mkdir -p "$(CARGO_TARGET_DIR)"
+	@{ deploy/deps.sh --env; $(ROCKSDB_ENV); } >"$(ENV_FILE).$$$$"; mv "$(ENV_FILE).$$$$" "$(ENV_FILE)"
 
-env: ## Print the environment for running `cargo` directly: eval "$$(make env)"
-	@echo 'export CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" CC="$(CC)" CXX="$(CXX)"'
-	@echo '$(ROCKSDB_ENV)'
+env: deps ## Set up a shell for the demo's binary, the Python client and `cargo`: eval "$(make env)"
+	@cat "$(ENV_FILE)"
+	@echo 'export CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)"'
+	@echo "export PATH=\"$(CARGO_TARGET_DIR)/debug:$$(src/python/venv.sh --bin):\$$PATH\""
+
+python: ## Install the Python client and nats-py in a virtual environment, which `make env` puts on the PATH
+	@deploy/deps.sh python
+	@src/python/venv.sh python -c ''
 
 # Every cargo command selects the whole workspace, so that dependencies get the same features and are compiled only once.
 # `--bin` then restricts the build to what that binary needs.
 build: deps ## Build the optimised binary (server and command line); PGO=1 adds profile-guided optimisation
 ifeq ($(PGO),1)
-	@deploy/pgo.sh "$(dir $(MAINSTEM))"
+	@$(WITH_ENV) deploy/pgo.sh "$(dir $(MAINSTEM))"
 else
-	cargo build --release --locked --workspace --bin mainstem
+	@$(WITH_ENV) cargo build --release --locked --workspace --bin mainstem
 endif
 
 # `--examples` enables the features of dev-dependencies, so that `make test` reuses this build.
 build-dev: deps ## Build the unoptimised binary that the demos and tests use
-	cargo build --locked --workspace --bin mainstem --examples
+	@$(WITH_ENV) cargo build --locked --workspace --bin mainstem --examples
 
 install: build ## Install the optimised binary in ~/.local/bin, or under another PREFIX
 	@mkdir -p "$(PREFIX)/bin"
@@ -101,53 +97,40 @@ install: build ## Install the optimised binary in ~/.local/bin, or under another
 dist: $(if $(PROGRAM),,build) ## Build a tarball, a .deb and the Python wheel in DIST=dir; PROGRAM=file packages another binary
 	@deploy/dist.sh "$(or $(PROGRAM),$(MAINSTEM))" "$(DIST)"
 
-DEV_NOTICE := @[[ -n "$(PROGRAM)" ]] || echo '  This demo used the unoptimised test build. `make install` puts a much faster one into $(PREFIX)/bin.'
+NEXT_STEPS := @[[ -n "$(PROGRAM)" ]] || printf '%s\n' '' \
+    '  To continue with the binary that was just built, follow docs/start/quick-start.md after:' '' \
+    '      make python           \# only for the Python steps' \
+    '      eval "$$(make env)"    \# in each terminal; puts `mainstem` on the PATH' \
+    '      mainstem dev --nodes 3 --nats' '' \
+    '  This build is unoptimised. `make install` puts a much faster one into $(PREFIX)/bin.'
 
 demo: $(if $(PROGRAM),,build-dev) ## Publish a file to three nodes and kill the leader; PROGRAM=file uses another binary
 	@deploy/demo.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
-	$(DEV_NOTICE)
+	$(NEXT_STEPS)
 
 demo-regions: $(if $(PROGRAM),,build-dev) ## Mirror a stream, lose a region and fail back; PROGRAM=file uses another binary
 	@deploy/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
-	$(DEV_NOTICE)
-
-CARGO_TEST := env -u MAKEFLAGS -u MFLAGS cargo test --locked --workspace --no-fail-fast
-TEST_PROGRAMS := $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs)) $(basename $(notdir $(wildcard tests/faults/tests/*.rs)))
-# These tests are CPU-bound and do not depend on real time. They run at low priority beside the others, and print their
-# output when they finish.
-COMPUTING := machine simulation
-
-test-all: ## Run `make test`, and the tests that need further tools: the console, monitoring, S3 and packages
-	$(MAKE) test
-	$(MAKE) --keep-going test-console test-monitoring test-backup test-dist
-
-test: deps ## Run the tests of the server, the clients and the manual
-	$(CARGO_TEST) --no-run
-	$(MAKE) --jobs=2 --keep-going test-computing test-waiting
-
-# These scenarios compare two runs. They keep normal priority, because that comparison has failed under CPU starvation.
-REPLAYED := one_group changing_groups
-
-test-computing:
-	output=$$({ $(CARGO_TEST) --test simulation -- --exact $(REPLAYED) && \
-	    nice -n 19 $(CARGO_TEST) $(addprefix --test ,$(COMPUTING)) -- --exact $(addprefix --skip ,$(REPLAYED)); } 2>&1) \
-	    || { echo "$$output"; exit 1; }; echo "$$output"
-
-# These tests mostly wait for server processes, so they run with more threads than there are cores. The Python tests
-# use the least CPU time, so they run first, while the CPU-bound tests are still running.
-test-waiting: export RUST_TEST_THREADS ?= $(shell echo $$(($$(nproc) * 2)))
-test-waiting:
-	$(MAKE) test-python
-	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(filter-out $(COMPUTING),$(TEST_PROGRAMS)))
-	$(CARGO_TEST) --doc
+	$(NEXT_STEPS)
 
 # The Python tests use the development binary, or PROGRAM=file.
-TESTED := MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM_DEV)))"
-PYTEST := $(TESTED) src/python/venv.sh pytest -p no:cacheprovider
+TESTED := MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM_DEV)))" \
+    MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker"
+PYTEST := $(TESTED) src/python/venv.sh --all pytest -p no:cacheprovider
+RUN_TESTS := $(WITH_ENV) set -f; $(TESTED) exec env -u MAKEFLAGS -u MFLAGS "$${PYTHON:-python3}" tests/runner/main.py
 
-test-python: ## Test the Python client and the manual against the binary from `make test`
+test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests whose names contain the text
 	@deploy/deps.sh python
-	$(TESTED) MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker" src/python/check.sh
+	@$(RUN_TESTS) quick $(ONLY)
+
+test-all: ## Run every test, including those that need further tools
+test-rest: ## Run the tests that `make test` omits
+test-all test-rest: test-%: build-dev
+	@deploy/deps.sh python console monitoring deb dist-test || echo 'The tests that need these tools will fail.'
+	@$(RUN_TESTS) $* $(ONLY)
+
+test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client and the manual
+	$(TESTED) src/python/venv.sh pytest src/python/tests
+	$(TESTED) src/python/venv.sh pytest tests/manual
 
 test-console: $(if $(PROGRAM),,build-dev) ## Test the web console in Chromium
 	@deploy/deps.sh python console
@@ -166,40 +149,42 @@ test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in te
 	$(PYTEST) tests/dist
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
-RELEASED ?= 3a0114e 3f70641
+RELEASED ?= 3a0114e 3f70641 4385113
 
 $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
-	deploy/released.sh "$*" "$@"
+	@$(WITH_ENV) deploy/released.sh "$*" "$@"
 
-test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) ## Upgrade a cluster of each release node by node, under load
-	for binary in $^; do MAINSTEM_RELEASED="$$binary" $(CARGO_TEST) --test cluster -- upgrade:: --ignored --nocapture; done
+test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Upgrade a cluster of each release node by node, under load
+	@$(WITH_ENV) for binary in $^; do \
+	    MAINSTEM_RELEASED="$$binary" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture; done
 
 check: deps ## Check formatting, lints and API documentation
 	cargo fmt --all --check
-	cargo clippy --locked --workspace --all-targets -- -D warnings
-	cargo check --locked --package mainstem-client # without the features that other crates enable
-	cargo test --locked --workspace --quiet --test conventions tidy::
-	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --document-private-items
+	@$(WITH_ENV) cargo clippy --locked --keep-going --workspace --all-targets -- -D warnings
+	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable
+	@$(WITH_ENV) cargo test --locked --workspace --quiet --test conventions tidy::
+	@$(WITH_ENV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --keep-going --workspace --no-deps --document-private-items
+	src/python/check.sh
 
-tidy: ## Check only the project's own lint rules
-	cargo test --locked --workspace --test conventions tidy::
+tidy: deps ## Check only the project's own lint rules
+	@$(WITH_ENV) cargo test --locked --workspace --test conventions tidy::
 
-fix: ## Format the code and apply clippy's suggestions
+fix: deps ## Format the code and apply clippy's suggestions
 	cargo fmt --all
-	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	@$(WITH_ENV) cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
 bench: export MAINSTEM_BENCH_SERVER ?= $(MAINSTEM)
 bench: build ## Run all benchmarks, or one: make bench FIGURE=name
-	cargo build --release --locked --workspace
+	@$(WITH_ENV) cargo build --release --locked --workspace
 	"$(CARGO_TARGET_DIR)/release/mainstem-bench" $(if $(FIGURE),--figure "$(FIGURE)") $(OPTIONS)
 
+ifneq ($(TORTURE_PROFILE),dev)
 torture: export MAINSTEM_BIN ?= $(abspath $(MAINSTEM))
-torture: build ## Run the long randomized tests: make torture ROUNDS=100 SCHEDULES=200 SEEDS=500 SEED=7
-	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test node -- torture:: --nocapture --test-threads=1
-	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test injection -- --nocapture
-	ROUNDS=$(SCHEDULES) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test cluster -- random_schedules --include-ignored --nocapture
-	SEEDS=$(SEEDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test simulation -- --nocapture --test-threads=1
+torture: build
+endif
+torture: deps ## Try new seeds of the randomised tests: make torture MINUTES=30, or ROUNDS=100 SCHEDULES=200 SEEDS=500
+	@$(WITH_ENV) ROUNDS=$(ROUNDS) SCHEDULES=$(SCHEDULES) SEEDS=$(SEEDS) tests/runner/torture.sh
 
 clean-data: ## Remove the temporary files of interrupted demos and tests
 	rm -rf -- "$${TMPDIR:-/tmp}"/mainstem-demo.* "$${TMPDIR:-/tmp}"/mainstem-test-*

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Prints how long all test programs take to rebuild after a small change in `model`, in `raft` and in the gRPC frontend.
+# Prints how long the binary takes to rebuild after a one-line change in the command line, a frontend and `raft`.
 # Each source file is modified and then restored.
 #
 #   eval "$(make env)"; bench/build-times.sh
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
-files=(src/client/model/mod.rs src/server/raft/lib.rs src/server/frontend/grpc/mod.rs)
+files=(src/cli/table.rs src/server/frontend/nats/mod.rs src/server/raft/lib.rs)
 trap 'sed -i "/^pub fn build_time_probe/d" "${files[@]}"' EXIT
 
-build() { cargo test --quiet --locked --workspace --no-run; }
+build() { cargo build --quiet --locked --bin mainstem --examples; }
 
 build
 for file in "${files[@]}"; do

@@ -17,7 +17,14 @@ cat "$tree/profiles" >>"$tree/Cargo.toml"
 # Change the version of every workspace crate, so that Cargo does not share generated protocol code between commits.
 find "$tree" -name Cargo.toml -exec sed -i "0,/^version = \"\(.*\)\"/s//version = \"\1+$commit\"/" {} +
 sed -i "/^name = \"mainstem[a-z-]*\"$/{n;s/\"$/+$commit\"/}" "$tree/Cargo.lock"
-(cd "$tree" && cargo build --locked --workspace)
+# Earlier releases expect the caller to provide RocksDB.
+if [[ -z ${ROCKSDB_LIB_DIR:=${ROCKSDB_DEV_LIB_DIR:-}} ]]; then
+    cargo fetch --locked
+    ROCKSDB_LIB_DIR=$(deploy/rocksdb.sh "$CARGO_TARGET_DIR/debug/build" debug)
+    export ROCKSDB_STATIC=1
+fi
+export ROCKSDB_LIB_DIR MAINSTEM_COMMIT=$commit
+(cd "$tree" && cargo build --locked --workspace --bin mainstem --examples)
 mkdir -p "$(dirname "$file")"
 cp -- "$CARGO_TARGET_DIR/debug/mainstem" "$file.new"
 mv -- "$file.new" "$file"

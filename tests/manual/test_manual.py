@@ -22,7 +22,6 @@ import contextlib
 import functools
 import json
 import os
-import weakref
 import re
 import shlex
 import shutil
@@ -32,6 +31,7 @@ import subprocess
 import sys
 import textwrap
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path

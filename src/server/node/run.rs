@@ -125,7 +125,7 @@ impl Node {
             "starting"
         );
         if !cfg!(any(
-            target_feature = "sse4.2",
+            target_arch = "x86_64",
             all(target_feature = "crc", target_feature = "aes")
         )) {
             tracing::warn!(
