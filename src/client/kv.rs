@@ -206,6 +206,7 @@ impl Bucket {
     pub async fn create(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
         let value = value.into();
         let mut revision = 0;
+        let mut conflict = None;
         // Loop, because the delete marker of a removed key can expire or be compacted between reading its revision and
         // writing the value.
         loop {
@@ -215,7 +216,9 @@ impl Bucket {
             };
             let last = self.last_entry(key).await?;
             let current = last.as_ref().map_or(0, |entry| entry.revision);
-            if last.is_some_and(|entry| entry.value.is_some()) || current == revision {
+            // The marker that caused the conflict may be gone already, so only a repeated conflict ends the loop.
+            let repeated = conflict.replace((revision, error.actual)) == Some((current, error.actual));
+            if last.is_some_and(|entry| entry.value.is_some()) || repeated {
                 return Err(error);
             }
             revision = current;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use mainstem::client::{Bucket, BucketSettings, Client, StreamConfig, Watch, WatchEvent, WatchFrom, reason};
+use mainstem::client::{Bucket, BucketSettings, Client, Purge, StreamConfig, Watch, WatchEvent, WatchFrom, reason};
 
 use super::Proxy;
 use crate::harness::{Node, Options, TIMEOUT, until};
@@ -193,6 +193,23 @@ async fn compaction_keeps_values_that_are_written_concurrently() {
     assert_eq!(bucket.keys().await.unwrap(), recreated);
     // A recreated key may keep its marker as history.
     assert!(stored(&client).await <= 2 * recreated.len() as u64);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn create_succeeds_while_the_delete_marker_is_removed() {
+    let (_node, client, bucket) = start(BucketSettings::new()).await;
+    let stream = client.bucket_stream("b").await.unwrap().spec.unwrap().name;
+    let mut revision = 0;
+    for _ in 0..200 {
+        bucket.delete("k", None).await.unwrap();
+        let marker = Purge {
+            before_sequence: Some(revision + 2),
+            ..Purge::default()
+        };
+        let (created, purged) = tokio::join!(bucket.create("k", "v"), client.purge_stream(&stream, marker));
+        purged.unwrap();
+        revision = created.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
