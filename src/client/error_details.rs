@@ -1,7 +1,7 @@
 //! Structured details of a [`ClientError`].
 //!
 //! Applications can construct and destructure `ClientError`, so a new field would break them. The details are therefore
-//! kept in a task-local map.
+//! kept in a task-local map. This interface is easy to misuse, so it serves only the command line and is not stable.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -60,6 +60,7 @@ impl ClientError {
     ///
     /// Read them before the next call, and give concurrent calls separate scopes. There are no details outside a scope,
     /// or for errors from the background task of an open publisher or consumer.
+    #[doc(hidden)]
     pub fn details(&self) -> ErrorDetails {
         let details = LATEST.try_with(|latest| latest.borrow().get(&self.reason).cloned());
         details.ok().flatten().unwrap_or_default()

@@ -68,6 +68,7 @@ pub use cluster::{ClusterEvents, Target};
 pub use config::{ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 pub use consumer::{Consumer, ConsumerBuilder, Delivered};
 pub use error::{ClientError, RetryClass, reason};
+#[doc(hidden)]
 pub use error_details::{ErrorDetails, TlsMismatch};
 pub use kv::{Bucket, BucketSettings, Entry, EntryDetails, Watch, WatchEvent, WatchFrom};
 pub use lock::Lock;
