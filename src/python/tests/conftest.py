@@ -142,6 +142,8 @@ def cluster(tmp_path: Path) -> Iterator[list[Server]]:
             join = ["--join", servers[0].peer] if servers else ["--bootstrap"]
             servers.append(Server(tmp_path / name, "--name", name, "--peer-listen", ANY_PORT, *join))
             servers[-1].start()
+        # A node gets no replicas until the leader of the catalog has reached it.
+        cli(servers[0].address, "cluster", "health", "--exit-when-healthy", "--nodes=3", "--interval=100ms")
         yield servers
     finally:
         for server in servers:
