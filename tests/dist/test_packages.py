@@ -281,6 +281,6 @@ def test_pgo_checks_its_tool_before_compiling(tmp_path: Path, tool: str, reason:
 
 @pytest.mark.parametrize("target", ["install", "dist"])
 def test_pgo_selects_the_binary(target: str) -> None:
-    plain, guided = (run("make", "--dry-run", target, f"PGO={value}", cwd=ROOT) for value in (0, 1))
+    plain, guided = (run("make", "--dry-run", target, "PROGRAM=", f"PGO={value}", cwd=ROOT) for value in (0, 1))
     assert "/release/mainstem" in plain and "deploy/pgo.sh" not in plain
     assert "deploy/pgo.sh" in guided and "/pgo/mainstem" in guided and "/release/mainstem" not in guided
