@@ -45,7 +45,7 @@ pub fn find(path: &str) -> Option<&'static StreamOption> {
     OPTIONS.iter().find(|option| option.path == path)
 }
 
-/// The field paths that an update may change: the editable options, and `limits` for all limits at once.
+/// The field paths that an update may change: the editable options, and `limits` for all limits together.
 pub const UPDATABLE: &[&str] = {
     const PADDED: ([&str; OPTIONS.len() + 1], usize) = {
         let (mut paths, mut count, mut index) = ([""; OPTIONS.len() + 1], 0, 0);
