@@ -158,7 +158,8 @@ class Terminal:
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
-                start_new_session=True,
+                # A new session would also be a new scheduling group, to which low-priority tests do not yield.
+                preexec_fn=os.setpgrp,
             )
         self.processes.append(process)
         return process, out, err

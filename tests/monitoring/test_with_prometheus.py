@@ -67,7 +67,7 @@ class Site:
     def start(self, log: str, *command: str) -> subprocess.Popen[bytes]:
         with (self.home / log).open("wb") as out:
             process = subprocess.Popen(
-                command, cwd=self.home, env=self.env, stdout=out, stderr=out, start_new_session=True
+                command, cwd=self.home, env=self.env, stdout=out, stderr=out, preexec_fn=os.setpgrp
             )
         self.processes.append(process)
         return process

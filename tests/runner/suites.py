@@ -37,8 +37,12 @@ QUICK = [
 # These do not depend on elapsed time, and run at the lowest priority.
 CPU_BOUND = ["machine", "simulation/*"]
 
-# Each of these keeps a core busy with client load, so they starve each other if they run concurrently.
-LOADED = [f"cluster/faults::{module}::*" for module in ("disks", "namespaces", "quorum", "random", "upgrade")]
+# Each of these keeps a core busy with client load or six nodes, so they starve each other if they run concurrently.
+LOADED = [
+    *(f"cluster/faults::{module}::*" for module in ("disks", "namespaces", "quorum", "random", "upgrade")),
+    "docs/operate/*region*.md",
+    "tests/monitoring",
+]
 
 # These measure latency. They run one at a time, beside only the CPU-bound tests.
 ALONE = [
