@@ -32,13 +32,13 @@ use port::ViewError;
 ///
 /// Each log entry records its feature level and is always applied by that level's rules, which never change after a
 /// release. See `docs/internals/state-machines.md`.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// The newest cluster version that this binary supports.
-pub const CLUSTER_VERSION: u32 = 3;
+pub const CLUSTER_VERSION: u32 = 4;
 
 /// Maps each cluster version to the highest feature level that all nodes support at that version.
-const LEVELS: &[(u32, u32)] = &[(1, 1), (2, 2), (CLUSTER_VERSION, FEATURE_LEVEL)];
+const LEVELS: &[(u32, u32)] = &[(1, 1), (2, 2), (3, 3), (CLUSTER_VERSION, FEATURE_LEVEL)];
 
 /// Returns the newest feature level that a leader may use for new log entries at `cluster_version`.
 pub fn feature_level_of(cluster_version: u32) -> u32 {
