@@ -208,6 +208,26 @@ fn protocol_is_backward_compatible() {
     }
 }
 
+/// A new field or variant would break the struct literals and matches of released Rust programs.
+#[test]
+fn exhaustive_types_do_not_grow() {
+    let released = std::fs::read(golden_file().with_file_name("mainstem.v1-4385113.bin")).unwrap();
+    let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
+    let mut current = current();
+    current
+        .file
+        .retain(|file| released.file.iter().any(|old| old.name == file.name));
+    for file in &mut current.file {
+        file.service.clear();
+    }
+    // An addition is a removal in the opposite direction.
+    let additions: Vec<_> = breaking_changes(&current, &released)
+        .iter()
+        .map(|change| change.replace("is gone", "is new"))
+        .collect();
+    assert!(additions.is_empty(), "use new messages in a new file: {additions:#?}");
+}
+
 fn message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {
     let mut all = set.file.iter_mut().flat_map(|f| &mut f.message_type);
     all.find(|m| m.name() == name).unwrap()
