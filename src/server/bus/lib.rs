@@ -181,14 +181,21 @@ impl Bus {
         is_found
     }
 
-    /// Waits until a subscription in this cluster matches the subject.
-    pub async fn wait_for_interest(&self, namespace: &str, subject: &str) {
+    /// Returns `true` if this cluster has a subscription to the subject itself, without wildcards. Unless `queue` is
+    /// empty, the subscription must be in that queue group.
+    pub fn has_literal_interest(&self, namespace: &str, subject: &str, queue: &str) -> bool {
+        let is_wanted = |group: &Group| (queue.is_empty() || group.queue == queue) && group.members(Reach::Cluster) > 0;
+        self.table.read().literal(namespace, subject).iter().any(is_wanted)
+    }
+
+    /// Waits until [`has_literal_interest`](Self::has_literal_interest) is true.
+    pub async fn wait_for_literal_interest(&self, namespace: &str, subject: &str, queue: &str) {
         /// Bounds the cost of many waiters while unrelated subscriptions change.
         const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
         let mut next_check = tokio::time::Instant::now();
         loop {
             let changed = self.interest_changed.notified();
-            if self.has_interest(namespace, subject) {
+            if self.has_literal_interest(namespace, subject, queue) {
                 return;
             }
             changed.await;

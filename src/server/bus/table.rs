@@ -144,6 +144,13 @@ impl Table {
         }
     }
 
+    /// Returns the groups whose filter equals `subject`.
+    pub fn literal(&self, namespace: &str, subject: &str) -> &[Group] {
+        let mut path = std::iter::once(namespace).chain(subject.split('.'));
+        let node = path.try_fold(&self.root, |node, token| node.children.get(token).map(|child| &**child));
+        node.map_or(&[], |node| &node.groups)
+    }
+
     pub fn add_link(&mut self, link: Arc<Link>) {
         self.root.announce_all(&mut Vec::new(), &link);
         self.links.push(link);

@@ -4,6 +4,7 @@ mod consumers;
 mod core;
 pub mod ledger;
 mod publishes;
+mod push;
 
 use std::path::Path;
 use std::time::Duration;

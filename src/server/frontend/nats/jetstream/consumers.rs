@@ -13,6 +13,7 @@ use super::delivery::{Handle, Key, Ordered, Owner, Progress};
 use super::error::{ApiError, ApiResult};
 use super::json::{Unknown, ZERO_TIME, format_time, now_us, parse, parse_time, reject_unknown, to_nanos};
 use crate::base::reason;
+use crate::nats::Nats;
 use crate::service::{ServiceError, StreamView, require_one_shard};
 use crate::wire::consumer_spec;
 use crate::wire::v1::{self, RetentionPolicy, start_position::At};
@@ -87,6 +88,17 @@ impl CreateRequest {
 
 fn pause_remaining_ns(paused_until_us: Option<u64>) -> u64 {
     to_nanos(paused_until_us.unwrap_or(0).saturating_sub(now_us()))
+}
+
+impl Nats {
+    /// Returns whether a push consumer has a worker. A wildcard subscriber receives copies of the deliveries, but does
+    /// not count as a worker.
+    pub(super) fn is_push_bound(&self, namespace: &str, config: &ConsumerConfig) -> bool {
+        config.is_push()
+            && self
+                .bus
+                .has_literal_interest(namespace, &config.deliver_subject, &config.deliver_group)
+    }
 }
 
 impl Account<'_> {
@@ -354,12 +366,7 @@ impl Account<'_> {
         if let Some(time_us) = progress.delivered_us {
             info["delivered"]["last_active"] = json!(format_time(time_us));
         }
-        if config.is_push()
-            && self
-                .nats
-                .bus
-                .has_interest(&self.access.namespace, &config.deliver_subject)
-        {
+        if self.nats.is_push_bound(&self.access.namespace, config) {
             info["push_bound"] = json!(true);
         }
         info

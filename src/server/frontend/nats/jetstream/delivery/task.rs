@@ -127,11 +127,7 @@ impl Task {
     }
 
     fn has_subscriber(&self) -> bool {
-        self.is_push()
-            && self
-                .nats
-                .bus
-                .has_interest(&self.key.namespace, &self.config.deliver_subject)
+        self.is_push() && self.nats.is_push_bound(&self.key.namespace, &self.config)
     }
 
     fn is_blocked(&self) -> bool {
@@ -338,7 +334,8 @@ impl Task {
             };
             let size = (content.subject.len() + reply.len() + headers.len() + payload.len()) as u64;
             if self.is_push() {
-                if !self.push(&message, size, now) {
+                // The worker may have left since the page was claimed, and a wildcard subscriber would accept the rest.
+                if !self.has_subscriber() || !self.push(&message, size, now) {
                     return Wait::Retry;
                 }
             } else if !self.answer_pull(&message, size, now) {
@@ -489,7 +486,11 @@ impl Task {
                 (Wait::Demand, ..) if is_push => {
                     self.nats
                         .bus
-                        .wait_for_interest(&self.key.namespace, &self.config.deliver_subject)
+                        .wait_for_literal_interest(
+                            &self.key.namespace,
+                            &self.config.deliver_subject,
+                            &self.config.deliver_group,
+                        )
                         .await
                 }
                 _ => std::future::pending().await,

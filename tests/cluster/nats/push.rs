@@ -1,0 +1,63 @@
+//! The workers and the acks of push consumers.
+
+use async_nats::Client;
+use serde_json::{Value, json};
+
+use super::{connect, next, start_node};
+use crate::harness::Node;
+
+async fn request(client: &Client, subject: &str, body: Value) -> Value {
+    let response = client.request(subject.to_owned(), body.to_string().into()).await;
+    serde_json::from_slice(&response.unwrap().payload).unwrap()
+}
+
+async fn node_with_job() -> (Node, Client) {
+    let node = start_node().await;
+    let client = connect(&node).await;
+    request(
+        &client,
+        "$JS.API.STREAM.CREATE.jobs",
+        json!({ "name": "jobs", "subjects": ["jobs"] }),
+    )
+    .await;
+    assert_eq!(request(&client, "jobs", json!(1)).await["seq"], 1);
+    (node, client)
+}
+
+async fn create(client: &Client, subject: &str, group: &str) -> Value {
+    let config = json!({
+        "durable_name": "w",
+        "deliver_subject": subject,
+        "deliver_group": group,
+        "ack_policy": "explicit",
+        "ack_wait": 600_000_000_000_u64,
+        "idle_heartbeat": 200_000_000,
+    });
+    request(
+        client,
+        "$JS.API.CONSUMER.CREATE.jobs.w",
+        json!({ "stream_name": "jobs", "config": config }),
+    )
+    .await
+}
+
+/// Skips heartbeats, and returns the ack subject of the next delivery.
+async fn next_ack_subject(worker: &mut async_nats::Subscriber) -> String {
+    loop {
+        if let Some(reply) = next(worker).await.reply {
+            return reply.to_string();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_worker_starts_the_delivery() {
+    let (_node, client) = node_with_job().await;
+    let mut watcher = client.subscribe("to.>").await.unwrap();
+    let _wildcard = client.queue_subscribe("to.*", "g".into()).await.unwrap();
+    let _outsider = client.subscribe("to.w").await.unwrap();
+    assert_eq!(create(&client, "to.w", "g").await["push_bound"], Value::Null);
+    assert_eq!(next(&mut watcher).await.reply, None, "a heartbeat arrives first");
+    let _worker = client.queue_subscribe("to.w", "g".into()).await.unwrap();
+    next_ack_subject(&mut watcher).await;
+}
