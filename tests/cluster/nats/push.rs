@@ -61,3 +61,25 @@ async fn only_a_worker_starts_the_delivery() {
     let _worker = client.queue_subscribe("to.w", "g".into()).await.unwrap();
     next_ack_subject(&mut watcher).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workers_that_start_together_share_one_deliver_subject() {
+    let (node, client) = node_with_job().await;
+    let start = async |n: u32| {
+        let (client, subject) = (connect(&node).await, format!("to.{n}"));
+        let worker = client.queue_subscribe(subject.clone(), "g".into()).await.unwrap();
+        (
+            create(&client, &subject, "g").await["error"]["err_code"].as_u64(),
+            worker,
+        )
+    };
+    let workers = futures_util::future::join_all((0..5).map(start)).await;
+    let errors: Vec<_> = workers.iter().filter_map(|(error, _)| *error).collect();
+    assert_eq!(errors, [10013; 4]);
+    assert_eq!(start(5).await.0, Some(10013));
+    drop(workers);
+    crate::harness::until("the subject of a consumer without workers can change", async || {
+        create(&client, "to.new", "g").await["error"].is_null()
+    })
+    .await;
+}

@@ -86,6 +86,11 @@ impl CreateRequest {
     }
 }
 
+/// After this error, a queue subscriber of a NATS client joins the existing consumer.
+fn name_in_use() -> ApiError {
+    ApiError::new(400, 10013, "consumer name already in use")
+}
+
 fn pause_remaining_ns(paused_until_us: Option<u64>) -> u64 {
     to_nanos(paused_until_us.unwrap_or(0).saturating_sub(now_us()))
 }
@@ -171,12 +176,17 @@ impl Account<'_> {
                     return self.create_ordered(&view, &spec, config).await;
                 }
                 let request = v1::CreateConsumerRequest { spec: Some(spec) };
-                self.service()
-                    .consumers
-                    .create_consumer(self.context(), request)
-                    .await?
-                    .consumer
-                    .unwrap_or_default()
+                match self.service().consumers.create_consumer(self.context(), request).await {
+                    // Another client has created the consumer since the lookup.
+                    Err(error) if error.reason == reason::CONSUMER_DIFFERS && action != Action::Create => {
+                        if is_push {
+                            return Err(name_in_use());
+                        }
+                        let existing = self.stored_consumer(stream, &config.name).await?;
+                        self.update_consumer(existing, config, action).await?
+                    }
+                    created => created?.consumer.unwrap_or_default(),
+                }
             }
         };
         if is_push {
@@ -254,6 +264,13 @@ impl Account<'_> {
             return Err(ApiError::new(400, 10148, "consumer already exists"));
         }
         current.check_update(&config)?;
+        if current.deliver_subject != config.deliver_subject || current.deliver_group != config.deliver_group {
+            // Routes are ordered, so the other nodes' subscriptions arrive before their responses.
+            self.nats.sync_nodes().await;
+            if self.nats.is_push_bound(&self.access.namespace, &current) {
+                return Err(name_in_use());
+            }
+        }
         self.update(
             config.to_spec(&spec.namespace, &spec.stream, spec.start.and_then(|start| start.at))?,
             consumer_spec::UPDATABLE,
