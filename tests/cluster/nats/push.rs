@@ -83,3 +83,18 @@ async fn workers_that_start_together_share_one_deliver_subject() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_ack_subject_is_checked_beyond_its_timestamp() {
+    let (_node, client) = node_with_job().await;
+    let mut worker = client.subscribe("to.w").await.unwrap();
+    create(&client, "to.w", "").await;
+    let subject = next_ack_subject(&mut worker).await;
+    // A predecessor whose tag has the same nanoseconds differs only in its padding.
+    client.publish(format!("{subject}0"), "+ACK".into()).await.unwrap();
+    client.request(subject.clone(), "+WPI".into()).await.unwrap();
+    let info = async || request(&client, "$JS.API.CONSUMER.INFO.jobs.w", json!({})).await;
+    assert_eq!(info().await["num_ack_pending"], 1);
+    client.request(subject, "+ACK".into()).await.unwrap();
+    assert_eq!(info().await["num_ack_pending"], 0);
+}

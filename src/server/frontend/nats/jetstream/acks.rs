@@ -4,7 +4,8 @@
 //! token, which clients treat as an opaque account, lets any node take the ack and ignore it if it is stale.
 //!
 //! nats-py fails on a heartbeat of a push consumer that uses this long form. Such consumers use the short form, without
-//! the third, fourth and last tokens, and put a weaker tag into the nanoseconds of `TIME`.
+//! the third, fourth and last tokens, and put a weaker tag into the nanoseconds of `TIME` and the number of leading
+//! zeros of `ATTEMPT`, `SEQUENCE` and `PENDING`. `DELIVERY` is not padded, because nats.go compares it as text.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,9 +39,19 @@ pub(super) struct AckSubject {
     tag: Option<u64>,
 }
 
-/// Returns a number from 1 to 999 that changes when the consumer is reset, and almost always when it is recreated.
+/// Returns one of about a million tags. It changes when the consumer is reset, and almost always when it is recreated.
+///
+/// The last three digits are the nanoseconds of `TIME`, and the rest encodes the leading zeros. Earlier releases write
+/// and check only the nanoseconds.
 fn tag_of(consumer: &BoundConsumer) -> u64 {
-    1 + (consumer.instance() % 999 + consumer.reset_revision()) % 999
+    let instance = consumer.instance();
+    let padding = 1 + instance / 999 % 999;
+    1_000 * padding + 1 + (instance % 999 + consumer.reset_revision()) % 999
+}
+
+/// Returns the number of zeros with which a number is padded.
+fn leading_zeros(number: &str) -> usize {
+    number.len().saturating_sub(number.trim_start_matches('0').len().max(1))
 }
 
 impl AckSubject {
@@ -72,9 +83,16 @@ impl AckSubject {
     /// Replaces `out` with the subject for a message.
     pub fn write(&self, out: &mut String, message: &v1::StoredMessage, attempt: u32, delivery: u64, pending: u64) {
         out.clone_from(&self.prefix);
-        let time = to_nanos(message.append_time_us) + self.tag.unwrap_or(0);
-        for number in [attempt.into(), message.sequence, delivery, time, pending] {
-            out.extend([".", itoa::Buffer::new().format(number)]);
+        let tag = self.tag.unwrap_or(0);
+        let (time, padding) = (to_nanos(message.append_time_us) + tag % 1_000, (tag / 1_000) as usize);
+        for (zeros, number) in [
+            (padding / 100, u64::from(attempt)),
+            (padding / 10 % 10, message.sequence),
+            (0, delivery),
+            (0, time),
+            (padding % 10, pending),
+        ] {
+            out.extend([".", &"000000000"[..zeros], itoa::Buffer::new().format(number)]);
         }
         if self.tag.is_none() {
             // Some versions of async-nats require a final token.
@@ -118,13 +136,16 @@ impl Address {
 fn parse<'a>(subject: &'a str, body: &[u8]) -> Option<(Cow<'a, str>, v1::Ack)> {
     let long_form = subject.strip_suffix("._").and_then(|rest| rest.strip_prefix("_."));
     let mut tokens = long_form.unwrap_or(subject).rsplitn(6, '.');
-    let time: u64 = tokens.nth(1)?.parse().ok()?;
-    let sequence = tokens.nth(1)?.parse().ok().filter(|sequence| *sequence > 0)?;
-    let (attempt, prefix) = (tokens.next()?.parse().ok()?, tokens.next()?);
+    let pending = tokens.next()?;
+    let time: u64 = tokens.next()?.parse().ok()?;
+    let (sequence, attempt, prefix) = (tokens.nth(1)?, tokens.next()?, tokens.next()?);
+    let padding = 100 * leading_zeros(attempt) + 10 * leading_zeros(sequence) + leading_zeros(pending);
+    let sequence = sequence.parse().ok().filter(|sequence| *sequence > 0)?;
+    let attempt = attempt.parse().ok()?;
     let prefix = if long_form.is_some() {
         prefix.into()
     } else {
-        format!("{}.{prefix}", time % 1_000).into()
+        format!("{padding}{:03}.{prefix}", time % 1_000).into()
     };
     let (kind, delay) = match body.split_at(body.len().min(4)) {
         (b"" | b"+OK" | b"+ACK" | b"+NXT" | b"+TER", _) => (AckKind::Done, Duration::ZERO),
@@ -281,7 +302,7 @@ impl Committer {
         };
         let revision = match address.version {
             Version::Exact { instance, revision } if instance == consumer.instance() => revision,
-            Version::Tag(tag) if tag == tag_of(&consumer) => consumer.revision(),
+            Version::Tag(tag) if tag == tag_of(&consumer) || tag == tag_of(&consumer) % 1_000 => consumer.revision(),
             Version::Exact { .. } | Version::Tag(_) => return Ok(false),
         };
         let mut acks = batch.acks.clone();
