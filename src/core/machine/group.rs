@@ -363,6 +363,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         follows: catalog.follows,
         consumers_follow: catalog.consumers_follow,
         epoch_mark: catalog.epoch_mark,
+        awaits_consumers: catalog.awaits_consumers,
         ..own.clone()
     }
 }

@@ -89,3 +89,50 @@ fn cleanup_is_bounded_per_entry() {
         assert!(replica.shard().floor() >= Sequence::new(121), "{filter:?}");
     }
 }
+
+#[test]
+fn forced_promotion_keeps_messages_for_a_consumer_that_arrives_late() {
+    for (level, kept) in [(3, 0), (4, 2)] {
+        let mut replica = Replica::new(pb::ShardConfig {
+            retention: RetentionPolicy::Interest.into(),
+            shard_index: 1,
+            follows: true,
+            ..pb::ShardConfig::default()
+        });
+        replica.level = level;
+        replica.apply(Op::UpdateShard(pb::UpdateShard {
+            shard_id: SHARD.get(),
+            revision: 5,
+            config: Some(pb::ShardConfig {
+                follows: false,
+                epoch_mark: 7,
+                awaits_consumers: true,
+                ..replica.shard().config().clone()
+            }),
+            ..pb::UpdateShard::default()
+        }));
+        let complete = |complete_at_revision| {
+            Op::SetConsumer(pb::SetConsumer {
+                shard_id: SHARD.get(),
+                complete_at_revision,
+                ..pb::SetConsumer::default()
+            })
+        };
+        replica.apply(complete(4));
+        replica.restart();
+        replica.publish(6, 1_000);
+        let filters = vec!["s.1".to_owned()];
+        replica.set(
+            1,
+            1,
+            1,
+            ConsumerSpec {
+                filters,
+                ..spec("late")
+            },
+        );
+        replica.apply(complete(5));
+        replica.expire(2_000, &[]);
+        assert_eq!(replica.shard().messages(), kept, "level {level}");
+    }
+}

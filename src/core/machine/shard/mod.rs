@@ -74,7 +74,8 @@ pub struct ShardMachine {
 
 impl ShardMachine {
     /// Creates an empty shard.
-    pub fn create(sink: &mut dyn ShardSink, shard: ShardId, group: GroupId, config: pb::ShardConfig) -> Self {
+    pub fn create(sink: &mut dyn ShardSink, shard: ShardId, group: GroupId, mut config: pb::ShardConfig) -> Self {
+        config.awaits_consumers = false;
         let mut machine = Self {
             group,
             revision: Revision::new(0),
@@ -255,12 +256,14 @@ impl ShardMachine {
         self.revision = revision;
         self.retention.configure(&self.config, &config);
         self.store.configure(&config);
+        let did_await = self.config.awaits_consumers;
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         let old_epoch = self.mirror.epochs().newest();
         self.mirror.begin_epoch(&self.store, &self.config, revision, did_follow);
         let (epoch, epoch_start) = (self.mirror.epochs().newest(), self.mirror.epoch_start());
         let new_epoch = (level >= 3 && epoch != old_epoch).then_some(epoch);
         self.switch_consumers(sink, level, did_follow, new_epoch);
+        self.suspend_interest(did_await, level >= 4 && new_epoch.is_some());
         if new_epoch.is_some() {
             self.retention.inherit_surplus(&self.store, epoch_start);
         }

@@ -83,6 +83,15 @@ impl Consumers {
         shards.iter().map(|shared| shared.shard).collect()
     }
 
+    /// Returns the locally led shards that have suspended interest retention, with the revisions of their settings.
+    pub fn shards_awaiting_consumers(&self) -> Vec<(ShardId, u64)> {
+        let shards = self.groups.directory().all().into_iter();
+        let awaiting = shards.filter_map(|shared| Some((shared.shard, shared.awaits_consumers()?)));
+        awaiting
+            .filter(|(shard, _)| self.confirmed_local_leader(*shard).is_some())
+            .collect()
+    }
+
     /// Returns the active consumers of a shard, or nothing if this node is not its leader.
     pub fn consumers_of(&self, shard: ShardId) -> Vec<pb::ConsumerRecord> {
         let consumers = self.confirmed_local_leader(shard).map(|shared| shared.consumers());

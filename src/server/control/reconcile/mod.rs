@@ -195,6 +195,11 @@ fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
         publish_revision,
         follows: !accepts_publishes(stream.copy.as_ref()),
         epoch_mark: epoch_mark(stream.copy.as_ref()),
+        awaits_consumers: stream
+            .copy
+            .as_ref()
+            .and_then(|copy| copy.epoch)
+            .is_some_and(|epoch| !epoch.granted),
         consumers_follow: stream.copy.as_ref().is_some_and(|copy| copy.consumers_follow),
         ..shard_config(&stream.spec, &stream.id.to_string(), stream.epoch.get(), place.index)
     }

@@ -21,8 +21,16 @@ pub(crate) struct ConsumerStatuses {
     cursor: pb::ConsumerCursor,
     /// The position of the latest removal.
     last_removal: u64,
-    /// Whether the shard rejects publishes, and the revision of its settings.
-    role: (bool, u64),
+    role: Role,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Role {
+    /// Whether the shard rejects publishes.
+    follows: bool,
+    /// The revision of the shard's settings.
+    revision: u64,
+    awaits_consumers: bool,
 }
 
 /// The consumers that have changed since a cursor.
@@ -36,8 +44,12 @@ pub struct ChangedConsumers {
     pub more: bool,
 }
 
-fn role_of(machine: &ShardMachine) -> (bool, u64) {
-    (machine.follows(), machine.revision().get())
+fn role_of(machine: &ShardMachine) -> Role {
+    Role {
+        follows: machine.follows(),
+        revision: machine.revision().get(),
+        awaits_consumers: machine.config().awaits_consumers,
+    }
 }
 
 impl ConsumerStatuses {
@@ -75,7 +87,7 @@ impl ConsumerStatuses {
 
     /// Returns whether the shard's mirrors follow this consumer. They do not follow the local consumers of a mirror.
     fn is_followed(&self, status: &ConsumerStatus) -> bool {
-        status.standby || !self.role.0
+        status.standby || !self.role.follows
     }
 
     /// Refreshes the status of the consumers that were created, changed or removed by a log entry. Returns whether an
@@ -191,6 +203,12 @@ impl ShardHandle {
         self.consumer(consumer).is_some_and(|status| status.standby)
     }
 
+    /// Returns the revision of the shard's settings if the shard accepts publishes, but has suspended interest retention.
+    pub fn awaits_consumers(&self) -> Option<u64> {
+        let role = self.consumers.read().role;
+        (role.awaits_consumers && !role.follows).then_some(role.revision)
+    }
+
     pub fn has_standby(&self) -> bool {
         self.consumers.read().by_id.values().any(|(status, _)| status.standby)
     }
@@ -222,7 +240,7 @@ impl ShardHandle {
     pub fn consumer_summary(&self) -> Option<(pb::ConsumerSummary, Vec<u64>)> {
         let statuses = self.consumers.read();
         let (mut summary, mut followed) = (pb::ConsumerSummary::default(), Vec::new());
-        (summary.follows, summary.revision) = statuses.role;
+        (summary.follows, summary.revision) = (statuses.role.follows, statuses.role.revision);
         for (id, (status, _)) in &statuses.by_id {
             if statuses.is_followed(status) {
                 summary.consumers += 1;

@@ -152,7 +152,7 @@ impl ConsumerDirectory {
             next,
             earlier,
             earlier_keys,
-            replaces: 0,
+            ..pb::SetConsumer::default()
         };
         loop {
             let conflict = match self

@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use super::query_by_name;
+use super::{query_by_name, unexpected};
 use crate::ServiceError;
 use crate::broker::{Broker, ShardAccess};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
+use crate::model::limits::PAGE_SIZE_MAX;
 use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
@@ -22,6 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECKS_PER_RECONCILE: u32 = 6;
 /// Maximum number of revisions by which one reconciliation raises a consumer in the first shard.
 const REVISION_STEPS_MAX: u64 = 64;
+/// Maximum number of shards that fetch their consumers from a first shard concurrently.
+const COMPLETIONS_MAX: usize = 32;
 
 /// The background task that deletes inactive consumers and repairs shards that missed a change.
 pub struct ConsumerReconciler {
@@ -43,6 +47,13 @@ impl ConsumerReconciler {
         let mut standby = BTreeSet::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
+            futures_util::stream::iter(self.broker.consumers().shards_awaiting_consumers())
+                .for_each_concurrent(COMPLETIONS_MAX, |(shard, revision)| async move {
+                    if let Err(error) = self.complete_consumers(shard, revision).await {
+                        tracing::warn!(%shard, why = error.message, "cannot resume interest retention; will retry");
+                    }
+                })
+                .await;
             for (shard, consumer) in self.broker.consumers().unused_consumers() {
                 if let Some(stream) = self.broker.view().stream_of_first_shard(shard) {
                     self.remove_if_unused(&stream, &consumer).await;
@@ -60,6 +71,53 @@ impl ConsumerReconciler {
                 }
             }
         }
+    }
+
+    /// Copies the first shard's consumers to a shard after a forced promotion, and then resumes its interest retention.
+    async fn complete_consumers(&self, shard: ShardId, revision: u64) -> Result<(), ServiceError> {
+        let Some(stream) = self
+            .broker
+            .view()
+            .stream_of(shard)
+            .filter(|stream| !stream.removal.is_cancelled())
+        else {
+            return Ok(());
+        };
+        let (consumers, shards) = (self.broker.consumers(), self.broker.shards_of(&stream, &[])?);
+        let own = shards.iter().find(|access| access.place.shard == shard);
+        let (first, own) = shards.first().zip(own).ok_or_else(unexpected)?;
+        // The first shard can import more consumers until it has applied the promotion.
+        if consumers.consumer_summary(first, false).await?.follows {
+            return Ok(());
+        }
+        let known = consumers.consumers_of(shard).into_iter();
+        let known: BTreeSet<_> = known.map(|record| (record.id, record.revision)).collect();
+        let mut query = pb::RelayConsumerLook {
+            max: PAGE_SIZE_MAX,
+            ..pb::RelayConsumerLook::default()
+        };
+        loop {
+            let page = self.directory.query_consumers(first, query.clone()).await?.consumers;
+            if page.is_empty() {
+                break;
+            }
+            for report in page {
+                let record = report.consumer.ok_or_else(unexpected)?;
+                if !known.contains(&(record.id, record.revision)) {
+                    self.directory.set_in_shard(own, &record).await?;
+                }
+                query.after = record.spec.ok_or_else(unexpected)?.name;
+            }
+        }
+        let complete = pb::SetConsumer {
+            shard_id: shard.get(),
+            complete_at_revision: revision,
+            ..pb::SetConsumer::default()
+        };
+        consumers
+            .consumer_request(own, pb::relay_consumer::What::Set(complete))
+            .await?;
+        Ok(())
     }
 
     /// Deletes a consumer if all shards agree that it is inactive. One shard is not enough, because an active client

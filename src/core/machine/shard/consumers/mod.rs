@@ -48,6 +48,10 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         set: &pb::SetConsumer,
     ) -> Result<Result<(), ConsumerConflict>, ViewError> {
+        if set.complete_at_revision != 0 {
+            self.resume_interest(sink, set.complete_at_revision);
+            return Ok(Ok(()));
+        }
         let consumer = set.consumer.clone().unwrap_or_default();
         if self.consumers.was_removed(consumer.id) {
             return Ok(Err(ConsumerConflict::Removed));
@@ -166,12 +170,43 @@ impl ShardMachine {
                     .finished_by_all(view, &self.store, acknowledged.into_iter().chain(passed).collect())?
             }
         };
-        // Consumers of a mirror never delete messages.
-        if !gone.is_empty() && !self.config.follows {
+        if !gone.is_empty() && !self.keeps_unneeded() {
             self.delete_unneeded(view, sink, gone)?;
             self.write(sink);
         }
         Ok(Some(consumed))
+    }
+
+    /// Returns whether the shard keeps messages that its own consumers do not need, because there may be others.
+    fn keeps_unneeded(&self) -> bool {
+        self.config.follows || self.config.awaits_consumers
+    }
+
+    /// Suspends interest retention if new settings have begun an epoch by a forced promotion. Shards import their
+    /// consumers independently, so this shard may have missed a creation or reset that the first shard has.
+    pub(super) fn suspend_interest(&mut self, did_await: bool, is_new_epoch: bool) {
+        let config = &mut self.config;
+        let may_lag = config.shard_index > 0 && config.retention() == RetentionPolicy::Interest;
+        config.awaits_consumers = may_lag && (did_await || (is_new_epoch && config.awaits_consumers));
+    }
+
+    /// Resumes interest retention, and schedules the deletions that were suspended. A scan of inherited messages must
+    /// finish first, because replacing it would enforce the size limits too early.
+    fn resume_interest(&mut self, sink: &mut dyn ShardSink, revision: u64) {
+        let epoch_start = self.mirror.epoch_start();
+        let is_current = self.config.awaits_consumers && !self.config.follows && revision == self.revision.get();
+        if !is_current || self.retention.is_scanning_inherited(epoch_start, 4) {
+            return;
+        }
+        self.config.awaits_consumers = false;
+        // Without local consumers, the inherited messages are kept for the consumers of the previous writer.
+        let first = if self.consumers.is_empty() {
+            epoch_start
+        } else {
+            self.store.floor()
+        };
+        self.retention.schedule_scan_from(&self.store, first);
+        self.write(sink);
     }
 
     fn write_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) {
@@ -189,7 +224,7 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         base: Sequence,
     ) -> Result<(), ViewError> {
-        let is_kept = self.config.retention() != RetentionPolicy::Interest || self.config.follows;
+        let is_kept = self.config.retention() != RetentionPolicy::Interest || self.keeps_unneeded();
         if is_kept || self.consumers.unfiltered().next().is_some() {
             return Ok(());
         }
@@ -210,7 +245,7 @@ impl ShardMachine {
     /// Starts a scan of the whole shard that deletes messages which no consumer needs any more. Later expiry commands
     /// continue the scan.
     pub(super) fn start_cleanup(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
-        if self.config.follows {
+        if self.keeps_unneeded() {
             return Ok(());
         }
         self.retention.schedule_scan(&self.store);

@@ -18,6 +18,11 @@ impl Retention {
         self.unchecked = store.floor().get()..store.tail().get();
     }
 
+    /// Schedules a scan of the messages from sequence `first` on.
+    pub fn schedule_scan_from(&mut self, store: &MessageStore, first: Sequence) {
+        self.unchecked = first.get()..store.tail().get();
+    }
+
     /// Schedules a scan of the messages that a promoted mirror has inherited, if its size limits could otherwise delete
     /// messages that are still needed. Returns whether it did so.
     ///
@@ -41,7 +46,7 @@ impl Retention {
     }
 
     /// Returns whether a shard with a size limit is scanning messages that all precede its current writer epoch.
-    pub(super) fn is_scanning_inherited(&self, epoch_start: Sequence, level: u32) -> bool {
+    pub fn is_scanning_inherited(&self, epoch_start: Sequence, level: u32) -> bool {
         let is_inherited = self.unchecked.end <= epoch_start.get();
         level >= 3 && self.is_cleaning_up() && is_inherited && self.has_size_limit()
     }
