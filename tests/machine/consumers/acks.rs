@@ -1,4 +1,4 @@
-//! Cumulative acks. The session expands them, so the shard settles only the messages that an ack lists.
+//! Late and repeated acks and claims.
 
 use mainstem::wire::internal::v1::{self as pb, SettledKind};
 use mainstem::wire::v1::{AckPolicy, ConsumerSpec, RetentionPolicy};
@@ -6,6 +6,7 @@ use mainstem::wire::v1::{AckPolicy, ConsumerSpec, RetentionPolicy};
 use crate::consumers::{WAIT, claim, settled, spec};
 use crate::support::replica::Replica;
 
+/// The session expands cumulative acks, so the shard settles only the messages that an ack lists.
 #[test]
 fn late_cumulative_ack_settles_only_its_message() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -34,5 +35,46 @@ fn late_cumulative_ack_settles_only_its_message() {
         (status.dead, status.acknowledged),
         (2, 1),
         "the other dead letters are unaffected"
+    );
+}
+
+#[test]
+fn unary_claims_and_releases_can_be_repeated() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    replica.level = 4;
+    replica.set(1, 1, 1, spec("c"));
+    replica.publish(6, 1_000);
+    let call = |(request, retry, number)| Some(pb::Call { request, retry, number });
+    let release = |id| {
+        vec![pb::Settled {
+            of_calls: true,
+            call: call(id),
+            ..settled(SettledKind::Unused, (1, 2))
+        }]
+    };
+    let mut take = |settled, id| {
+        replica.restart();
+        let claims = replica.consume(pb::Consume {
+            consumer: 1,
+            time_us: 1_000,
+            settled,
+            claims: vec![pb::Claim {
+                call: call(id),
+                ..claim(0, 1, 2)
+            }],
+            ..pb::Consume::default()
+        });
+        mainstem::machine::Claimed::to_numbers(&claims[0])
+    };
+    assert_eq!(take(vec![], (7, 0, 1)), [1, 2, 1]);
+    assert_eq!(take(vec![], (7, 0, 1)), [1, 2, 1], "a node repeats its claim");
+    assert_eq!(take(vec![], (7, 1, 0)), [1, 2, 1], "the client repeats its request");
+    assert!(take(release((7, 0, 1)), (7, 0, 2)).is_empty(), "the first node is late");
+    assert_eq!(take(vec![], (8, 0, 1)), [3, 2, 1]);
+    assert_eq!(take(release((7, 1, 0)), (9, 0, 1)), [1, 2, 1]);
+    assert_eq!(
+        take(release((7, 1, 0)), (10, 0, 1)),
+        [5, 2, 1],
+        "the release is repeated"
     );
 }

@@ -104,6 +104,7 @@ impl<'a> CheckpointPart<'a> {
                 key: (bits >> 4) as u16,
                 unconfirmed: (bits >> 3) & 1 == 1,
                 losses: ((bits >> 1) & 3) as u8,
+                call: None,
             };
             runs.push((first, run));
         }

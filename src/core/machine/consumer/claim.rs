@@ -16,6 +16,9 @@ const SESSION_IDLE_TIMEOUT_US: u64 = 3_600_000_000;
 
 impl ConsumerState {
     pub(super) fn claim(&mut self, claim: &pb::Claim, tail: Sequence) -> Vec<Claimed> {
+        if let Some(held) = self.repeat_call(claim) {
+            return held;
+        }
         if let Some(session) = self
             .sessions
             .get(&claim.session)
@@ -134,7 +137,8 @@ impl ConsumerState {
 
     /// Assigns `count` consecutive messages, starting at sequence `first`, to a session. Returns their new delivery
     /// count.
-    fn assign(&mut self, session: u64, first: u64, (run, count): (Run, u64)) -> u32 {
+    fn assign(&mut self, claim: &pb::Claim, first: u64, (run, count): (Run, u64)) -> u32 {
+        let (session, call) = (claim.session, self.call_of(claim));
         let attempt = run.attempt + 1;
         let due = self.time.plus_us(self.wait_us(attempt));
         let state = RunState::Held { session, due };
@@ -143,6 +147,7 @@ impl ConsumerState {
                 attempt,
                 state,
                 unconfirmed: false,
+                call,
                 ..run
             })
         };
@@ -212,13 +217,13 @@ impl ConsumerState {
                     // With filters, assign the whole range. The node that serves the client picks the first message
                     // that matches.
                     let count = if self.has_filters() { count } else { 1 };
-                    let attempt = self.assign(claim.session, first, (run, count));
+                    let attempt = self.assign(claim, first, (run, count));
                     push_merged(claimed, first, count, attempt);
                 }
                 return ControlFlow::Break(());
             }
             left -= count;
-            let attempt = self.assign(claim.session, first, (run, count));
+            let attempt = self.assign(claim, first, (run, count));
             push_merged(claimed, first, count, attempt);
         }
         ControlFlow::Continue(())
@@ -246,12 +251,12 @@ impl ConsumerState {
                     if !given.is_empty() {
                         break;
                     }
-                    given.push((first, 1, self.assign(claim.session, first, (run, 1))));
+                    given.push((first, 1, self.assign(claim, first, (run, 1))));
                     break 'keys;
                 }
                 left -= count;
                 room = room.saturating_sub(if run.is_new() { count } else { 0 });
-                let attempt = self.assign(claim.session, first, (run, count));
+                let attempt = self.assign(claim, first, (run, count));
                 given.push((first, count, attempt));
                 if count < run.count {
                     break;
@@ -280,6 +285,7 @@ impl ConsumerState {
         let like = Run {
             attempt: 1,
             state,
+            call: self.call_of(claim),
             ..Run::NEW
         };
         self.runs.add(first..self.next, like);
@@ -292,7 +298,7 @@ fn total(claimed: &[Claimed]) -> u64 {
 }
 
 /// Appends a range to `claimed`, merging it with the previous range if possible.
-fn push_merged(claimed: &mut Vec<Claimed>, first: u64, count: u64, attempt: u32) {
+pub(super) fn push_merged(claimed: &mut Vec<Claimed>, first: u64, count: u64, attempt: u32) {
     let continues = |last: &&mut Claimed| last.first.get() + last.count == first && last.attempt == attempt;
     match claimed.last_mut().filter(continues) {
         Some(last) => last.count += count,

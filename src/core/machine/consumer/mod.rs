@@ -6,6 +6,7 @@
 //! rather than stored, so it cannot disagree with them.
 
 mod ack_times;
+mod calls;
 mod checkpoint;
 mod claim;
 mod deferred;

@@ -2,10 +2,11 @@
 //! state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use prost::Message;
 
+use super::calls::CallId;
 use super::keys::Keys;
 use crate::machine::LoadError;
 use crate::model::TimeUs;
@@ -46,6 +47,8 @@ pub struct Run {
     pub unconfirmed: bool,
     /// The number of deliveries that ended with a lost session since the last nak, up to 3.
     pub losses: u8,
+    /// The unary call that holds the messages. Always `None` below feature level 4.
+    pub call: Option<CallId>,
 }
 
 impl Run {
@@ -57,6 +60,7 @@ impl Run {
         key: 0,
         unconfirmed: false,
         losses: 0,
+        call: None,
     };
 
     /// Returns the stored encoding of `unconfirmed` and `losses`. Always 0 below feature level 3.
@@ -83,6 +87,8 @@ pub struct Runs {
     /// The unassigned ranges of a consumer that is not keyed, by delivery time. Ranges that were never delivered come
     /// last.
     waiting: BTreeSet<WaitingEntry>,
+    /// The first sequence of each range that a unary call holds.
+    calls: BTreeSet<(CallId, u64)>,
     /// The per-key index of a keyed consumer.
     keys: Keys,
     /// Number of tracked messages that are not dead letters.
@@ -102,6 +108,7 @@ impl Runs {
     pub fn load(&mut self, chunk: u64, record: &[u8]) -> Result<(), LoadError> {
         let bad = |why: &str| LoadError::new(format!("runs of consumer, part {chunk}"), why);
         let record = pb::ConsumerRuns::decode(record).map_err(|error| bad(&error.to_string()))?;
+        let mut calls = record.calls.into_iter().map(CallId::from);
         for numbers in record.runs.chunks(FIELDS_PER_RUN) {
             let &[offset, count, attempt, kind, time, session] = numbers else {
                 return Err(bad("the record ends in the middle of a run"));
@@ -111,10 +118,12 @@ impl Runs {
             let losses @ 0..=3 = kind >> LOSSES_SHIFT else {
                 return Err(bad("a run has unknown flags"));
             };
+            let call = if kind % KINDS == 3 { calls.next() } else { None };
             let state = match kind % KINDS {
                 0 => RunState::Held { session, due: time },
                 1 => RunState::Waiting { from: time },
                 2 => RunState::Dead,
+                3 if call.is_some() => RunState::Held { session, due: time },
                 _ => return Err(bad("a run has an unknown state")),
             };
             let attempt = u32::try_from(attempt).map_err(|_| bad("a run has too many attempts"))?;
@@ -128,6 +137,7 @@ impl Runs {
                 key,
                 unconfirmed: (kind >> UNCONFIRMED_BIT) & 1 == 1,
                 losses: losses as u8,
+                call,
             };
             self.put(chunk * CHUNK + offset, run);
         }
@@ -260,6 +270,12 @@ impl Runs {
             .collect()
     }
 
+    /// Returns the message ranges that these calls hold, in the order of the calls.
+    pub fn held_by_calls(&self, calls: RangeInclusive<CallId>) -> impl DoubleEndedIterator<Item = (u64, Run)> {
+        let held = self.calls.range((*calls.start(), 0)..=(*calls.end(), u64::MAX));
+        held.map(|(_, first)| (*first, self.by_sequence[first]))
+    }
+
     /// Returns the latest ack deadline or end of a redelivery delay.
     pub fn last_deadline(&self) -> Option<TimeUs> {
         let held = self.held.last().map(|(due, _)| *due);
@@ -277,6 +293,11 @@ impl Runs {
 
     fn index(&mut self, first: u64, run: &Run, is_present: bool) {
         self.keys.update(first, run, is_present);
+        match run.call {
+            Some(call) if is_present => self.calls.insert((call, first)),
+            Some(call) => self.calls.remove(&(call, first)),
+            None => false,
+        };
         match run.state {
             RunState::Held { due, .. } if is_present => self.held.insert((due, first)),
             RunState::Held { due, .. } => self.held.remove(&(due, first)),
@@ -314,6 +335,9 @@ impl Runs {
     /// Inserts a message range that does not cross a multiple of [`CHUNK`], and merges it with adjacent ranges in the
     /// same state.
     fn put(&mut self, mut first: u64, mut run: Run) {
+        if !matches!(run.state, RunState::Held { .. }) {
+            run.call = None;
+        }
         let is_same = |other: &Run| {
             Run {
                 count: run.count,
@@ -424,6 +448,7 @@ impl Runs {
             let mut record = pb::ConsumerRuns::default();
             for (first, run) in self.by_sequence.range(begin..begin + CHUNK) {
                 let (kind, time, session) = match run.state {
+                    RunState::Held { session, due } if run.call.is_some() => (3, due.get(), session),
                     RunState::Held { session, due } => (0, due.get(), session),
                     RunState::Waiting { from } => (1, from.get(), 0),
                     RunState::Dead => (2, 0, 0),
@@ -431,6 +456,7 @@ impl Runs {
                 let kind = kind + KINDS * u64::from(run.key) + run.flags();
                 let numbers = [first - begin, run.count, u64::from(run.attempt), kind, time, session];
                 record.runs.extend(numbers);
+                record.calls.extend(run.call.map(pb::Call::from));
             }
             write(chunk, (!record.runs.is_empty()).then(|| record.encode_to_vec()));
         }

@@ -58,7 +58,11 @@ impl ConsumerState {
             let is_held = match run.state {
                 RunState::Held { session, .. } => {
                     let is_theirs = (settled.session == 0 && !settled.of_calls) || session == settled.session;
-                    is_theirs && (settled.attempt == 0 || run.attempt == settled.attempt)
+                    let is_same_call = run
+                        .call
+                        .zip(settled.call)
+                        .is_none_or(|(held, by)| held.is_covered_by(by));
+                    is_theirs && is_same_call && (settled.attempt == 0 || run.attempt == settled.attempt)
                 }
                 RunState::Waiting { .. } | RunState::Dead => false,
             };

@@ -83,10 +83,11 @@ impl ConsumerStatus {
             .is_some_and(|spec| spec.sharing() == ConsumerSharing::Keyed)
     }
 
-    /// Returns whether this request for messages is a retry of one that has already been applied.
+    /// Returns whether this request for messages is a retry of one that has already been applied. For a unary call,
+    /// returns whether it may be.
     pub fn has_applied(&self, claim: &pb::Claim) -> bool {
         let last = self.sessions.iter().find(|(session, _)| *session == claim.session);
-        last.is_some_and(|(_, number)| *number >= claim.number)
+        claim.may_hold || last.is_some_and(|(_, number)| *number >= claim.number)
     }
 
     /// Returns the time until which the consumer counts as in use even without requests: a client is processing a

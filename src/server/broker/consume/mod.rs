@@ -109,7 +109,11 @@ impl Consumers {
     }
 
     /// Executes a consumer request on the shard's leader, with retries. The request may be executed more than once.
-    pub async fn consumer_request(&self, access: &ShardAccess, request: What) -> Result<ConsumerResponse, ReadError> {
+    pub async fn consumer_request(
+        &self,
+        access: &ShardAccess,
+        mut request: What,
+    ) -> Result<ConsumerResponse, ReadError> {
         let wait = match &request {
             What::Consume(consume) => Duration::from_micros(consume.wait_us),
             What::Look(look) => Duration::from_micros(look.wait_us),
@@ -156,6 +160,13 @@ impl Consumers {
                     .await
             };
             may_have_applied |= is_change && (may_have_run || response.is_err());
+            if (may_have_run || response.is_err())
+                && mark_repeated(&mut request)
+                && matches!(&response, Ok(ConsumerResponse::Consumed(consumed)) if consumed.claimed.is_empty())
+            {
+                // The router repeated the claim without the mark, so the leader may not have proposed it.
+                continue;
+            }
             match response {
                 Ok(ConsumerResponse::Elsewhere(_)) if left.is_zero() => {
                     let error = ReadError::Unreachable(format!("{group} has no leader"));
@@ -421,6 +432,14 @@ pub(super) async fn serve(consumers: Arc<Consumers>, payload: Bytes) -> CallResu
             RetryClass::DidNotHappen | RetryClass::CannotWork => failure,
         })?;
     encoded(&pb::RelayConsumerAnswer { result: Some(response) })
+}
+
+/// Marks the claim of a unary call as possibly applied. Returns whether that changed the request.
+fn mark_repeated(request: &mut What) -> bool {
+    let What::Consume(pb::RelayConsume { claim: Some(claim), .. }) = request else {
+        return false;
+    };
+    claim.call.is_some() && !std::mem::replace(&mut claim.may_hold, true)
 }
 
 fn standby() -> ConsumerResponse {

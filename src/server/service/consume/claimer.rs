@@ -69,6 +69,8 @@ pub(super) struct Claimer {
     consumer: u64,
     /// The session ID, or 0 for a unary request.
     session: u64,
+    /// The ID and retry count of a unary request. `None` for a session and below feature level 4.
+    request: Option<(u64, u32)>,
     number: u64,
     has_filters: bool,
     window: u64,
@@ -132,6 +134,7 @@ impl Claimer {
             reader,
             consumer: consumer.id,
             session,
+            request: (session == 0 && broker.view().feature_level() >= 4).then(|| (rand::random(), 0)),
             number: 0,
             has_filters,
             window: if has_filters { WINDOW_MIN } else { 0 },
@@ -167,6 +170,10 @@ impl Claimer {
     pub fn decoding(mut self) -> Self {
         self.reader = self.reader.decoding();
         self
+    }
+
+    fn call_id(&self, number: u64) -> Option<pb::Call> {
+        self.request.map(|(request, retry)| pb::Call { request, retry, number })
     }
 
     async fn call(
@@ -253,6 +260,8 @@ impl Claimer {
             },
             takes_over: false,
             generation,
+            call: self.call_id(number),
+            may_hold: self.request.is_some() && self.unconfirmed_claim.is_some(),
         };
         let started = match self.unconfirmed_claim {
             Some((_, started)) if self.session != 0 => started,
@@ -324,6 +333,7 @@ impl Claimer {
             ranges,
             session: self.session,
             of_calls: self.session == 0,
+            call: self.call_id(self.number),
             // Acks and dead letters apply regardless of which session holds the message. They carry the consumer's
             // revision, so that the leader can ignore them after a reset.
             revision: if matches!(kind, SettledKind::Done | SettledKind::Dead) {
