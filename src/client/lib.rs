@@ -66,7 +66,7 @@ pub use atomic::Expectations;
 pub use backup::ShardExport;
 pub use cluster::{ClusterEvents, Target};
 pub use config::{ClientConfig, DEFAULT_ADDRESS, TlsConfig};
-pub use consumer::{Consumer, ConsumerBuilder, Delivered};
+pub use consumer::{Consumer, ConsumerBuilder, Delivered, Pulled};
 pub use error::{ClientError, RetryClass, reason};
 #[doc(hidden)]
 pub use error_details::{ErrorDetails, TlsMismatch};

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::client::model::micros;
-use crate::client::proto::{Ack, AckKind, Delivery};
-use crate::client::{Client, Consumer, Delivered, StoredMessage};
-use crate::failure::Failure;
+use crate::client::proto::{AckKind, TokenAck};
+use crate::client::{Client, Consumer, Delivered, Pulled, StoredMessage};
+use crate::failure::{Exit, Failure};
 
 /// The outcome of processing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,15 +30,16 @@ pub(super) struct Calls<'a> {
     name: &'a str,
     /// Maximum number of messages per call.
     page_max: u32,
-    page: std::vec::IntoIter<Delivery>,
-    acks: Vec<Ack>,
+    page: std::vec::IntoIter<Pulled>,
+    acks: Vec<TokenAck>,
     /// Acks that release unprocessed messages for redelivery. They are sent only on close; otherwise the next call
     /// would fetch the same messages again.
-    unused: Vec<Ack>,
+    unused: Vec<TokenAck>,
 }
 
 enum Handle {
-    Call,
+    /// The ack token.
+    Call(String),
     Session(Box<Delivered>),
 }
 
@@ -47,18 +47,6 @@ pub(super) struct Received {
     pub message: StoredMessage,
     pub attempt: u32,
     handle: Handle,
-}
-
-fn ack(message: &StoredMessage, attempt: u32, kind: AckKind, delay: Duration) -> Ack {
-    Ack {
-        shard: message.shard,
-        sequence: message.sequence,
-        count: 1,
-        attempt,
-        kind: kind.into(),
-        delay_us: micros(delay),
-        ..Ack::default()
-    }
 }
 
 impl<'a> Source<'a> {
@@ -86,14 +74,13 @@ impl<'a> Source<'a> {
             Source::Calls(calls) => {
                 if calls.page.len() == 0 {
                     let max = u32::try_from(left).unwrap_or(u32::MAX).min(calls.page_max);
-                    let page = calls.fetch(max).await?;
-                    calls.acks.clear();
-                    calls.page = page.into_iter();
+                    calls.send_acks().await?;
+                    calls.page = calls.fetch(max).await?.into_iter();
                 }
                 Ok(calls.page.next().map(|delivery| Received {
-                    message: delivery.message.unwrap_or_default().into(),
+                    message: delivery.message,
                     attempt: delivery.attempt,
-                    handle: Handle::Call,
+                    handle: Handle::Call(delivery.ack_token),
                 }))
             }
         }
@@ -103,12 +90,12 @@ impl<'a> Source<'a> {
     pub(super) async fn extend(&self, taken: &Received) {
         match (self, &taken.handle) {
             (_, Handle::Session(delivered)) => delivered.in_progress(),
-            (Source::Calls(calls), Handle::Call) => {
-                let ack = ack(&taken.message, taken.attempt, AckKind::InProgress, Duration::ZERO);
+            (Source::Calls(calls), Handle::Call(token)) => {
+                let ack = TokenAck::new(token, AckKind::InProgress);
                 // Ignore a failure: the next extension may succeed.
-                let _ = calls.call(vec![ack], 0).await;
+                let _ = calls.client.settle(&[ack]).await;
             }
-            (Source::Session(_), Handle::Call) => {}
+            (Source::Session(_), Handle::Call(_)) => {}
         }
     }
 
@@ -121,15 +108,15 @@ impl<'a> Source<'a> {
                 // The message is redelivered after the session ends.
                 Outcome::Unused => {}
             },
-            (Source::Calls(calls), Handle::Call) => {
+            (Source::Calls(calls), Handle::Call(token)) => {
                 let (list, kind) = match fate {
                     Outcome::Done => (&mut calls.acks, AckKind::Done),
                     Outcome::Failed => (&mut calls.acks, AckKind::Return),
                     Outcome::Unused => (&mut calls.unused, AckKind::Unused),
                 };
-                list.push(ack(&taken.message, taken.attempt, kind, retry_after));
+                list.push(TokenAck::new(token, kind).with_delay(retry_after));
             }
-            (Source::Session(_), Handle::Call) => {}
+            (Source::Session(_), Handle::Call(_)) => {}
         }
     }
 
@@ -138,42 +125,46 @@ impl<'a> Source<'a> {
         match self {
             Source::Session(consumer) => Ok(consumer.close().await?),
             Source::Calls(mut calls) => {
-                let mut acks = std::mem::take(&mut calls.acks);
-                acks.append(&mut calls.unused);
-                let rest = std::mem::take(&mut calls.page).map(|delivery| {
-                    let message = delivery.message.unwrap_or_default().into();
-                    ack(&message, delivery.attempt, AckKind::Unused, Duration::ZERO)
-                });
-                acks.extend(rest);
-                if acks.is_empty() {
-                    Ok(())
-                } else {
-                    calls.call(acks, 0).await.map(drop)
-                }
+                calls.acks.append(&mut calls.unused);
+                let rest = std::mem::take(&mut calls.page);
+                calls
+                    .acks
+                    .extend(rest.map(|pulled| TokenAck::new(pulled.ack_token, AckKind::Unused)));
+                calls.send_acks().await
             }
         }
     }
 }
 
 impl Calls<'_> {
-    /// Sends the pending acks and fetches a page. The first call follows a redirect from a mirror to the stream's writer.
-    async fn fetch(&mut self, max: u32) -> Result<Vec<Delivery>, Failure> {
-        let acks = self.acks.clone();
-        let page = self.client.consume(self.stream, self.name, acks, max, Duration::ZERO);
-        let page = page.await;
+    /// Fetches a page. The first call follows a redirect from a mirror to the stream's writer.
+    async fn fetch(&mut self, max: u32) -> Result<Vec<Pulled>, Failure> {
+        let mut page = self.client.pull(self.stream, self.name, max, Duration::ZERO).await;
         if !std::mem::replace(&mut self.has_fetched, true)
             && let Err(error) = &page
             && error.reason == "STREAM_IS_MIRROR"
             && let Some(writer) = error.cluster()
         {
             self.client = self.client.of_cluster(writer)?;
-            return self.call(Vec::new(), max).await;
+            page = self.client.pull(self.stream, self.name, max, Duration::ZERO).await;
         }
         Ok(page?)
     }
 
-    async fn call(&self, acks: Vec<Ack>, max: u32) -> Result<Vec<Delivery>, Failure> {
-        let wait = Duration::ZERO;
-        Ok(self.client.consume(self.stream, self.name, acks, max, wait).await?)
+    /// Sends the pending acks, and fails if that of a processed message is stale. Cancel safe.
+    async fn send_acks(&mut self) -> Result<(), Failure> {
+        let mut stale = self.client.settle(&self.acks).await?;
+        let acks = std::mem::take(&mut self.acks);
+        stale.retain(|index| acks.get(*index).is_some_and(|ack| ack.kind() != AckKind::Unused));
+        if stale.is_empty() {
+            return Ok(());
+        }
+        let what = format!(
+            "{} of the acks had no effect, because consumer {} or stream {} was reset or replaced after the delivery",
+            stale.len(),
+            self.name,
+            self.stream
+        );
+        Err(Failure::new(Exit::Failed, what).hint("run the command again to continue with the current messages"))
     }
 }

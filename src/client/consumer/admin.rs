@@ -181,12 +181,11 @@ impl Client {
 
     /// Sends `acks` and fetches up to `max_messages` messages, waiting at most `wait` for the first one.
     ///
-    /// This suits programs that poll occasionally. A [`Consumer`](crate::Consumer) has higher throughput. If the
-    /// response is lost, its messages are redelivered after the ack wait.
+    /// Prefer [`pull`](Self::pull) and [`settle`](Self::settle). An ack of this call names only a sequence, so after a
+    /// reset, a recreation or a forced promotion it can acknowledge another message. If the response is lost, its
+    /// messages count as delivered.
     ///
-    /// Unlike a `Consumer`, this call does not follow a region failover. At a mirror it fails with `STREAM_IS_MIRROR`,
-    /// and [`ClientError::cluster`] names the writer. Do not send `acks` to another cluster than the one that delivered
-    /// their messages, because a forced promotion reuses sequences.
+    /// At a mirror, this call fails with `STREAM_IS_MIRROR`, and [`ClientError::cluster`] names the writer.
     pub async fn consume(
         &self,
         stream: &str,
@@ -205,11 +204,16 @@ impl Client {
             wait_us: micros(wait),
             resume_token: None,
         };
+        Ok(self.send_consume(request).await?.deliveries)
+    }
+
+    pub(super) async fn send_consume(&self, request: v1::ConsumeRequest) -> Result<v1::ConsumeResponse, ClientError> {
+        let wait = Duration::from_micros(request.wait_us);
         let call = async |c| {
             let mut call = tonic::Request::new(request.clone());
             call.set_timeout(self.connection.config.call_timeout + wait);
             consumers(c).consume(call).await
         };
-        Ok(self.connection.call(Idempotency::Safe, call).await?.deliveries)
+        self.connection.call(Idempotency::Safe, call).await
     }
 }

@@ -5,6 +5,7 @@ mod buffer;
 mod failover;
 mod keys;
 mod outbox;
+mod pull;
 mod session;
 mod transport;
 
@@ -27,6 +28,8 @@ use crate::wire::v1::{Ack, AckKind, ReadCredit};
 use buffer::{KeyGuard, PrefetchBuffer};
 use outbox::{Command, History, Outbox};
 use session::Session;
+
+pub use pull::Pulled;
 
 /// A builder for a [`Consumer`], created by [`Client::consumer`](crate::Client::consumer).
 #[derive(Debug)]

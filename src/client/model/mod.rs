@@ -2,6 +2,7 @@
 //! I/O.
 
 pub mod access;
+pub mod ack_token;
 pub mod batch;
 pub mod counter;
 pub mod cursor;

@@ -37,7 +37,17 @@ def is_common(common_below: Sequence[int], place: Place) -> bool:
 class Delivered(StoredMessage):
     """A message of a consumer."""
 
-    __slots__ = ("_tie", "_token", "attempt", "is_settled", "ordering_key", "retry_delay_us", "session", "stale_at")
+    __slots__ = (
+        "_ack_token",
+        "_tie",
+        "_token",
+        "attempt",
+        "is_settled",
+        "ordering_key",
+        "retry_delay_us",
+        "session",
+        "stale_at",
+    )
 
     attempt: int
     """The number of deliveries, including this one."""
@@ -51,6 +61,8 @@ class Delivered(StoredMessage):
     """Set for keyed consumers only."""
     is_settled: bool
     """The application has called `ack`, `nak` or `term`."""
+    _ack_token: str
+    """Set only by `fetch`. Empty if the server has no ack tokens."""
     _tie: Tie
     _token: bytes
     """The resume token of the session or call that delivered it."""

@@ -45,7 +45,7 @@ _RETRY_IF_IDEMPOTENT = {*_RETRY_IF_NO_EFFECT, StatusCode.UNKNOWN, StatusCode.CAN
 _REDIRECTED_METHODS = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_MANY)}
 _REDIRECTED_METHODS |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
 # These follow only a mirror's redirect. Another stream of the same name may be unrelated, and acks can delete messages.
-_CONSUMER_METHODS = {rpc.CONSUME.path, rpc.CONSUME_SESSION.path}
+_CONSUMER_METHODS = {rpc.CONSUME.path, rpc.CONSUME_SESSION.path, rpc.PULL.path, rpc.SETTLE.path}
 
 
 class Repeat(Enum):
@@ -453,6 +453,7 @@ class Connection(Live):
                 self.move_on(address, error)
                 if not may_repeat(error, repeat):
                     raise after_all(error, repeat, may_have) from None
+                rpc.prepare_retry(request)
                 may_have = may_have or error.retry is Retry.MAY_HAVE_HAPPENED
                 # An error from a server is more informative than a later connection failure.
                 if first is None or first.reason in _CONNECTION_FAILURES:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import time
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -11,15 +12,19 @@ from typing import Any
 from mainstem import rpc
 from mainstem.buffer import D, Delivered, is_common
 from mainstem.connection import Connection, may_repeat
-from mainstem.errors import MainstemError, TimedOut, closed, invalid, lost, timed_out
+from mainstem.errors import MainstemError, TimedOut, Unsupported, closed, invalid, lost, timed_out
 from mainstem.feed import IDLE_TIMEOUT, ConsumerOptions, Feed
 from mainstem.outbox import AckBatcher, Verdict
 from mainstem.tasks import CLOSE_SECONDS, call_in, keep, wait_for_event, within
 from mainstem.v1 import consumer_pb2 as wire
+from mainstem.v1.delivery_pb2 import PulledMessage, PullRequest, PullResponse, SettleRequest, TokenAck
 
 _log = logging.getLogger("mainstem.feed")
 
-_VOIDED = "an ack may not have been applied: the consumer was reset, or a forced region failover lost the message"
+_VOIDED = (
+    "an ack may not have been applied: the consumer was reset or replaced, or a forced region failover lost the message"
+)
+_SETTLE_ACKS_MAX = 1_000
 _RETRY_INTERVAL = 0.1
 # The longest wait that the server allows in one call.
 _FETCH_SECONDS = 30.0
@@ -30,6 +35,11 @@ _RETURN_TIMEOUT = 1.5
 _YIELD_INTERVAL, _YIELD_ITERATIONS = 0.01, 8
 
 
+def _may_be_older(error: MainstemError) -> bool:
+    """Whether the server may have only `Consume`. A linked cluster denies methods that it does not know."""
+    return isinstance(error, Unsupported) or error.reason == "REMOTE_DENIED"
+
+
 class Dispatcher(Feed[D]):
     """Passes the messages of a feed to the application, and the application's acks back."""
 
@@ -37,7 +47,7 @@ class Dispatcher(Feed[D]):
         if options.prefetch < 1:
             raise invalid(f"prefetch must be at least 1, and is {options.prefetch}")
         super().__init__(connection, options, kind)
-        self._batcher = AckBatcher(lambda acks, token: self._consume(acks, token, 0, 0.0), self._label)
+        self._batcher = AckBatcher(self._send_by_call, self._label)
         # The resume token of the last fetch.
         self._fetch_token = b""
         self._fetches: set[asyncio.Task[list[D]]] = set()
@@ -137,20 +147,43 @@ class Dispatcher(Feed[D]):
             self.buffer.in_order = self._spec.ack == wire.ACK_POLICY_ALL
         while True:
             left = max(end - time.monotonic(), 0.0)
-            response = await self._consume([], self._fetch_token, count, min(left, _FETCH_SECONDS))
+            response = await self._pull(count, min(left, _FETCH_SECONDS))
             self._fetch_token = response.resume_token
             if response.HasField("failover"):
                 self.buffer.failed_over(response.failover.common_below)
-            if response.deliveries or left <= _FETCH_SECONDS:
+            if response.messages or left <= _FETCH_SECONDS:
                 break
         found = []
-        for delivery in response.deliveries:
-            message = self._kind.from_proto(delivery.message)
-            self._label_deliveries((message,), delivery, 0, self._fetch_token)
+        for pulled in response.messages:
+            message = self._kind.from_proto(pulled.delivery.message)
+            message._ack_token = pulled.ack_token
+            self._label_deliveries((message,), pulled.delivery, 0, self._fetch_token)
             self.buffer.prolong(message)
             self.buffer.hold(message)
             found.append(message)
         return found
+
+    async def _pull(self, count: int, wait: float) -> PullResponse:
+        request = PullRequest(
+            namespace=self._connection.config.namespace,
+            stream=self.options.stream,
+            consumer=self.options.name,
+            max_messages=count,
+            wait_us=round(wait * 1e6),
+            request_id=secrets.randbits(64),
+            resume_token=self._fetch_token,
+        )
+        try:
+            return await self._connection.call(rpc.PULL, request, stream=self.options.stream, wait=wait)
+        except MainstemError as error:
+            if not _may_be_older(error):
+                raise
+        response = await self._consume([], self._fetch_token, count, wait)
+        return PullResponse(
+            messages=[PulledMessage(delivery=delivery) for delivery in response.deliveries],
+            resume_token=response.resume_token,
+            failover=response.failover if response.HasField("failover") else None,
+        )
 
     async def _consume(self, acks: list[wire.Ack], token: bytes, count: int, wait: float) -> wire.ConsumeResponse:
         request = wire.ConsumeRequest(
@@ -193,15 +226,45 @@ class Dispatcher(Feed[D]):
         return message.session == 0 and message._token != self._token
 
     async def _send_now(self, verdicts: list[Verdict], token: bytes) -> bool:
-        """Returns false if a region failover has lost one of the messages."""
-        acks: list[wire.Ack] = []
-        for verdict in verdicts:
-            verdict.add_to(acks)
         try:
-            response = await self._consume(acks, token, 0, 0.0)
+            return await self._send_by_call(verdicts, token)
         except BaseException:
             self.buffer.hold_again([at for one in verdicts if one.earlier for at in (*one.earlier, one.message.at)])
             raise
+
+    async def _send_by_call(self, verdicts: list[Verdict], token: bytes) -> bool:
+        """Returns false if an ack was stale."""
+        is_applied = await self._send_by_token(verdicts)
+        if is_applied is None:
+            is_applied = await self._send_by_position(verdicts, token)
+        if not is_applied:
+            _log.warning("%s: %s", self._label, _VOIDED)
+        return is_applied
+
+    async def _send_by_token(self, verdicts: list[Verdict]) -> bool | None:
+        """Returns None if the acks cannot be expressed by ack tokens."""
+        if any(one.earlier or one.message.session or not one.message._ack_token for one in verdicts):
+            return None
+        acks = [
+            TokenAck(token=one.message._ack_token, kind=one.kind, delay_us=one.delay_us, reason=one.reason)
+            for one in verdicts
+        ]
+        stale = 0
+        try:
+            for start in range(0, len(acks), _SETTLE_ACKS_MAX):
+                request = SettleRequest(acks=acks[start : start + _SETTLE_ACKS_MAX])
+                stale += len((await self._connection.call(rpc.SETTLE, request, stream=self.options.stream)).stale)
+        except MainstemError as error:
+            if not _may_be_older(error):
+                raise
+            return None
+        return stale == 0
+
+    async def _send_by_position(self, verdicts: list[Verdict], token: bytes) -> bool:
+        acks: list[wire.Ack] = []
+        for verdict in verdicts:
+            verdict.add_to(acks)
+        response = await self._consume(acks, token, 0, 0.0)
         common_below = response.failover.common_below
         return not response.HasField("failover") or all(is_common(common_below, one.message.at) for one in verdicts)
 

@@ -181,10 +181,10 @@ class Outbox:
 class AckBatcher:
     """Sends the acks of fetched messages in the background. Each shard and resume token has one call at a time."""
 
-    def __init__(self, send: Callable[[list[wire.Ack], bytes], Awaitable[object]], name: str) -> None:
+    def __init__(self, send: Callable[[list[Verdict], bytes], Awaitable[object]], name: str) -> None:
         self._send = send
         self._name = name
-        self._queued: dict[tuple[int, bytes], list[wire.Ack]] = {}
+        self._queued: dict[tuple[int, bytes], list[Verdict]] = {}
         self._tasks: dict[tuple[int, bytes], asyncio.Task[None]] = {}
         self._failure: MainstemError | None = None
 
@@ -194,7 +194,7 @@ class AckBatcher:
 
     def add(self, verdict: Verdict) -> None:
         lane = verdict.message.shard, verdict.message._token
-        verdict.add_to(self._queued.setdefault(lane, []))
+        self._queued.setdefault(lane, []).append(verdict)
         if lane not in self._tasks:
             self._tasks[lane] = keep(asyncio.create_task(self._run(lane)))
 

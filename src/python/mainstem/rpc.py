@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from mainstem.v1 import access_pb2 as access
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as consumer
+from mainstem.v1 import delivery_pb2 as delivery
 from mainstem.v1 import gateway_pb2 as gateway
 from mainstem.v1 import publish_pb2 as publish
 from mainstem.v1 import read_pb2 as read
@@ -82,6 +83,14 @@ SETTLE_DEAD_LETTERS = Unary(
     _CONSUMERS + "SettleDeadLetters", consumer.SettleDeadLettersRequest, consumer.SettleDeadLettersResponse
 )
 CONSUME = Unary(_CONSUMERS + "Consume", consumer.ConsumeRequest, consumer.ConsumeResponse)
+PULL = Unary(_V1 + "DeliveryService/Pull", delivery.PullRequest, delivery.PullResponse)
+SETTLE = Unary(_V1 + "DeliveryService/Settle", delivery.SettleRequest, delivery.SettleResponse)
 CONSUME_SESSION = Streaming(
     _CONSUMERS + "ConsumeSession", consumer.ConsumeSessionRequest, consumer.ConsumeSessionResponse
 )
+
+
+def prepare_retry(request: Message) -> None:
+    """Updates a request after a failed attempt."""
+    if isinstance(request, delivery.PullRequest):
+        request.retry += 1

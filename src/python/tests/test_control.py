@@ -15,6 +15,7 @@ import pytest
 import mainstem
 from mainstem import Client, Delivery, Message, StoredMessage, aio, rpc
 from mainstem.connection import Connection
+from mainstem.errors import lost
 
 from .conftest import Server, until
 
@@ -27,11 +28,11 @@ def fill(client: Client, stream: str, count: int) -> None:
 
 @pytest.fixture
 def consume_calls(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The requests of all unary `Consume` calls."""
+    """The requests of all unary calls that fetch or acknowledge messages."""
     requests, call = [], Connection.call
 
     async def record(self: Connection, method: Any, request: Any, **options: Any) -> Any:
-        if method is rpc.CONSUME:
+        if method in (rpc.CONSUME, rpc.PULL, rpc.SETTLE):
             requests.append(request)
         return await call(self, method, request, **options)
 
@@ -54,6 +55,34 @@ def test_batched_acks_share_calls(server: Server, client: Client, stream: str, c
             message.ack()
         consumer.flush()
         assert client.consumer_info(stream, "c").pending == 0
+
+
+@pytest.mark.parametrize("ack", ["explicit", "all"])
+def test_a_stale_ack_is_reported_and_changes_nothing(client: Client, stream: str, ack: Any) -> None:
+    fill(client, stream, 2)
+    client.create_consumer(stream, "d", ack=ack)
+    with client.consumer(stream, "d") as slow, client.consumer(stream, "d") as other:
+        _, old = slow.fetch(2)
+        client.reset_consumer(stream, "d")
+        assert len(other.fetch(2)) == 2
+        with pytest.raises(mainstem.MainstemError, match="was reset"):
+            old.ack(confirm=True)
+        assert client.consumer_info(stream, "d").pending == 2
+
+
+def test_fetch_recovers_a_lost_response(client: Client, stream: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(client, stream, 2)
+    unary = Connection._unary
+
+    async def lose_first(self: Connection, address: Any, method: Any, request: Any, *rest: Any, **options: Any) -> Any:
+        response = await unary(self, address, method, request, *rest, **options)
+        if method is rpc.PULL and request.retry == 0:
+            raise lost("the response was lost")
+        return response
+
+    monkeypatch.setattr(Connection, "_unary", lose_first)
+    with client.consumer(stream, "c") as consumer:
+        assert [(message.sequence, message.attempt) for message in consumer.fetch(1)] == [(1, 1)]
 
 
 def test_a_failed_batched_ack_is_reported(client: Client, stream: str) -> None:

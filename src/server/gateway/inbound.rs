@@ -32,6 +32,7 @@ fn required_right(path: &str) -> RemoteRight {
         ("Gateway", "Follow" | "CompareCopies") => RemoteRight::Mirror,
         ("Gateway", "HandOver") => RemoteRight::TakeOver,
         ("GatewayBus", _) => RemoteRight::Messages,
+        ("DeliveryService", "Pull" | "Settle") => RemoteRight::Read,
         ("ConsumerService", "Consume" | "ConsumeSession" | "GetConsumer" | "ListConsumers") => RemoteRight::Read,
         ("ReadService", _) | ("StreamService", "GetStream" | "ListStreams") | ("ServerService", _) => RemoteRight::Read,
         _ => RemoteRight::Admin,

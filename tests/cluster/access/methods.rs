@@ -191,6 +191,22 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
             request!(SettleDeadLettersRequest, stream: stream, name: "worker"),
         ),
         "Consume" => ("consume", request!(ConsumeRequest, stream: stream, consumer: "worker")),
+        "Pull" => {
+            let mut pull = v1::PullRequest::default();
+            (pull.stream, pull.consumer) = (stream.into(), "worker".into());
+            ("consume", pull.encode_to_vec())
+        }
+        "Settle" => {
+            let token = mainstem::model::ack_token::AckToken {
+                stream: stream.into(),
+                consumer: "worker".into(),
+                sequence: 1,
+                ..Default::default()
+            };
+            let mut settle = v1::SettleRequest::default();
+            settle.acks.push(v1::TokenAck::new(token.to_text(), v1::AckKind::Done));
+            ("consume", settle.encode_to_vec())
+        }
         "ConsumeSession" => {
             let open = v1::ConsumeOpen {
                 stream: stream.into(),

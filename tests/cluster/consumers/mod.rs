@@ -13,6 +13,7 @@ mod poison;
 pub(super) mod priorities;
 pub(super) mod restarts;
 pub(super) mod settings;
+mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -131,6 +131,38 @@ async fn consumers_survive_a_forced_promotion_and_a_diverged_failback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ack_tokens_survive_a_forced_promotion_only_with_their_messages() {
+    let (eu, us) = two_regions().await;
+    eu.says("stream create jobs --retention interest --shards 2");
+    eu.says("consumer create jobs w --ack-wait 10m");
+    create_mirror(&us.node, JOBS, "eu").await;
+    wait_for_output(&us.node, "mirror status jobs", "consumers: 1 followed").await;
+    let publish_and_pull = async |region: &Region, count: usize| {
+        let (client, mut acks) = (region.client(), Vec::new());
+        crate::consumers::publish(&client, 0..7).await;
+        while acks.len() < count {
+            let pulled = client.pull(JOBS, "w", 100, crate::harness::TIMEOUT).await.unwrap();
+            assert!(!pulled.is_empty());
+            acks.extend(pulled.iter().map(|one| one.to_ack()));
+        }
+        acks
+    };
+    let mirrored = publish_and_pull(&eu, 7).await;
+    us.wait_for_messages(JOBS, 7).await;
+    us.says("gateway pause eu");
+    let lost = publish_and_pull(&eu, 7).await;
+    wait_for_output(&us.node, "mirror promote jobs --force --yes", "written here").await;
+    let new = publish_and_pull(&us, 14).await;
+
+    let stale = us.client().settle(&[lost, mirrored].concat()).await.unwrap();
+    assert_eq!(stale, [0, 1, 2, 3, 4, 5, 6]);
+    // The second shard deletes messages again once it has compared its consumers with the first.
+    us.wait_for_messages(JOBS, 7).await;
+    assert!(us.client().settle(&new).await.unwrap().is_empty());
+    us.wait_for_messages(JOBS, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn status_reports_conflicts_and_follows_removals() {
     let (eu, us) = two_regions().await;
     eu.says("stream create jobs");

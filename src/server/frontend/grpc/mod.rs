@@ -24,6 +24,7 @@ use v1::access_service_server::{AccessService, AccessServiceServer};
 use v1::backup_service_server::{BackupService, BackupServiceServer};
 use v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use v1::consumer_service_server::{ConsumerService, ConsumerServiceServer};
+use v1::delivery_service_server::{DeliveryService, DeliveryServiceServer};
 use v1::gateway_service_server::{GatewayService, GatewayServiceServer};
 use v1::publish_service_server::{PublishService, PublishServiceServer};
 use v1::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
@@ -275,6 +276,15 @@ grpc!(ReadService {
     }
 );
 
+grpc!(DeliveryService {
+    delivery.settle: SettleRequest -> SettleResponse;
+}
+    async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<v1::PullResponse>, Status> {
+        let (response, memory) = self.0.delivery.pull(&context_of(&request)?, request.into_inner()).await?;
+        Ok(response_with_permit(response, memory))
+    }
+);
+
 grpc!(ConsumerService {
     consumers.create_consumer: CreateConsumerRequest -> CreateConsumerResponse, create_details;
     consumers.get_consumer: GetConsumerRequest -> GetConsumerResponse;
@@ -337,6 +347,7 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
     tonic::service::Routes::new(served!(PublishServiceServer, grpc))
         .add_service(served!(ReadServiceServer, grpc))
         .add_service(served!(ConsumerServiceServer, grpc))
+        .add_service(served!(DeliveryServiceServer, grpc))
         .add_service(served!(StreamServiceServer, grpc))
         .add_service(served!(ClusterServiceServer, grpc))
         .add_service(served!(GatewayServiceServer, grpc))

@@ -103,7 +103,7 @@ pub(super) struct Claimer {
     pub last_response: pb::RelayConsumed,
     /// The consumer's revision when messages were last assigned. Acks carry this revision, so that the leader can
     /// ignore them if the consumer has been reset since.
-    claim_revision: u64,
+    pub claim_revision: u64,
     /// Number of consecutive requests that did not reach the leader.
     pub failed_calls: u32,
 }
@@ -170,6 +170,33 @@ impl Claimer {
     pub fn decoding(mut self) -> Self {
         self.reader = self.reader.decoding();
         self
+    }
+
+    /// Sets the ID and retry count of the unary request.
+    pub fn for_request(mut self, request: (u64, u32)) -> Self {
+        self.request = self.request.and(Some(request));
+        self
+    }
+
+    /// Takes over the messages of the request's earlier retries, without claiming others. Returns whether there are
+    /// any. Must precede the first claim.
+    pub async fn recover(&mut self) -> Result<bool, ClaimError> {
+        if self.request.is_none() {
+            return Ok(false);
+        }
+        let claim = pb::Claim {
+            max: 1,
+            call: self.call_id(0),
+            may_hold: true,
+            ..pb::Claim::default()
+        };
+        let started = Instant::now();
+        self.unconfirmed_claim = Some((0, started));
+        self.call(Vec::new(), Some(claim), Duration::ZERO).await?;
+        self.unconfirmed_claim = None;
+        (self.claimed_at, self.deliverable) = (started, self.pending_max);
+        self.claimed = Claimed::from_numbers(&self.last_response.claimed).into();
+        Ok(!self.claimed.is_empty())
     }
 
     fn call_id(&self, number: u64) -> Option<pb::Call> {

@@ -14,6 +14,7 @@ pub(super) mod pull;
 mod reconcile;
 mod session;
 mod start;
+mod tokens;
 mod unary;
 
 use std::sync::Arc;

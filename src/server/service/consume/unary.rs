@@ -1,4 +1,4 @@
-//! The unary `Consume` request, which submits acks and returns messages without a session.
+//! Submits acks and returns messages without a session. This is the `Consume` request, on which `Pull` is built.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::DeliveryHandler;
 use super::claimer::{ClaimError, ClaimedBatch, Claimer, ack_wait};
+use super::session::resume;
 use super::{ResolvedConsumer, not_found};
 use crate::access::Rate;
 use crate::base::budget::BytePermit;
@@ -132,8 +133,21 @@ impl ResolvedConsumer {
 /// Time that a request keeps collecting messages after it has received its first message.
 const FILL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The parameters that `Pull` adds to a `Consume` request.
+#[derive(Clone, Copy)]
+pub(super) struct Call {
+    pub id: u64,
+    pub retry: u32,
+    /// Space to reserve for each message's ack token, or 0 if the messages get no tokens.
+    pub token_bytes: usize,
+}
+
 /// A `Consume` response under construction.
 struct Page {
+    /// Whether the page takes only the messages of the request's earlier retries.
+    is_recovering: bool,
+    /// The consumer's revision when the first message was claimed.
+    revision: Option<u64>,
     deliveries: Vec<v1::Delivery>,
     /// Time at which the leader assigned the page's first message, which starts that message's ack wait.
     claimed_at: Option<Instant>,
@@ -203,10 +217,16 @@ impl Drop for Claimers<'_> {
 }
 
 impl DeliveryHandler {
-    /// Commits acks. They are durable when this returns.
-    async fn commit_acks(&self, resolved: &ResolvedConsumer, acks: Vec<v1::Ack>) -> Result<(), ServiceError> {
-        let settled = acks_by_shard(acks, resolved.shards.len())?;
+    /// Commits acks. They are durable when this returns. Returns the consumer's next sequence in each of their shards,
+    /// or `None` if a concurrent reset has voided them.
+    pub(super) async fn commit_acks(
+        &self,
+        resolved: &ResolvedConsumer,
+        settled: BTreeMap<u32, Vec<pb::Settled>>,
+    ) -> Result<Option<BTreeMap<u32, u64>>, ServiceError> {
+        let revision = resolved.record.revision;
         let calls = settled.into_iter().filter_map(|(shard, mut settled)| {
+            settled.iter_mut().for_each(|one| one.revision = revision);
             // Give back only messages that were assigned to unary requests. A retry could otherwise take the messages
             // from a session that has since received them with the same delivery count.
             let unused = settled.iter_mut().filter(|one| one.kind() == SettledKind::Unused);
@@ -224,12 +244,26 @@ impl DeliveryHandler {
                     .map_ok(move |answer| (shard, answer)),
             )
         });
+        let (mut next, mut is_changed) = (BTreeMap::new(), false);
         for (shard, response) in try_join_all(calls).await? {
-            if matches!(response, ConsumerResponse::NoConsumer(_)) {
+            let ConsumerResponse::Consumed(consumed) = response else {
                 return Err(resolved.shard_claim_error(shard, ClaimError::NoConsumer));
+            };
+            is_changed |= consumed.revision > revision;
+            next.insert(shard, consumed.next);
+        }
+        if is_changed {
+            let (stream, name) = (&resolved.stream.spec, resolved.spec().name);
+            let now = self
+                .directory
+                .consumer(&stream.namespace, &stream.name, &name)
+                .await?
+                .record;
+            if now.id != resolved.record.id || now.reset_revision > revision {
+                return Ok(None);
             }
         }
-        Ok(())
+        Ok(Some(next))
     }
 
     /// Commits the request's acks and returns the next messages. Hold the returned permit until the response has been
@@ -237,7 +271,21 @@ impl DeliveryHandler {
     pub async fn consume(
         &self,
         context: &RequestContext,
+        request: v1::ConsumeRequest,
+    ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
+        let call = Call {
+            id: rand::random(),
+            retry: 0,
+            token_bytes: 0,
+        };
+        self.serve_call(context, request, call).await
+    }
+
+    pub(super) async fn serve_call(
+        &self,
+        context: &RequestContext,
         mut request: v1::ConsumeRequest,
+        call: Call,
     ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
         let permission = context.consumer_lookup(&request.namespace, &request.stream);
         self.admission.ensure_accepting(context, permission)?;
@@ -245,7 +293,7 @@ impl DeliveryHandler {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let resolved = super::session::resume::resolve_call(self, &request).await?;
+        let resolved = resume::resolve_call(self, &request).await?;
         context.require(resolved.consume_permission())?;
         let spec = resolved.spec();
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
@@ -257,8 +305,11 @@ impl DeliveryHandler {
         // messages that it does not have, and report success without a redirect to the writer.
         self.resolver.check_current(&resolved.stream)?;
         self.directory.check_active(&resolved)?;
-        let resumed = super::session::resume::prepare_call(self, &resolved, &mut request).await;
-        self.commit_acks(&resolved, request.acks).await?;
+        let mut resumed = resume::prepare_call(self, &resolved, &mut request).await;
+        let settled = acks_by_shard(request.acks, resolved.shards.len())?;
+        if self.commit_acks(&resolved, settled).await?.is_none() {
+            resumed.failover = Some(resume::nothing_in_common(&resolved));
+        }
         if request.max_messages == 0 {
             return Ok((resumed, None));
         }
@@ -266,7 +317,12 @@ impl DeliveryHandler {
         let shards = resolved.shards.len();
         let claimer = |access: &ShardAccess| {
             let claimer = Claimer::new(&self.broker, access.clone(), &resolved.record, 0);
-            claimer.map(|claimer| claimer.share_read_ahead(shards).decoding())
+            claimer.map(|claimer| {
+                claimer
+                    .share_read_ahead(shards)
+                    .decoding()
+                    .for_request((call.id, call.retry))
+            })
         };
         let mut claimers = Claimers {
             all: resolved.shards.iter().map(claimer).collect::<Result<_, _>>()?,
@@ -281,12 +337,20 @@ impl DeliveryHandler {
             0 => DEFAULT_BYTES,
             bytes => bytes as usize,
         };
+        // After a failover, a token also takes up to three characters for each shard.
+        let token_bytes = match call.token_bytes {
+            0 => 0,
+            bytes => bytes + 3 * shards,
+        };
+        let tokens_max = token_bytes * request.max_messages as usize;
         let mut page = Page {
+            is_recovering: call.retry > 0,
+            revision: None,
             deliveries: Vec::new(),
             fill_timeout: FILL_TIMEOUT.min(ack_wait(&spec) / 4),
             claimed_at: None,
             messages_max: request.max_messages as usize,
-            bytes_left: bytes_max.min(RESPONSE_BYTES_MAX - OVERHEAD),
+            bytes_left: bytes_max.min(RESPONSE_BYTES_MAX.saturating_sub(OVERHEAD + tokens_max)),
             is_full: false,
         };
         let mut delivered = vec![Vec::new(); shards];
@@ -307,6 +371,10 @@ impl DeliveryHandler {
                     let _ = claimer.give_back().await;
                     failed = Some(resolved.shard_claim_error(claimer.access.place.index, error));
                 }
+            }
+            if std::mem::take(&mut page.is_recovering) && page.deliveries.is_empty() {
+                drop(memory.take());
+                continue;
             }
             if page.deliveries.is_empty()
                 && let Some(error) = failed
@@ -340,6 +408,11 @@ impl DeliveryHandler {
             // The ack wait has expired, so another client may have received and acknowledged these messages.
             return Ok((resumed, None));
         }
+        // The consumer may have been reset during the wait.
+        if let Some((mut token, revision)) = resume::decode(&resumed.resume_token)?.zip(page.revision) {
+            token.revision = revision;
+            resumed.resume_token = token.encode_to_vec().into();
+        }
         let response = v1::ConsumeResponse {
             behind: claimers
                 .iter()
@@ -350,7 +423,10 @@ impl DeliveryHandler {
         };
         if let Some(memory) = &mut memory {
             let bytes = response.encoded_len();
-            if let Err(error) = self.admission.resize_permit(memory, bytes) {
+            if let Err(error) = self
+                .admission
+                .resize_permit(memory, bytes + token_bytes * response.deliveries.len())
+            {
                 for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
                     // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back_with(delivered).await;
@@ -381,17 +457,28 @@ impl DeliveryHandler {
         delivered: &mut Vec<u64>,
     ) -> Result<(), ClaimError> {
         let spec = resolved.spec();
+        if page.is_recovering && !claimer.recover().await? {
+            return Ok(());
+        }
         // Limit the time, so that a busy shard without matches does not starve the others.
         let started = Instant::now();
         while page.left() > 0
             && started.elapsed() < FILL_TIMEOUT
             && !claimer.is_spent()
+            && (!page.is_recovering || claimer.has_any())
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
             if claimer.last_response.revision < resolved.record.reset_revision {
                 // The shard has not applied the consumer's reset yet. After the reset, it would redeliver these
                 // messages even if they had been acknowledged.
                 return Err(ClaimError::NoConsumer);
+            }
+            // One token covers the page, so a reset must not lie between its messages.
+            let is_changed = |revision: u64| {
+                revision.max(resolved.record.revision) != claimer.claim_revision.max(resolved.record.revision)
+            };
+            if page.revision.is_some_and(is_changed) {
+                break;
             }
             // A suspected poison message is delivered in a response of its own.
             let isolate = claimer.last_response.isolate;
@@ -407,6 +494,7 @@ impl DeliveryHandler {
                 let bytes_left = page.bytes_left;
                 let first_omitted = page.add(claimer.access.place.index, taken, &spec)?;
                 if !page.deliveries.is_empty() {
+                    page.revision.get_or_insert(claimer.claim_revision);
                     page.claimed_at.get_or_insert(claimer.claimed_at.into());
                 }
                 claimer.sent(bytes_left.saturating_sub(page.bytes_left) as u64);

@@ -1,8 +1,8 @@
 //! Resume tokens, which tell a reconnecting client whether its unconfirmed acks are still valid.
 //!
-//! A token records the consumer, the copy of the stream, and each shard's latest writer epochs. If the next session
-//! opens in another copy, the epochs show up to which sequence both copies have the same messages. A token affects only
-//! the acks of the client that sends it, so it is not authenticated.
+//! A token records the consumer and its revision, the stream and its copy, and each shard's latest writer epochs. Every
+//! ack token contains one. If it is used in another copy, the epochs show up to which sequence both copies have the same
+//! messages. A token affects only the acks of the client that sends it, so it is not authenticated.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const EPOCHS_MAX: usize = 8;
 const EPOCHS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, PartialEq, Message)]
-struct Token {
+pub(in crate::consume) struct Token {
     #[prost(fixed64, tag = "1")]
     consumer: u64,
     #[prost(string, tag = "2")]
@@ -34,6 +34,69 @@ struct Token {
     /// By shard index. Empty if the stream has never failed over.
     #[prost(message, repeated, tag = "3")]
     shards: Vec<ShardEpochs>,
+    /// The consumer's revision. This field and the next are 0 in the tokens of earlier releases.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    /// A hash of the stream's ID. A restored stream has a new ID, but the same consumers.
+    #[prost(fixed64, tag = "5")]
+    stream: u64,
+}
+
+impl Token {
+    /// Returns a token without writer epochs.
+    pub fn of(handler: &DeliveryHandler, consumer: &ResolvedConsumer) -> Self {
+        Self {
+            consumer: consumer.record.id,
+            copy: copy_id(&handler.broker, &consumer.stream),
+            shards: Vec::new(),
+            revision: consumer.record.revision,
+            stream: xxhash_rust::xxh3::xxh3_64(consumer.stream.id.to_string().as_bytes()),
+        }
+    }
+
+    /// Returns the part of the token that concerns one shard.
+    pub fn for_shard(&self, shard: usize) -> Self {
+        let mut shards = Vec::new();
+        if let Some(own) = self.shards.get(shard) {
+            shards.resize(shard, ShardEpochs::default());
+            shards.push(own.clone());
+        }
+        Self {
+            copy: self.copy.clone(),
+            shards,
+            ..*self
+        }
+    }
+
+    pub fn is_same_copy(&self, other: &Self) -> bool {
+        self.copy == other.copy
+    }
+
+    /// Returns whether any sequence may denote another message by now, regardless of the writer epochs.
+    pub fn is_stream_replaced(&self, now: &Self) -> bool {
+        self.stream != 0 && self.stream != now.stream
+    }
+
+    /// Returns whether the consumer has been recreated or reset since the token was issued.
+    pub fn is_consumer_replaced(&self, now: &ResolvedConsumer) -> bool {
+        self.consumer != now.record.id || (1..now.record.reset_revision).contains(&self.revision)
+    }
+
+    pub fn epochs(&self, shard: usize) -> Epochs {
+        Epochs::of(
+            self.shards
+                .get(shard)
+                .map(|shard| shard.epochs.clone())
+                .unwrap_or_default(),
+        )
+    }
+}
+
+/// Tells a client that none of its earlier deliveries can be acknowledged.
+pub(in crate::consume) fn nothing_in_common(consumer: &ResolvedConsumer) -> v1::ConsumeFailover {
+    v1::ConsumeFailover {
+        common_below: vec![0; consumer.shards.len()],
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -42,7 +105,7 @@ struct ShardEpochs {
     epochs: Vec<EpochStart>,
 }
 
-fn decode(token: &Bytes) -> Result<Option<Token>, ServiceError> {
+pub(in crate::consume) fn decode(token: &Bytes) -> Result<Option<Token>, ServiceError> {
     if token.is_empty() {
         return Ok(None);
     }
@@ -77,8 +140,7 @@ pub(in crate::consume) async fn resolve_call(
     .await
 }
 
-/// Drops the acks of a unary request whose messages were lost in a failover. Returns the fields of the response that
-/// concern failovers.
+/// Drops the stale acks of a unary request. Returns the fields of the response that report them, and the next token.
 pub(in crate::consume) async fn prepare_call(
     handler: &DeliveryHandler,
     consumer: &ResolvedConsumer,
@@ -87,7 +149,11 @@ pub(in crate::consume) async fn prepare_call(
     let Some(previous) = &request.resume_token else {
         return v1::ConsumeResponse::default();
     };
-    let (resume_token, failover) = exchange(handler, consumer, previous).await;
+    let (resume_token, mut failover) = exchange(handler, consumer, previous).await;
+    let previous = decode(previous).ok().flatten();
+    if previous.is_some_and(|token| token.is_consumer_replaced(consumer)) {
+        failover = Some(nothing_in_common(consumer));
+    }
     if let Some(failover) = &failover {
         request.acks.retain_mut(|ack| {
             // An ack for an unknown shard is kept, so that the request is rejected.
@@ -108,6 +174,24 @@ pub(in crate::consume) async fn prepare_call(
 /// Looks up a consumer. A client that comes from another copy of the stream gets only the consumer that it used there.
 async fn find(
     handler: &DeliveryHandler,
+    (namespace, stream, name): (&str, &str, &str),
+    token: &Bytes,
+) -> Result<ResolvedConsumer, ServiceError> {
+    let found = find_namesake(handler, (namespace, stream, name), token).await?;
+    let is_other =
+        |token: Token| token.consumer != found.record.id && token.copy != copy_id(&handler.broker, &found.stream);
+    if decode(token)?.is_some_and(is_other) {
+        let message = format!(
+            "consumer {name:?} of stream {stream:?} in this cluster is not the consumer that the client used before"
+        );
+        return Err(ServiceError::new(reason::CONSUMER_NOT_FOUND, message));
+    }
+    Ok(found)
+}
+
+/// Looks up a consumer by name. A mirror that does not have the token's consumer redirects the client to the writer.
+pub(in crate::consume) async fn find_namesake(
+    handler: &DeliveryHandler,
     (namespace, stream_name, name): (&str, &str, &str),
     token: &Bytes,
 ) -> Result<ResolvedConsumer, ServiceError> {
@@ -126,11 +210,7 @@ async fn find(
     }
     // A mirror may not have received the consumer yet, or may have a consumer of its own with that name.
     handler.resolver.check_writes(&stream)?;
-    found?;
-    let message = format!(
-        "consumer {name:?} of stream {stream_name:?} in this cluster is not the consumer that the client used before"
-    );
-    Err(ServiceError::new(reason::CONSUMER_NOT_FOUND, message))
+    found
 }
 
 /// Returns the token of a new session. If the client's previous session used another copy of the stream, also returns
@@ -140,8 +220,9 @@ pub(super) async fn exchange(
     consumer: &ResolvedConsumer,
     previous: &Bytes,
 ) -> (Bytes, Option<v1::ConsumeFailover>) {
-    let copy = copy_id(&handler.broker, &consumer.stream);
-    let previous = decode(previous).ok().flatten().filter(|token| token.copy != copy);
+    let now = Token::of(handler, consumer);
+    let previous = decode(previous).ok().flatten();
+    let previous = previous.filter(|token| !token.is_same_copy(&now) || token.is_stream_replaced(&now));
     let epoch = consumer.stream.copy.as_ref().and_then(|copy| copy.epoch.as_ref());
     let mark = epoch.map_or(0, |epoch| epoch.mark);
     let histories = if mark == 0 && previous.is_none() {
@@ -150,9 +231,11 @@ pub(super) async fn exchange(
         join_all(consumer.shards.iter().map(|access| History::read(handler, access))).await
     };
     let failover = previous.map(|previous| {
+        if previous.is_stream_replaced(&now) {
+            return nothing_in_common(consumer);
+        }
         let common = histories.iter().enumerate().map(|(index, history)| {
-            let theirs = previous.shards.get(index).map(|shard| shard.epochs.clone());
-            let theirs = Epochs::of(theirs.unwrap_or_default());
+            let theirs = previous.epochs(index);
             history.as_ref().map_or(0, |history| history.common_below(&theirs))
         });
         v1::ConsumeFailover {
@@ -166,22 +249,21 @@ pub(super) async fn exchange(
         },
     });
     let token = Token {
-        consumer: consumer.record.id,
-        copy,
         shards: shards.collect(),
+        ..now
     };
     (token.encode_to_vec().into(), failover)
 }
 
 /// A shard's writer epochs, as known to a replica that may lag.
-struct History {
+pub(in crate::consume) struct History {
     epochs: Epochs,
     /// Read before `epochs`, which therefore cover every sequence below it.
     tail: Sequence,
 }
 
 impl History {
-    async fn read(handler: &DeliveryHandler, access: &ShardAccess) -> Option<Self> {
+    pub async fn read(handler: &DeliveryHandler, access: &ShardAccess) -> Option<Self> {
         let tail = access.positions().tail;
         let epochs = tokio::time::timeout(EPOCHS_TIMEOUT, handler.broker.mirroring().epochs_of(access)).await;
         let epochs = epochs.ok()?.ok()?;
@@ -199,7 +281,7 @@ impl History {
     }
 
     /// Returns the sequence below which a copy with the epochs `theirs` has the same messages.
-    fn common_below(&self, theirs: &Epochs) -> u64 {
+    pub fn common_below(&self, theirs: &Epochs) -> u64 {
         let unbounded = Sequence::new(u64::MAX);
         // If the replica has not applied the promotion yet, the shared epoch may end anywhere from its tail on.
         let may_lag = theirs.starts().iter().any(|epoch| epoch.mark == self.epochs.newest());

@@ -1,0 +1,220 @@
+//! Receives and acknowledges messages without a session, using ack tokens.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::failover::keeps;
+use crate::Client;
+use crate::config::GRPC_MESSAGE_BYTES_MAX;
+use crate::connection::{Channel, Idempotency};
+use crate::error::ClientError;
+use crate::message::StoredMessage;
+use crate::model::ack_token::{AckToken, SETTLE_ACKS_MAX};
+use crate::model::micros;
+use crate::wire::v1::delivery_service_client::DeliveryServiceClient;
+use crate::wire::v1::{self, AckKind, TokenAck};
+
+/// A message returned by [`Client::pull`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Pulled {
+    /// The message and its position.
+    pub message: StoredMessage,
+    /// The number of deliveries, including this one.
+    pub attempt: u32,
+    /// The consumer's backoff for this attempt, or zero if it has none.
+    pub retry_delay: Duration,
+    /// Identifies this delivery. Another process can use it to acknowledge the message.
+    pub ack_token: String,
+}
+
+impl Pulled {
+    fn new(delivery: v1::Delivery, ack_token: String) -> Self {
+        Self {
+            message: delivery.message.unwrap_or_default().into(),
+            attempt: delivery.attempt,
+            retry_delay: Duration::from_micros(delivery.retry_delay_us.unwrap_or(0)),
+            ack_token,
+        }
+    }
+
+    /// Returns the ack to pass to [`Client::settle`] once the message is processed.
+    pub fn to_ack(&self) -> TokenAck {
+        TokenAck::new(&self.ack_token, AckKind::Done)
+    }
+}
+
+impl TokenAck {
+    /// Creates an ack of any kind for [`Client::settle`].
+    #[must_use]
+    pub fn new(token: impl Into<String>, kind: AckKind) -> Self {
+        Self {
+            token: token.into(),
+            kind: kind.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Sets the delay before a returned message is redelivered.
+    #[must_use]
+    pub fn with_delay(mut self, delay: Duration) -> Self {
+        self.delay_us = micros(delay);
+        self
+    }
+
+    /// Converts the ack, given its decoded token.
+    #[doc(hidden)]
+    pub fn by_position(&self, token: &AckToken) -> v1::Ack {
+        v1::Ack {
+            shard: token.shard,
+            sequence: token.sequence,
+            attempt: token.attempt,
+            kind: self.kind,
+            delay_us: self.delay_us,
+            reason: self.reason.clone(),
+            ..v1::Ack::default()
+        }
+    }
+}
+
+fn deliveries(channel: Channel) -> DeliveryServiceClient<Channel> {
+    DeliveryServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+}
+
+/// Returns whether the server may have only the `Consume` call. A linked cluster denies methods that it does not know.
+fn may_be_older(error: &ClientError) -> bool {
+    error.code == tonic::Code::Unimplemented || error.reason == "REMOTE_DENIED"
+}
+
+impl Client {
+    /// Fetches between 1 and `max_messages` messages of a consumer, or none if there are none within `wait`. The limits
+    /// are 1,000 messages and 30 seconds. Acknowledge the messages with [`settle`](Self::settle).
+    ///
+    /// This suits programs that poll occasionally. A [`Consumer`](crate::Consumer) has higher throughput. If a response
+    /// is lost, the call is retried and receives the same messages. At a mirror it fails with `STREAM_IS_MIRROR`, and
+    /// [`ClientError::cluster`] names the writer.
+    pub async fn pull(
+        &self,
+        stream: &str,
+        name: &str,
+        max_messages: u32,
+        wait: Duration,
+    ) -> Result<Vec<Pulled>, ClientError> {
+        if max_messages == 0 {
+            return Ok(Vec::new());
+        }
+        let request = v1::PullRequest {
+            namespace: self.namespace(),
+            stream: stream.to_owned(),
+            consumer: name.to_owned(),
+            max_messages,
+            wait_us: micros(wait),
+            request_id: rand::random(),
+            ..v1::PullRequest::default()
+        };
+        let retries = AtomicU32::new(0);
+        let call = async |c| {
+            let mut call = tonic::Request::new(request.clone());
+            call.get_mut().retry = retries.fetch_add(1, Ordering::Relaxed);
+            call.set_timeout(self.connection.config.call_timeout + wait);
+            deliveries(c).pull(call).await
+        };
+        let response = self.connection.call(Idempotency::Safe, call).await;
+        if response.as_ref().is_err_and(may_be_older) {
+            return self.pull_by_consume(request).await;
+        }
+        let pulled = |one: v1::PulledMessage| Pulled::new(one.delivery.unwrap_or_default(), one.ack_token);
+        Ok(response?.messages.into_iter().map(pulled).collect())
+    }
+
+    async fn pull_by_consume(&self, pull: v1::PullRequest) -> Result<Vec<Pulled>, ClientError> {
+        let request = v1::ConsumeRequest {
+            namespace: pull.namespace.clone(),
+            stream: pull.stream.clone(),
+            consumer: pull.consumer.clone(),
+            max_messages: pull.max_messages,
+            wait_us: pull.wait_us,
+            resume_token: Some(Bytes::new()),
+            ..v1::ConsumeRequest::default()
+        };
+        let response = self.send_consume(request).await?;
+        let mut token = AckToken {
+            namespace: pull.namespace,
+            stream: pull.stream,
+            consumer: pull.consumer,
+            resume_token: response.resume_token,
+            ..AckToken::default()
+        };
+        let pulled = response.deliveries.into_iter().map(|delivery| {
+            if let Some(message) = &delivery.message {
+                (token.shard, token.sequence, token.attempt) = (message.shard, message.sequence, delivery.attempt);
+            }
+            Pulled::new(delivery, token.to_text())
+        });
+        Ok(pulled.collect())
+    }
+
+    /// Sends acks for messages from [`pull`](Self::pull), and waits until they are durable. After an error, some of
+    /// them may have been applied, and all can be sent again.
+    ///
+    /// Returns the indexes of the stale acks, which changed nothing. An ack is stale if the consumer or the stream was
+    /// reset or replaced after the delivery, or if a forced promotion lost the delivery.
+    pub async fn settle(&self, acks: &[TokenAck]) -> Result<Vec<usize>, ClientError> {
+        let tokens: Option<Vec<_>> = acks.iter().map(|ack| AckToken::parse(&ack.token)).collect();
+        let tokens = tokens.ok_or_else(|| ClientError::invalid("BAD_REQUEST", "an ack token is invalid"))?;
+        let (mut stale, mut start, mut is_older) = (Vec::new(), 0, false);
+        while let Some(first) = tokens.get(start) {
+            let count = tokens[start..]
+                .iter()
+                .take(SETTLE_ACKS_MAX)
+                .take_while(|token| {
+                    token.names() == first.names() && (!is_older || token.resume_token == first.resume_token)
+                })
+                .count();
+            let end = start + count;
+            let found = if is_older {
+                self.settle_by_consume(&acks[start..end], &tokens[start..end]).await
+            } else {
+                self.send_settle(&acks[start..end]).await
+            };
+            if !is_older && found.as_ref().is_err_and(may_be_older) {
+                is_older = true;
+                continue;
+            }
+            stale.extend(found?.into_iter().map(|index| start + index));
+            start = end;
+        }
+        Ok(stale)
+    }
+
+    async fn send_settle(&self, acks: &[TokenAck]) -> Result<Vec<usize>, ClientError> {
+        let request = v1::SettleRequest { acks: acks.to_vec() };
+        let call = async |c| deliveries(c).settle(self.request(request.clone())).await;
+        let response = self.connection.call(Idempotency::Safe, call).await?;
+        Ok(response.stale.into_iter().map(|index| index as usize).collect())
+    }
+
+    /// `tokens` must not be empty, and must have the same names and resume token.
+    async fn settle_by_consume(&self, acks: &[TokenAck], tokens: &[AckToken]) -> Result<Vec<usize>, ClientError> {
+        let first = tokens[0].clone();
+        let request = v1::ConsumeRequest {
+            namespace: first.namespace,
+            stream: first.stream,
+            consumer: first.consumer,
+            resume_token: Some(first.resume_token),
+            acks: acks
+                .iter()
+                .zip(tokens)
+                .map(|(ack, token)| ack.by_position(token))
+                .collect(),
+            ..v1::ConsumeRequest::default()
+        };
+        let Some(failover) = self.send_consume(request).await?.failover else {
+            return Ok(Vec::new());
+        };
+        let is_lost = |index: &usize| !keeps(&failover, (tokens[*index].shard, tokens[*index].sequence));
+        Ok((0..tokens.len()).filter(is_lost).collect())
+    }
+}
