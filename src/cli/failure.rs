@@ -121,12 +121,12 @@ impl Failure {
         }
         let mut err = io::stderr().lock();
         // If standard error is closed too, there is nowhere to report that.
-        let _ = writeln!(err, "error: {}", redact(&self.message));
+        let _ = writeln!(err, "error: {}", crate::output::printable_lines(&redact(&self.message)));
         if !self.outcome.is_empty() {
             let _ = writeln!(err, "  outcome: {}", self.outcome);
         }
         if let Some(hint) = &self.hint {
-            let _ = writeln!(err, "  next: {}", redact(hint));
+            let _ = writeln!(err, "  next: {}", crate::output::printable_lines(&redact(hint)));
         }
         ExitCode::from(self.code.unwrap_or(self.exit as u8))
     }

@@ -74,7 +74,7 @@ pub(crate) fn json_line(value: &impl Serialize) -> Result<(), Failure> {
 /// Prints a status message to standard error.
 pub(super) fn status(text: impl std::fmt::Display) {
     // If standard error is closed, there is nowhere to report that.
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = writeln!(io::stderr().lock(), "{}", printable_lines(&text.to_string()));
 }
 
 /// Prints a warning about a probable mistake.
@@ -95,7 +95,11 @@ pub(super) fn pairs(pairs: &[(&str, String)]) -> String {
 
 /// Wraps a line of text for the standard output at spaces, if that is a terminal. Continuation lines are indented.
 pub(super) fn wrapped(text: &str) -> String {
-    wrap(text, terminal_width().unwrap_or(usize::MAX).saturating_sub(4)).join("\n    ")
+    wrap(
+        &printable_lines(text),
+        terminal_width().unwrap_or(usize::MAX).saturating_sub(4),
+    )
+    .join("\n    ")
 }
 
 /// Quotes a text for a POSIX shell, if necessary.
@@ -171,6 +175,12 @@ pub(super) fn printable(bytes: &[u8], max: usize) -> String {
         }
     }
     shown
+}
+
+/// Escapes the control characters in a text of several lines, which may contain values that other users chose.
+pub(super) fn printable_lines(text: &str) -> String {
+    let lines = text.split('\n').map(|line| printable(line.as_bytes(), usize::MAX));
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

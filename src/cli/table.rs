@@ -8,6 +8,8 @@ use std::fmt;
 use std::io::{self, IsTerminal as _};
 use std::time::SystemTime;
 
+use super::output::printable_lines;
+
 /// Cells up to this width are never wrapped, because they hold single values such as `2 of 3` or `1.5 KiB`.
 const VALUE_WIDTH_MAX: usize = 16;
 /// Text is not wrapped into a column narrower than this.
@@ -80,7 +82,9 @@ impl Table {
     pub(super) fn add_row(&mut self, cells: impl IntoIterator<Item = impl Into<String>>) {
         let mut cells = cells.into_iter().map(Into::<String>::into);
         for column in &mut self.columns {
-            column.cells.push(cells.next().unwrap_or_default().replace('\n', " "));
+            column
+                .cells
+                .push(printable_lines(&cells.next().unwrap_or_default()).replace('\n', " "));
         }
         self.rows += 1;
     }
@@ -252,6 +256,7 @@ pub(super) fn pairs(pairs: &[(&str, String)], width: usize) -> String {
     let values = width.saturating_sub(names + GAP);
     let mut text = String::new();
     for (name, value) in pairs {
+        let value = printable_lines(value);
         let lines: Vec<_> = value.split('\n').flat_map(|line| wrap(line, values)).collect();
         let value = lines.join(&format!("\n{:names$}  ", ""));
         text.push_str(&format!("{name:names$}  {value}\n"));

@@ -24,6 +24,26 @@ async fn limits_that_delete_unacknowledged_messages_get_a_warning() {
 }
 
 #[tokio::test]
+async fn escape_sequences_in_settings_do_not_reach_the_terminal() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    for line in [
+        "stream create a --description \x1b[2J --metadata k=\x1b[2J",
+        "consumer create a c --description \x1b[2J",
+    ] {
+        assert!(!cli.stdout(line).contains('\x1b'), "{line:?}");
+    }
+    for line in ["stream info a", "consumer info a c"] {
+        let shown = cli.stdout(line);
+        assert!(shown.contains(r"\u{1b}[2J") && !shown.contains('\x1b'), "{shown:?}");
+    }
+    for line in ["stream create a", "consumer create a c"] {
+        let conflict = cli.run(&words(line));
+        assert!(!conflict.stderr.contains(&0x1b), "{conflict:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_source_that_delivers_nothing_gets_a_warning() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
