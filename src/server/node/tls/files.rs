@@ -180,9 +180,8 @@ impl Loaded {
         if let Some(refused) = self.peer_rejection(called) {
             return Some(refused);
         }
-        if self.own.validity.1 < SystemTime::now() {
-            let date = humantime::format_rfc3339_seconds(self.own.validity.1);
-            return Some(format!("tls.cert expired on {date}"));
+        if let Some(invalid) = self.own.validity_problem() {
+            return Some(invalid);
         }
         let address = called.clients.as_ref()?;
         let misnamed = self.own.name_mismatch(address)?;
@@ -196,7 +195,9 @@ impl Loaded {
 pub struct OwnCertificate {
     /// The leaf certificate, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
+    /// The period in which the leaf and all of its intermediates are valid.
     pub validity: (SystemTime, SystemTime),
+    leaf_validity: (SystemTime, SystemTime),
     /// Whether the certificate's extended key usage allows server authentication, and whether it allows client
     /// authentication.
     purposes: (bool, bool),
@@ -211,13 +212,47 @@ impl OwnCertificate {
             let seconds = u64::try_from(at.timestamp()).unwrap_or(0);
             SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
         };
+        let leaf_validity = (time(parsed.validity().not_before), time(parsed.validity().not_after));
+        let mut validity = leaf_validity;
+        for (_, issuer) in chain[1..]
+            .iter()
+            .filter_map(|der| x509_parser::parse_x509_certificate(der).ok())
+        {
+            // Clients use their own copy of a root certificate.
+            if issuer.subject() != issuer.issuer() {
+                validity.0 = validity.0.max(time(issuer.validity().not_before));
+                validity.1 = validity.1.min(time(issuer.validity().not_after));
+            }
+        }
         let usage = parsed.extended_key_usage().map_err(TlsError::MalformedKeyUsage)?;
         Ok(Self {
             chain: chain.to_vec(),
             is_ed25519: parsed.public_key().algorithm.algorithm == x509_parser::oid_registry::OID_SIG_ED25519,
-            validity: (time(parsed.validity().not_before), time(parsed.validity().not_after)),
+            validity,
+            leaf_validity,
             purposes: usage.map_or((true, true), |usage| (usage.value.server_auth, usage.value.client_auth)),
         })
+    }
+
+    /// Describes the problem if a certificate of the chain has expired or is not valid yet.
+    pub fn validity_problem(&self) -> Option<String> {
+        let (now, (from, until)) = (SystemTime::now(), self.validity);
+        let (problem, time, leaf_time) = if until < now {
+            ("expired on", until, self.leaf_validity.1)
+        } else if now < from {
+            ("is not valid before", from, self.leaf_validity.0)
+        } else {
+            return None;
+        };
+        let part = if time == leaf_time {
+            ""
+        } else {
+            " has an intermediate certificate that"
+        };
+        Some(format!(
+            "tls.cert{part} {problem} {}",
+            humantime::format_rfc3339_seconds(time)
+        ))
     }
 
     /// See [`Certificates::peer_incompatibility`](super::Certificates::peer_incompatibility).

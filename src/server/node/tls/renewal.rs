@@ -130,10 +130,11 @@ impl Renewal {
         let settled = self.before.as_ref() == Some(&seen);
         self.before = Some(seen.clone());
         self.tried &= settled;
-        if !requested && (!settled || self.tried) {
+        if !requested && !settled {
             return;
         }
-        self.tried = true;
+        // Rejected files are tried at every check, because a certificate can become valid. Only one failure is logged.
+        let is_retry = std::mem::replace(&mut self.tried, true) && !requested;
         match seen
             .map_err(TlsError::from)
             .and_then(|files| certificates.reload(files, &watched.called))
@@ -146,23 +147,26 @@ impl Renewal {
             }
             Err(error) => {
                 let reason = format!("{error}; the previous certificates stay in use");
-                tracing::error!("cannot reload the certificates: {}", (watched.named)(reason.clone()));
+                if !is_retry {
+                    tracing::error!("cannot reload the certificates: {}", (watched.named)(reason.clone()));
+                }
                 self.error = Some(reason);
             }
         }
     }
 
-    /// Warns when the node's certificate is about to expire. Returns an alarm message if it has expired.
+    /// Warns when the node's certificate is about to expire. Returns an alarm message if it is not valid now.
     fn expiry(&mut self, certificates: &Certificates, watched: &Watched) -> Option<String> {
         let (from, until) = certificates.validity();
         let since_epoch = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         metrics::gauge!(watched.expiry_metric).set(since_epoch.as_secs_f64());
         let (now, date) = (SystemTime::now(), humantime::format_rfc3339_seconds(until));
-        let Ok(left) = until.duration_since(now) else {
+        if let Some(problem) = certificates.current().own.validity_problem() {
             return Some(format!(
-                "tls.cert expired on {date}, so clients and nodes reject it. Renew it, and send the process SIGHUP"
+                "{problem}, so clients and nodes reject it. Renew it, and send the process SIGHUP"
             ));
-        };
+        }
+        let left = until.duration_since(now).unwrap_or_default();
         let lifetime = until.duration_since(from).unwrap_or_default();
         let is_due = self
             .warned

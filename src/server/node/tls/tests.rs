@@ -250,6 +250,41 @@ fn reload_keeps_certificate_if_peers_would_reject_it() {
     renew(&ours, fine).unwrap();
 }
 
+#[test]
+fn reload_checks_the_validity_of_the_whole_chain() {
+    let (root, dir) = (Authority::new("root"), tempfile::tempdir().unwrap());
+    let section = TlsSection {
+        peer_ca: None,
+        ..section(dir.path())
+    };
+    root.sign(dir.path(), fine);
+    let node = Certificates::load(&section).unwrap().unwrap();
+    let renew = |intermediate: fn(&mut CertificateParams), leaf: fn(&mut CertificateParams)| {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        intermediate(&mut params);
+        let issuer = Authority(CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &root.0).unwrap());
+        issuer.sign(dir.path(), leaf);
+        let path = dir.path().join("cert");
+        std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + &issuer.0.pem()).unwrap();
+        node.reload(Files::read(&section).unwrap(), &called())
+            .map_err(|error| error.to_string())
+    };
+    assert_eq!(
+        renew(expired, fine).unwrap_err(),
+        "tls.cert has an intermediate certificate that expired on 2021-02-03T00:00:00Z"
+    );
+    assert_eq!(
+        renew(fine, |leaf| leaf.not_before = rcgen::date_time_ymd(2200, 1, 1)).unwrap_err(),
+        "tls.cert is not valid before 2200-01-01T00:00:00Z"
+    );
+    renew(|issuer| issuer.not_after = rcgen::date_time_ymd(2200, 1, 1), fine).unwrap();
+    assert_eq!(
+        node.validity().1,
+        humantime::parse_rfc3339("2200-01-01T00:00:00Z").unwrap()
+    );
+}
+
 /// Follows the CA rotation in `docs/operate/security.md`. The nodes must be able to connect after every step.
 #[tokio::test]
 async fn ca_can_be_rotated_without_downtime() {
