@@ -74,6 +74,30 @@ fn assert_no_secrets(route: &Route, reply: &Reply) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn console_works_behind_an_authenticating_proxy() {
+    let (node, _, key) = closed_node().await;
+    let proxied = Web::of(&node).with("authorization", "Basic YTpi");
+    assert_eq!(proxied.get("/").await.header("location"), "/login");
+    assert_eq!(proxied.get("/login").await.status, 200);
+    let default_port = proxied
+        .with("host", "localhost:443")
+        .with("origin", "https://localhost");
+    let dropped_port = proxied
+        .with("host", "localhost")
+        .with("origin", "https://localhost:8443");
+    for web in [default_port, dropped_port.with("sec-fetch-site", "same-origin")] {
+        assert_eq!(log_in(&web, &key).await.get("/").await.status, 200);
+    }
+    let rejected = dropped_port.post("/logout", &[]).await;
+    assert_eq!(rejected.status, 403);
+    assert!(
+        rejected
+            .body
+            .contains(r#""https://localhost:8443" does not match the Host "localhost""#)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_route_enforces_the_callers_rights() {
     let (node, api, key) = closed_node().await;
     let anonymous = Web::of(&node);

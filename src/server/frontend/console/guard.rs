@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use super::{Audience, Settings, plain};
 use crate::base::Principal;
 use crate::model::access::KEY_PREFIX;
-use crate::service::ServiceError;
+use crate::service::{Credentials, ServiceError};
 
 /// The connection on which a request arrived.
 #[derive(Debug, Clone)]
@@ -47,7 +47,12 @@ pub(super) enum Rejection {
     #[error("this node does not serve the host {0:?}; to allow it, add it to the setting console.hosts")]
     ForeignHost(String),
     #[error("the request was sent by another web site")]
-    ForeignOrigin,
+    ForeignSite,
+    #[error(
+        "the Origin {origin:?} does not match the Host {host:?}: the request was sent by another web site, or a \
+         proxy changed one of these headers"
+    )]
+    ForeignOrigin { origin: String, host: String },
     #[error("a request that changes anything needs an Origin header that names this node")]
     NoOrigin,
     #[error("keys are not accepted over plain HTTP from other machines; use TLS, or set listen.insecure")]
@@ -67,7 +72,11 @@ impl IntoResponse for Rejection {
         let status = match self {
             Self::Grpc => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::NoHost => StatusCode::BAD_REQUEST,
-            Self::ForeignHost(_) | Self::ForeignOrigin | Self::NoOrigin | Self::InsecureKey => StatusCode::FORBIDDEN,
+            Self::ForeignHost(_)
+            | Self::ForeignSite
+            | Self::ForeignOrigin { .. }
+            | Self::NoOrigin
+            | Self::InsecureKey => StatusCode::FORBIDDEN,
             Self::NamelessCertificate => StatusCode::UNAUTHORIZED,
             Self::TooManyConnections(_) | Self::Busy(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::FormTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -107,11 +116,12 @@ pub(super) fn check(settings: &Settings, audience: Audience, head: &Parts) -> Re
     let authority = authority.filter(|authority| !authority.as_str().contains('@'));
     let authority = authority.ok_or(Rejection::NoHost)?;
     let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
-    let authorization = text(headers, header::AUTHORIZATION.as_str());
-    let has_key = authorization.is_some_and(|value| value.contains(KEY_PREFIX));
+    let authorization = Credentials::key_header(headers);
+    let has_key = authorization.is_some();
     // Scrapers use whatever name their service discovery returns. A wrong key is rejected in every access mode.
-    let bearer = authorization.and_then(|value| value.strip_prefix("Bearer "));
-    let is_scraper_with_key = audience == Audience::Scraper && bearer.is_some_and(|key| key.starts_with(KEY_PREFIX));
+    let bearer = authorization.and_then(|value| value.strip_prefix(b"Bearer "));
+    let is_scraper_with_key =
+        audience == Audience::Scraper && bearer.is_some_and(|key| key.starts_with(KEY_PREFIX.as_bytes()));
     if !is_scraper_with_key && !is_own_host(settings, &host, local) {
         return Err(Rejection::ForeignHost(host));
     }
@@ -137,7 +147,7 @@ fn check_origin(settings: &Settings, head: &Parts, authority: &Authority) -> Res
     let is_foreign_site = matches!(text(&head.headers, "sec-fetch-site"), Some("cross-site" | "same-site"));
     let is_link = head.method.is_safe() && text(&head.headers, "sec-fetch-mode") == Some("navigate");
     if is_foreign_site && !is_link {
-        return Err(Rejection::ForeignOrigin);
+        return Err(Rejection::ForeignSite);
     }
     let Some(origin) = text(&head.headers, "origin") else {
         if head.method.is_safe() {
@@ -145,10 +155,22 @@ fn check_origin(settings: &Settings, head: &Parts, authority: &Authority) -> Res
         }
         return Err(Rejection::NoOrigin);
     };
+    // Some proxies drop the port from `Host`. The browser's own verdict then excludes the other ports of the host.
+    let is_same_origin = text(&head.headers, "sec-fetch-site") == Some("same-origin");
+    let is_own = |origin: &str, default_port: u16| {
+        let port = |authority: &Authority| authority.port_u16().unwrap_or(default_port);
+        origin.parse::<Authority>().is_ok_and(|origin| {
+            origin.host().eq_ignore_ascii_case(authority.host())
+                && (port(&origin) == port(authority) || (authority.port().is_none() && is_same_origin))
+        })
+    };
     match origin.split_once("://") {
-        Some(("https", origin)) if authority == origin => Ok(true),
-        Some(("http", origin)) if authority == origin && !settings.has_tls => Ok(false),
-        Some(_) | None => Err(Rejection::ForeignOrigin),
+        Some(("https", origin)) if is_own(origin, 443) => Ok(true),
+        Some(("http", origin)) if is_own(origin, 80) && !settings.has_tls => Ok(false),
+        Some(_) | None => Err(Rejection::ForeignOrigin {
+            origin: origin.to_owned(),
+            host: authority.to_string(),
+        }),
     }
 }
 

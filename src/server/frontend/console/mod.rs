@@ -160,7 +160,7 @@ async fn respond(
     let token = cookie.find(&head.headers);
     let credentials = Credentials {
         principal: &channel.principal,
-        authorization: head.headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes),
+        authorization: Credentials::key_header(&head.headers),
         session: if is_public { None } else { token.as_deref() },
         peer: channel.peer,
     };
@@ -175,7 +175,7 @@ async fn respond(
     let context = match authenticated {
         Ok(context) => context,
         Err(error) => {
-            let can_log_in = wants_page && !is_public && !head.headers.contains_key(header::AUTHORIZATION);
+            let can_log_in = wants_page && !is_public && credentials.authorization.is_none();
             if can_log_in && error.reason.code == Code::Unauthenticated {
                 return Ok(session::redirect_to_login(&head, &cookie, token.is_some()));
             }

@@ -12,7 +12,7 @@ use super::credentials::Authorization;
 use super::failures::CredentialError;
 use super::rights::{key_hash, not_ready};
 use super::session_token::{SESSION_LIFETIME, SessionToken};
-use super::{Credentials, Denials, Gate, RequestContext};
+use super::{Credentials, Denials, Gate, Permission, RequestContext};
 use crate::base::{ForwardedCaller, Principal, reason};
 use crate::control::Control;
 use crate::control::view::AccessView;
@@ -80,6 +80,7 @@ impl Service {
         };
         let access = || gate.control.current_access().ok_or_else(not_ready);
         let authorization = credentials.authorization.map(Authorization::parse);
+        let is_foreign = authorization == Some(Authorization::Foreign);
         let identified = match (credentials.principal, authorization, credentials.session) {
             (Principal::Cluster { name, caller }, ..) => Ok(identify_forwarded(name, caller)),
             (_, Some(Authorization::Key(key)), _) => {
@@ -91,9 +92,6 @@ impl Service {
                 identify_key(&*access()?, &key)
             }
             (_, Some(Authorization::Malformed(error)), _) => Err(CredentialError::Malformed(error)),
-            (_, Some(Authorization::Foreign), None) if access()?.mode() == AccessMode::Closed => {
-                Err(CredentialError::NotAKey)
-            }
             (_, _, Some(token)) => identify_session(&*access()?, &gate.session_secret, token),
             (Principal::Certificate { subject, names }, ..) => match access() {
                 Ok(access) => identify_certificate(&access, std::iter::once(subject).chain(names), gate),
@@ -106,6 +104,13 @@ impl Service {
         let context = RequestContext::new(gate.clone(), user, identity, credentials.peer);
         if !context.is_anonymous() {
             context.rights_in(access()?).map_err(reject)?;
+        } else if is_foreign
+            && !context.is_remote()
+            && access()?.mode() == AccessMode::Closed
+            && !context.allows(Permission::Connect)
+        {
+            // The request would be denied anyway, but this error names the likely mistake.
+            return Err(reject(CredentialError::NotAKey));
         }
         Ok(context)
     }

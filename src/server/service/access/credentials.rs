@@ -23,14 +23,18 @@ pub struct Credentials<'a> {
 }
 
 impl<'a> Credentials<'a> {
+    /// Returns the `authorization` header that mentions an API key. Other values may belong to a proxy.
+    pub fn key_header(headers: &'a HeaderMap) -> Option<&'a [u8]> {
+        let mut values = headers.get_all(AUTHORIZATION).into_iter().map(HeaderValue::as_bytes);
+        values.find(|value| mentions_key(value))
+    }
+
     /// Reads the credentials of an HTTP request. The listener or the gateway stores the principal and the peer's
     /// address in the extensions.
     pub fn from_http(headers: &'a HeaderMap, extensions: &'a Extensions) -> Self {
-        // A proxy may add a value of its own, which must not hide the caller's key.
-        let values = || headers.get_all(AUTHORIZATION).into_iter().map(HeaderValue::as_bytes);
         Self {
             principal: extensions.get().unwrap_or(&Principal::Anonymous),
-            authorization: values().find(|value| mentions_key(value)).or_else(|| values().next()),
+            authorization: Self::key_header(headers).or_else(|| headers.get(AUTHORIZATION).map(HeaderValue::as_bytes)),
             session: None,
             peer: extensions.get::<PeerAddress>().map(|peer| peer.0),
         }
