@@ -67,9 +67,12 @@ impl ReportArgs {
     }
 }
 
-/// Returns whether a request needs the role `admin` or a grant on all streams.
+/// Returns whether a request needs the role `admin` or a grant on all streams that no subject prefix limits.
 fn is_privileged(denial: &Denial) -> bool {
-    denial.grant.as_ref().is_none_or(|grant| grant.stream == "*")
+    denial
+        .grant
+        .as_ref()
+        .is_none_or(|grant| grant.stream == "*" && grant.subjects.iter().any(|subject| subject.starts_with(['*', '>'])))
 }
 
 fn print_commands(denials: &[&Denial], prefix: &str) -> Result<(), Failure> {

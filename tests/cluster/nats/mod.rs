@@ -2,6 +2,7 @@
 
 mod consumers;
 mod core;
+mod grants;
 pub mod ledger;
 mod publishes;
 mod push;

@@ -46,12 +46,25 @@ impl Access {
         self.is_open.load(Relaxed)
     }
 
-    fn permission<'a>(&'a self, action: Action, stream: &'a str, subject: &'a str) -> Permission<'a> {
-        Permission::on(action, &self.namespace, stream, Subjects::One(subject))
+    /// See [`RequestContext::uncounted`].
+    pub fn uncounted(&self) -> Self {
+        Self {
+            namespace: self.namespace.clone(),
+            ..Self::new(self.context.uncounted())
+        }
+    }
+
+    pub fn may_receive(&self, stream: &str, subject: &str) -> bool {
+        self.context.require_delivery(&self.namespace, stream, subject).is_ok()
     }
 
     pub fn may_subscribe(&self, filter: &str) -> bool {
-        self.is_open() || is_inbox(filter) || self.context.require(self.permission(Action::Read, "*", filter)).is_ok()
+        self.is_open()
+            || is_inbox(filter)
+            || self
+                .context
+                .require(Permission::core(Action::Read, &self.namespace, filter))
+                .is_ok()
     }
 
     /// `stream` is the stream that stores the subject, if there is one.
@@ -64,9 +77,11 @@ impl Access {
             return true;
         }
         let subject = ReplyAddress::parse(subject).map_or(subject, |address| address.subject);
-        self.context
-            .require(self.permission(Action::Publish, stream.unwrap_or("*"), subject))
-            .is_ok()
+        let permission = match stream {
+            Some(stream) => Permission::on(Action::Publish, &self.namespace, stream, Subjects::One(subject)),
+            None => Permission::core(Action::Publish, &self.namespace, subject),
+        };
+        self.context.require(permission).is_ok()
     }
 
     /// Returns `true` if the client may have replies or deliveries sent to a subject.
@@ -81,11 +96,7 @@ impl Access {
         }
         // Anyone who can see a push consumer knows its inbox, so the subscription alone proves nothing.
         if !message.stream.is_empty() {
-            let allows = |action| {
-                self.context
-                    .allows(self.permission(action, message.stream, message.stored_subject))
-            };
-            return allows(Action::Consume) || allows(Action::Read);
+            return self.may_receive(message.stream, message.stored_subject);
         }
         if !message.reply.is_empty() {
             let [young, old] = &mut *self.replies.lock();

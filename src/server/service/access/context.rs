@@ -25,6 +25,7 @@ use crate::wire::v1::{AccessMode, Action};
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The means by which a caller was identified.
+#[derive(Clone)]
 pub(super) enum Identity {
     /// The node itself.
     System,
@@ -66,6 +67,7 @@ struct Inner {
     identity: Identity,
     peer: Option<IpAddr>,
     held: Mutex<Vec<Held>>,
+    counts_denials: bool,
 }
 
 /// The authenticated caller of one request or session. Clones share the held permissions.
@@ -89,6 +91,10 @@ fn is_reserved(permission: Permission<'_>) -> bool {
             action: Action::Publish,
             namespace: SYSTEM_NAMESPACE,
             ..
+        } | Permission::Core {
+            action: Action::Publish,
+            namespace: SYSTEM_NAMESPACE,
+            ..
         }
     )
 }
@@ -101,6 +107,7 @@ impl RequestContext {
             identity,
             peer,
             held: Mutex::default(),
+            counts_denials: true,
         }))
     }
 
@@ -112,6 +119,20 @@ impl RequestContext {
             identity: Identity::System,
             peer: None,
             held: Mutex::default(),
+            counts_denials: true,
+        }))
+    }
+
+    /// Returns a context with the same rights, whose denials are not counted. Use it for optional lookups that a closed
+    /// cluster skips, so that the access report does not suggest grants for them.
+    pub fn uncounted(&self) -> Self {
+        Self(Arc::new(Inner {
+            gate: self.0.gate.clone(),
+            user: self.0.user.clone(),
+            identity: self.0.identity.clone(),
+            peer: self.0.peer,
+            held: Mutex::default(),
+            counts_denials: false,
         }))
     }
 
@@ -306,7 +327,15 @@ impl RequestContext {
             gate.denials.record_failure(self.peer(), &error);
             return Err(error.into());
         }
-        gate.denials.record(self.user(), permission, is_enforced);
+        // Core NATS allows subjects that no grant can name. Only a grant for all subjects covers them.
+        let permission = if matches!(permission, Permission::Core { .. }) && !explain::is_well_formed(permission) {
+            permission.with_subjects(Subjects::All)
+        } else {
+            permission
+        };
+        if self.0.counts_denials {
+            gate.denials.record(self.user(), permission, is_enforced);
+        }
         if is_enforced {
             return Err(explain::denial(self, gate, rights, permission));
         }

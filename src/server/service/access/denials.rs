@@ -142,6 +142,21 @@ impl Denials {
         }
     }
 
+    /// Returns `true` if a row already covers a permission on literal subjects.
+    pub(super) fn lists(&self, user: &str, permission: Permission<'_>) -> bool {
+        let (scope, subjects) = permission.split();
+        let covers = |row: &Row| {
+            subjects
+                .filters()
+                .all(|subject| row.subjects.iter().any(|filter| filter.matches(subject)))
+        };
+        self.table
+            .lock()
+            .rows
+            .get(&(user.to_owned(), scope))
+            .is_some_and(covers)
+    }
+
     pub(super) fn record_failure(&self, peer: Option<IpAddr>, error: &CredentialError) {
         let is_logged = self.failures.lock().record(peer, error, self.clock.now_us());
         if is_logged {

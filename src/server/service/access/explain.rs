@@ -24,7 +24,8 @@ const SUBJECTS_LISTED_MAX: usize = 8;
 pub(super) fn is_well_formed(permission: Permission<'_>) -> bool {
     let is_exact = |pattern: Result<NamePattern, _>| pattern.is_ok_and(|pattern| pattern.is_exact());
     let has_valid_name = permission.stream_name().is_none_or(|(namespace, stream)| {
-        is_exact(NamePattern::parse_namespace(namespace)) && is_exact(NamePattern::parse(stream))
+        is_exact(NamePattern::parse_namespace(namespace))
+            && (matches!(permission, Permission::Core { .. }) || is_exact(NamePattern::parse(stream)))
     });
     let mut filters = permission.subjects().filters();
     has_valid_name && filters.all(|filter| Filter::parse(filter).is_ok() && !contains_key(filter))
@@ -135,6 +136,9 @@ fn describe(permission: Permission<'_>) -> String {
         Action::Unspecified | Action::Read | Action::Observe | Action::Manage | Action::Operate => action_name(action),
     };
     let filters: Vec<_> = permission.subjects().filters().collect();
+    if matches!(permission, Permission::Core { .. }) {
+        return format!("{verb} the core NATS subject {:?}", filters.join(","));
+    }
     let subjects = if filters.is_empty() || filters.contains(&">") {
         String::new()
     } else {

@@ -28,6 +28,12 @@ pub enum Permission<'a> {
         stream: &'a str,
         subjects: Subjects<'a>,
     },
+    /// The action on core NATS subjects. They belong to no stream, so the grant must have the stream pattern `*`.
+    Core {
+        action: Action,
+        namespace: &'a str,
+        subjects: Subjects<'a>,
+    },
     /// One of the actions on any subject of one stream. A denial suggests the first action.
     AnyAction {
         actions: &'static [Action],
@@ -79,6 +85,15 @@ impl<'a> Permission<'a> {
         }
     }
 
+    /// Requires the action on a core NATS subject or filter.
+    pub fn core(action: Action, namespace: &'a str, subject: &'a str) -> Self {
+        Self::Core {
+            action,
+            namespace: namespace_or_default(namespace),
+            subjects: Subjects::One(subject),
+        }
+    }
+
     /// Requires the action on at least one subject of the stream.
     pub fn stream(action: Action, namespace: &'a str, stream: &'a str) -> Self {
         Self::on(action, namespace, stream, Subjects::Any)
@@ -105,6 +120,11 @@ impl<'a> Permission<'a> {
             Self::Connect => (Scope::Connect, Subjects::Any),
             Self::Admin => (Scope::Admin, Subjects::Any),
             Self::Cluster(action) => (Scope::Cluster(action), Subjects::Any),
+            Self::Core {
+                action,
+                namespace,
+                subjects,
+            } => (Scope::Core(action, namespace.to_owned()), subjects),
             Self::Stream {
                 action,
                 namespace,
@@ -123,15 +143,16 @@ impl<'a> Permission<'a> {
     pub(super) fn action(self) -> Option<Action> {
         match self {
             Self::Connect | Self::Admin => None,
-            Self::Cluster(action) | Self::Stream { action, .. } => Some(action),
+            Self::Cluster(action) | Self::Stream { action, .. } | Self::Core { action, .. } => Some(action),
             Self::AnyAction { actions, .. } => actions.first().copied(),
         }
     }
 
-    /// Returns the namespace and the stream, if the permission concerns one stream.
+    /// Returns the namespace and the stream that a grant must apply to.
     pub(super) fn stream_name(self) -> Option<(&'a str, &'a str)> {
         match self {
             Self::Connect | Self::Admin | Self::Cluster(_) => None,
+            Self::Core { namespace, .. } => Some((namespace, "*")),
             Self::Stream { namespace, stream, .. } | Self::AnyAction { namespace, stream, .. } => {
                 Some((namespace, stream))
             }
@@ -140,14 +161,14 @@ impl<'a> Permission<'a> {
 
     pub(super) fn subjects(self) -> Subjects<'a> {
         match self {
-            Self::Stream { subjects, .. } => subjects,
+            Self::Stream { subjects, .. } | Self::Core { subjects, .. } => subjects,
             Self::Connect | Self::Admin | Self::Cluster(_) | Self::AnyAction { .. } => Subjects::Any,
         }
     }
 
     /// Returns the same permission for other subjects.
     pub(super) fn with_subjects(mut self, other: Subjects<'a>) -> Self {
-        if let Self::Stream { subjects, .. } = &mut self {
+        if let Self::Stream { subjects, .. } | Self::Core { subjects, .. } = &mut self {
             *subjects = other;
         }
         self
@@ -161,6 +182,7 @@ pub(super) enum Scope {
     Admin,
     Cluster(Action),
     Stream(Action, (String, String)),
+    Core(Action, String),
     AnyAction(&'static [Action], (String, String)),
 }
 
@@ -170,6 +192,11 @@ impl Scope {
             Scope::Connect => Permission::Connect,
             Scope::Admin => Permission::Admin,
             Scope::Cluster(action) => Permission::Cluster(*action),
+            Scope::Core(action, namespace) => Permission::Core {
+                action: *action,
+                namespace,
+                subjects,
+            },
             Scope::Stream(action, (namespace, stream)) => Permission::on(*action, namespace, stream, subjects),
             Scope::AnyAction(actions, (namespace, stream)) => Permission::any_of(actions, namespace, stream),
         }

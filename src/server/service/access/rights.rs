@@ -60,6 +60,11 @@ pub(super) fn satisfies(access: &AccessView, user: &UserView, permission: Permis
     match permission {
         Permission::Connect => true,
         Permission::Admin => false,
+        Permission::Core {
+            action,
+            namespace,
+            subjects,
+        } => satisfies(access, user, Permission::on(action, namespace, "*", subjects)),
         Permission::Cluster(action) => access
             .grants_of(user)
             .any(|grant| includes(grant, action) && grant.is_cluster_wide()),

@@ -82,6 +82,19 @@ impl RequestContext {
         self.require_subjects(self.consumer_permission(namespace, stream, filters))
     }
 
+    /// Requires `consume` or `read` for a message that a consumer sends to a NATS subscription.
+    pub fn require_delivery(&self, namespace: &str, stream: &str, subject: &str) -> Result<(), ServiceError> {
+        let on = |action| Permission::on(action, namespace, stream, Subjects::One(subject));
+        if self.is_granted(on(Action::Consume)) || self.is_granted(on(Action::Read)) {
+            return Ok(());
+        }
+        // A watch has already been counted as a read, and needs no second grant.
+        let is_read = self
+            .gate()
+            .is_some_and(|gate| gate.denials.lists(self.user(), on(Action::Read)));
+        self.require(on(if is_read { Action::Read } else { Action::Consume }))
+    }
+
     /// Returns `true` if no stream of the namespace is hidden from the caller.
     pub(crate) fn sees_all_streams(&self, namespace: &str) -> bool {
         // Only the pattern `*` matches the empty name.

@@ -147,7 +147,7 @@ async fn dead_letters(call: &Call, selected: &Selected) -> Result<Markup, Servic
     let page = match call
         .service()
         .dead_letters
-        .list_dead_letters(&call.context, request)
+        .list_dead_letters(&call.context.uncounted(), request)
         .await
     {
         Ok(page) => page,

@@ -161,7 +161,16 @@ impl Account<'_> {
         {
             None
         } else {
-            match self.stored_consumer(stream, &config.name).await {
+            let access = &self.access.uncounted();
+            let account = if is_ordered {
+                Account {
+                    nats: self.nats,
+                    access,
+                }
+            } else {
+                *self
+            };
+            match account.stored_consumer(stream, &config.name).await {
                 Err(error) if error.reason == reason::CONSUMER_NOT_FOUND => None,
                 found => Some(found?),
             }

@@ -144,17 +144,22 @@ impl Account<'_> {
             name,
             Subjects::All,
         ));
+        let access = &self.access.uncounted();
+        let optional = Account {
+            nats: self.nats,
+            access,
+        };
         if let [shard] = &stream.shards[..]
             && request.deleted_details
             && may_read
             && shard.bytes <= LISTED_BYTES_MAX
             && (messages + 1..=LISTED_SEQUENCES_MAX).contains(&shard.tail.saturating_sub(shard.floor))
         {
-            info["state"]["deleted"] = json!(self.deleted(name, shard.floor..shard.tail).await?);
+            info["state"]["deleted"] = json!(optional.deleted(name, shard.floor..shard.tail).await?);
         }
         if (1..=COUNTED_MESSAGES_MAX).contains(&messages)
             && may_read
-            && let Ok(Ok((_, count))) = timeout(COUNT_TIMEOUT, self.subjects(name, ">", usize::MAX)).await
+            && let Ok(Ok((_, count))) = timeout(COUNT_TIMEOUT, optional.subjects(name, ">", usize::MAX)).await
         {
             info["state"]["num_subjects"] = json!(count);
         }
@@ -244,7 +249,13 @@ impl Account<'_> {
         {
             return Err(unavailable());
         }
-        let consumers = timeout(LEADER_TIMEOUT, self.consumer_names(name))
+        // A list in a watched cluster includes the streams that a closed cluster would omit.
+        let access = &self.access.uncounted();
+        let optional = Account {
+            nats: self.nats,
+            access,
+        };
+        let consumers = timeout(LEADER_TIMEOUT, optional.consumer_names(name))
             .await
             .map_err(|_| unavailable())??;
         Ok(self.describe_stream(stream, consumers.len()))

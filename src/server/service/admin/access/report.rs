@@ -34,9 +34,11 @@ pub(super) fn merge(access: &AccessView, tables: Vec<pb::NodeDenials>) -> (Vec<v
     (rows, unlisted)
 }
 
-/// Returns whether a row needs the role `admin`, or a grant on all streams.
+/// Returns whether a row needs the role `admin`, or a grant on all streams that no subject prefix limits.
 fn is_privileged(row: &v1::Denial) -> bool {
-    row.grant.as_ref().is_none_or(|grant| grant.stream == "*")
+    row.grant
+        .as_ref()
+        .is_none_or(|grant| grant.stream == "*" && grant.subjects.iter().any(|subject| subject.starts_with(['*', '>'])))
 }
 
 /// Combines the rows for the same user, actions and stream.
@@ -110,7 +112,8 @@ fn command(access: &AccessView, row: &v1::Denial, created: &mut HashSet<String>)
 fn suggested_name(grant: Option<&v1::Grant>) -> String {
     let name = match grant {
         None => ROLE_ADMIN.to_owned(),
-        Some(grant) if grant.stream == "*" => "ops".to_owned(),
+        Some(grant) if grant.namespace == "*" => "ops".to_owned(),
+        Some(grant) if grant.stream == "*" => "nats-app".to_owned(),
         Some(grant) if grant.namespace == "default" => format!("{}-app", grant.stream),
         Some(grant) => format!("{}-{}-app", grant.namespace, grant.stream),
     };

@@ -1,0 +1,136 @@
+//! Grants mean the same over NATS as over gRPC.
+
+use std::collections::BTreeSet;
+
+use async_nats::jetstream::{self, consumer, kv, object_store};
+use async_nats::{Client, ConnectOptions, HeaderMap};
+use mainstem::wire::v1::{self, AccessMode};
+use mainstem_client::ApiKey;
+
+use super::{address, config, next, wait_for_route, with_listener};
+use crate::harness::access::{grant, user};
+use crate::harness::{Api, Cluster, Failure, Node, Options, TIMEOUT};
+
+const DENIED: &str = "PERMISSION_DENIED";
+
+/// One user's clients for both protocols.
+struct User {
+    api: Api,
+    nats: Client,
+    js: jetstream::Context,
+}
+
+impl User {
+    async fn connect(node: &Node, key: &ApiKey) -> Self {
+        let options = ConnectOptions::with_token(key.expose().to_owned())
+            .request_timeout(Some(TIMEOUT))
+            .connection_timeout(TIMEOUT);
+        let nats = options.connect(address(&node.ports_file()).unwrap()).await.unwrap();
+        Self {
+            api: node.api().await.with_key(key),
+            js: jetstream::ContextBuilder::new().timeout(TIMEOUT).build(nats.clone()),
+            nats,
+        }
+    }
+
+    async fn create(node: &Node, name: &str, grants: &[&str]) -> Self {
+        Self::connect(node, &node.api().await.create_user(user(name, grants)).await).await
+    }
+
+    /// Sends a JetStream request. Returns the status description or else the body of the response.
+    async fn call(&self, call: &str, body: &str) -> String {
+        let response = self
+            .nats
+            .request(format!("$JS.API.{call}"), body.to_owned().into())
+            .await
+            .unwrap();
+        response
+            .description
+            .unwrap_or_else(|| String::from_utf8_lossy(&response.payload).into_owned())
+    }
+
+    /// Subscribes, and waits until the node has the subscription.
+    async fn subscribe(&self, filter: &'static str) -> async_nats::Subscriber {
+        let subscriber = self.nats.subscribe(filter).await.unwrap();
+        self.call("INFO", "").await;
+        subscriber
+    }
+
+    async fn store(&self, subject: &'static str) {
+        self.js.publish(subject, "stored".into()).await.unwrap().await.unwrap();
+    }
+
+    async fn report(&self) -> Vec<v1::Denial> {
+        let report = self.api.access().get_access_report(v1::GetAccessReportRequest {}).await;
+        report.unwrap().into_inner().denials
+    }
+}
+
+/// Starts a cluster with the stream `a`, and connects an administrator.
+async fn start(nodes: usize, mode: AccessMode) -> (Cluster, User) {
+    let mut cluster = Cluster::start(nodes, with_listener(Options::plain())).await;
+    let key = cluster.secure(mode).await;
+    let admin = User::connect(&cluster[0], &key).await;
+    admin.js.create_stream(config("a", 1)).await.unwrap();
+    (cluster, admin)
+}
+
+fn reason<T>(result: Result<T, impl Into<Failure>>) -> String {
+    result.map_or_else(|failure| failure.into().reason, |_| "OK".to_owned())
+}
+
+fn push_config(subject: &str) -> consumer::push::Config {
+    consumer::push::Config {
+        durable_name: Some("push".into()),
+        deliver_subject: subject.into(),
+        ack_policy: consumer::AckPolicy::None,
+        ..Default::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn report_lists_exactly_the_grants_that_nats_clients_need() {
+    let (cluster, admin) = start(1, AccessMode::Watched).await;
+    admin
+        .js
+        .create_consumer_on_stream(push_config("_INBOX.push"), "a")
+        .await
+        .unwrap();
+    let publisher = User::create(&cluster[0], "publisher", &["publish a"]).await;
+    let reader = User::create(&cluster[0], "reader", &["read a"]).await;
+    let worker = User::create(&cluster[0], "worker", &[]).await;
+    admin.js.create_stream(config("hidden", 1)).await.unwrap();
+    let (mut news, mut jobs) = (worker.subscribe("news.*").await, worker.subscribe("_INBOX.push").await);
+    let mut workload = async || {
+        publisher.nats.publish("news.eu", "".into()).await.unwrap();
+        next(&mut news).await;
+        publisher.store("a.1").await;
+        next(&mut jobs).await;
+        publisher.js.get_stream("a").await.unwrap();
+        let ordered = consumer::push::OrderedConfig {
+            deliver_subject: reader.nats.new_inbox(),
+            ..Default::default()
+        };
+        let ordered = reader.js.create_consumer_on_stream(ordered, "a").await.unwrap();
+        next(&mut ordered.messages().await.unwrap()).await.unwrap();
+    };
+    workload().await;
+    let rows = admin.report().await;
+    assert_eq!(
+        rows.iter().map(|row| row.command.as_str()).collect::<BTreeSet<_>>(),
+        BTreeSet::from([
+            "mainstem grant publisher publish '*' --subject news.eu",
+            "mainstem grant worker consume a --subject a.1",
+            "mainstem grant worker read '*' --subject 'news.*'",
+        ])
+    );
+    for row in rows {
+        admin
+            .api
+            .update_user(&row.user, |change| change.add_grants.extend(row.grant))
+            .await;
+    }
+    admin.api.set_mode(AccessMode::Closed).await;
+    workload().await;
+    assert_eq!(admin.report().await, []);
+}
