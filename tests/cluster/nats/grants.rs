@@ -134,3 +134,15 @@ async fn report_lists_exactly_the_grants_that_nats_clients_need() {
     workload().await;
     assert_eq!(admin.report().await, []);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_are_authorized_and_bounded_before_they_are_parsed() {
+    let (cluster, admin) = start(1, AccessMode::Closed).await;
+    let nobody = User::create(&cluster[0], "nobody", &[]).await;
+    for call in ["CONSUMER.MSG.NEXT.a.c", "STREAM.CREATE.a", "STREAM.UPDATE.a"] {
+        let denied = nobody.call(call, "{").await;
+        assert!(denied.contains("mainstem grant nobody"), "{denied}");
+        let large = admin.call(call, &" ".repeat(100_000)).await;
+        assert!(large.contains("larger than 65536 bytes"), "{large}");
+    }
+}

@@ -10,7 +10,7 @@ use crate::wire::v1::{AccessMode, Action};
 impl RequestContext {
     /// Returns the permission to require before a consumer is looked up. The handler must then require `consume` on
     /// the consumer's filters. A watched cluster counts only that second check, so that it reports the narrower grant.
-    pub(crate) fn consumer_lookup<'a>(&self, namespace: &'a str, stream: &'a str) -> Permission<'a> {
+    pub fn consumer_lookup<'a>(&self, namespace: &'a str, stream: &'a str) -> Permission<'a> {
         if self.mode() == AccessMode::Watched {
             Permission::Connect
         } else {

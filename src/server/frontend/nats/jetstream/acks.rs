@@ -224,6 +224,15 @@ impl Acks {
                     .for_each(|reply| caller.no_responders(reply, "$JS.ACK"));
                 continue;
             };
+            let (context, namespace) = (&caller.client.access.context, &caller.client.access.namespace);
+            let Address { stream, consumer, .. } = &address;
+            if !self.tasks.contains_key(&prefix) && context.require(context.consumer_lookup(namespace, stream)).is_err()
+            {
+                caller
+                    .client
+                    .send_error(Rejection::PublishDenied(format!("$JS.ACK.{stream}.{consumer}")));
+                continue;
+            }
             if self.tasks.len() >= CONSUMERS_MAX {
                 self.tasks.clear();
             }

@@ -14,10 +14,23 @@ use crate::nats::access::Access;
 use crate::nats::headers::HeaderBlock;
 use crate::service::{RequestContext, Service, ServiceError, StreamView};
 
+/// Maximum size of a request. Parsed JSON can need many times its size in memory.
+pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
+
+pub(super) fn check_size(body: &[u8]) -> ApiResult<()> {
+    if body.len() > BODY_BYTES_MAX {
+        return Err(ApiError::bad_request(format!(
+            "the request is larger than {BODY_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
+}
+
 pub(super) struct Request {
     /// The subject after `$JS.API.`.
     pub call: String,
     pub reply: String,
+    /// Truncated to one byte more than [`BODY_BYTES_MAX`].
     pub body: Vec<u8>,
 }
 
@@ -110,6 +123,9 @@ impl Account<'_> {
 
     /// Returns the type of the response, and its content.
     async fn call(&self, tokens: &[&str], body: &[u8]) -> (&'static str, ApiResult) {
+        if let Err(error) = check_size(body) {
+            return ("system", Err(error));
+        }
         match *tokens {
             ["INFO"] => ("account_info", Ok(self.account_info().await)),
             ["STREAM", "CREATE", stream] => ("stream_create", self.create_stream(stream, body).await),

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::api::Account;
+use super::api::{Account, check_size};
 use super::error::{ApiError, ApiResult};
 use super::json::{Unknown, format_time, parse, parse_time, reject_unknown};
 use crate::nats::headers::HeaderBlock;
@@ -80,6 +80,7 @@ impl Account<'_> {
     /// Handles `DIRECT.GET`. `subject` is the rest of the request's subject, which may be empty.
     pub(super) async fn direct_get(&self, stream: &str, subject: &str, reply: &str, body: &[u8]) {
         let find = async {
+            check_size(body)?;
             let mut request: GetRequest = parse(body)?;
             if !subject.is_empty() {
                 request.last_by_subj = Some(subject.to_owned());

@@ -129,7 +129,7 @@ impl Session {
             self.request = Some(Request {
                 call: call.to_owned(),
                 reply: message.reply.to_owned(),
-                body: message.payload.to_vec(),
+                body: message.payload[..message.payload.len().min(api::BODY_BYTES_MAX + 1)].to_vec(),
             });
         } else if !subject.starts_with("FC.") || !message.payload.is_empty() {
             return false;

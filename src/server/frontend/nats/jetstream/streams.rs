@@ -72,7 +72,18 @@ fn parse_config(name: &str, body: &[u8]) -> ApiResult<StreamConfig> {
 }
 
 impl Account<'_> {
+    /// Denies a change before its body is parsed. In a watched cluster, the service counts the request later.
+    fn admit_change(&self, name: &str) -> Result<(), ServiceError> {
+        let permission = Permission::stream(v1::Action::Manage, &self.access.namespace, name);
+        if self.context().allows(permission) {
+            Ok(())
+        } else {
+            self.context().require(permission)
+        }
+    }
+
     pub(super) async fn create_stream(&self, name: &str, body: &[u8]) -> ApiResult {
+        self.admit_change(name)?;
         let base = v1::StreamSpec {
             namespace: self.namespace(),
             ..v1::StreamSpec::default()
@@ -89,6 +100,7 @@ impl Account<'_> {
     }
 
     pub(super) async fn update_stream(&self, name: &str, body: &[u8]) -> ApiResult {
+        self.admit_change(name)?;
         let config = parse_config(name, body)?;
         self.service().catch_up().await?;
         let current = self.stream(name).await?;

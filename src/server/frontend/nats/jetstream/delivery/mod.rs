@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pull::Pull;
 use self::task::Task;
-use super::api::Account;
+use super::api::{Account, check_size};
 use super::consumer_config::ConsumerConfig;
 use super::error::{ApiError, ApiResult};
 use crate::nats::Nats;
@@ -168,6 +168,15 @@ impl Account<'_> {
     /// Handles `CONSUMER.MSG.NEXT`.
     pub(super) fn pull(&self, stream: &str, name: &str, reply: &str, body: &[u8]) {
         let reject = |status: &str| self.respond(reply, HeaderBlock::status(status), &[]);
+        let (context, ordered) = (self.context(), self.ordered(stream, name));
+        if ordered.is_none()
+            && let Err(error) = context.require(context.consumer_lookup(&self.access.namespace, stream))
+        {
+            return reject(&format!("400 {}", error.message));
+        }
+        if let Err(error) = check_size(body) {
+            return reject(&format!("400 {error}"));
+        }
         let pull = match Pull::parse(reply.to_owned(), body) {
             Ok(_) if reply.is_empty() => return,
             Ok(pull) => pull,
@@ -178,7 +187,6 @@ impl Account<'_> {
             name,
             Owner::Credential(self.context().credential_id().to_owned()),
         );
-        let ordered = self.ordered(stream, name);
         // A task unregisters under the same lock, so it cannot miss the request.
         let mut handles = self.nats.deliveries.0.lock();
         let handle = match ordered.or_else(|| running(&handles, &key)) {

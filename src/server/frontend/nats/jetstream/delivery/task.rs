@@ -178,6 +178,9 @@ impl Task {
         self.last_active
             + if is_ordered {
                 Duration::from_nanos(self.config.inactive_threshold)
+            } else if self.key.owner != Owner::Push && self.source.is_none() && self.pulls.is_empty() {
+                // The lookup has failed, so the task has nothing worth keeping.
+                Duration::ZERO
             } else {
                 IDLE_TIMEOUT
             }
