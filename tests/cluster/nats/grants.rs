@@ -146,3 +146,83 @@ async fn requests_are_authorized_and_bounded_before_they_are_parsed() {
         assert!(large.contains("larger than 65536 bytes"), "{large}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publisher_can_erase_one_subject_but_not_the_stream() {
+    let (cluster, admin) = start(1, AccessMode::Closed).await;
+    admin
+        .js
+        .create_key_value(kv::Config {
+            bucket: "b".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    admin
+        .js
+        .create_object_store(object_store::Config {
+            bucket: "f".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    let app = User::create(&cluster[0], "app", &["read,publish *"]).await;
+    let over_nats = async |scope: &str| {
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Rollup", scope);
+        app.js
+            .publish_with_headers("$KV.b.k", headers, "".into())
+            .await
+            .unwrap()
+            .await
+            .is_ok()
+    };
+    let over_grpc = async || {
+        let headers = vec![v1::Header {
+            name: "Mainstem-Rollup".into(),
+            value: "all".into(),
+        }];
+        reason(
+            app.api
+                .publish(
+                    "KV_b",
+                    vec![v1::Message {
+                        subject: "$KV.b.k".into(),
+                        headers,
+                        ..Default::default()
+                    }],
+                )
+                .await,
+        )
+    };
+    assert!(over_nats("sub").await && !over_nats("all").await);
+    assert_eq!(over_grpc().await, DENIED);
+    for (stream, filter, expected) in [
+        ("KV_b", "$KV.b.k", "success"),
+        ("KV_b", "$KV.b.*", "grant app manage KV_b --subject '$KV.b.*'`"),
+        ("KV_b", "", "grant app manage KV_b`"),
+        ("a", "a.1", "grant app manage a --subject a.1`"),
+    ] {
+        let response = app
+            .call(
+                &format!("STREAM.PURGE.{stream}"),
+                &format!(r#"{{"filter":"{filter}"}}"#),
+            )
+            .await;
+        assert!(response.contains(expected), "{response}");
+    }
+    admin
+        .api
+        .update_user("app", |change| change.add_grants = vec![grant("manage KV_b")])
+        .await;
+    assert!(over_nats("all").await);
+    assert_eq!(over_grpc().await, "OK");
+
+    let objects = app.js.get_object_store("f").await.unwrap();
+    for content in ["old", "new"] {
+        objects.put("o", &mut content.as_bytes()).await.unwrap();
+    }
+    objects.delete("o").await.unwrap();
+    assert_eq!(admin.api.stream("OBJ_f").await.unwrap().shards[0].messages, 1);
+    assert!(app.js.delete_object_store("f").await.is_err());
+}

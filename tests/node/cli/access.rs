@@ -243,11 +243,7 @@ async fn existing_commands_need_only_their_own_grant() {
     let app = anna.user("app");
     app.reports(7, "mainstem kv put flags other 1", "PERMISSION_DENIED");
     app.reports(7, "mainstem kv watch flags", "key filter");
-    app.reports(
-        7,
-        "mainstem kv purge flags shop.a",
-        "the key was deleted, but not its history",
-    );
+    app.ok("mainstem kv purge flags shop.a");
     app.reports(7, "mainstem lock weekly -- true", "PERMISSION_DENIED");
     app.reports(3, "mainstem pub orders.eu hello", "sees only the streams");
     anna.user("read")

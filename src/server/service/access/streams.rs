@@ -4,7 +4,7 @@ use super::rights::{granted_filters, intersection};
 use super::{Permission, RequestContext, Subjects, explain};
 use crate::ServiceError;
 use crate::control::view::StreamView;
-use crate::model::subject::Filter;
+use crate::model::subject::{Filter, validate_subject};
 use crate::wire::v1::{AccessMode, Action};
 
 impl RequestContext {
@@ -40,6 +40,44 @@ impl RequestContext {
         } else {
             self.require_subjects(whole.with_subjects(Subjects::Filters(filters)))
         }
+    }
+
+    /// Returns the permission to require before the stream of a purge is looked up. The handler must then call
+    /// [`require_purge`](Self::require_purge).
+    pub(crate) fn purge_lookup<'a>(&self, namespace: &'a str, stream: &'a str, filter: &'a str) -> Permission<'a> {
+        let manage = Permission::stream(Action::Manage, namespace, stream);
+        let on_filter = |action| Permission::on(action, namespace, stream, Subjects::One(filter));
+        if filter.is_empty() || self.is_granted(manage) {
+            manage
+        } else if self.allows(on_filter(Action::Publish)) {
+            Permission::Connect
+        } else {
+            on_filter(Action::Manage)
+        }
+    }
+
+    /// Checks a purge. If a rollup could delete the same messages, the purge needs no more than that rollup.
+    pub(crate) fn require_purge(&self, stream: &StreamView, filters: &[String]) -> Result<(), ServiceError> {
+        let spec = &stream.spec;
+        let on = |action, filters| Permission::on(action, &spec.namespace, &spec.name, Subjects::Filters(filters));
+        let [filter] = filters else {
+            return self.require_manage(stream, filters);
+        };
+        if self.is_granted(on(Action::Manage, &spec.subjects[..])) || self.is_granted(on(Action::Manage, filters)) {
+            return Ok(());
+        }
+        let is_like_rollup = spec.allow_rollup
+            && stream.transform.is_none()
+            && validate_subject(filter).is_ok()
+            && stream.subjects.matches(filter);
+        self.require(on(
+            if is_like_rollup {
+                Action::Publish
+            } else {
+                Action::Manage
+            },
+            filters,
+        ))
     }
 
     /// Requires `consume` or `manage` for a consumer with these filters.

@@ -235,7 +235,7 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::PurgeStreamRequest,
     ) -> Result<v1::PurgeStreamResponse, ServiceError> {
-        let permission = Permission::stream(Action::Manage, &request.namespace, &request.name);
+        let permission = context.purge_lookup(&request.namespace, &request.name, &request.filter);
         self.admission.ensure_accepting_changes(context, permission)?;
         if request.namespace == SYSTEM_NAMESPACE {
             return Err(ServiceError::protected());
@@ -308,7 +308,7 @@ impl StreamHandler {
             } else {
                 &[]
             };
-            context.require_manage(&stream, filters)?;
+            context.require_purge(&stream, filters)?;
             self.resolver.check_writes(&stream)?;
             let shards = broker.shards_of(&stream, &request.shards)?;
             let barriers = shards

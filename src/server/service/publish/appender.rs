@@ -129,7 +129,7 @@ impl<R: Receipt> Appender<R> {
         rights: &PublishRights,
         append: &Append<R>,
     ) -> Result<u32, ServiceError> {
-        if rights.is_restricted() {
+        if rights.must_check(&append.message) {
             rights.check_expectation(context, stream, append.expect.as_deref())?;
             for mut part in split(stream, [&append.message].into_iter())? {
                 let (place, batch) = (

@@ -8,6 +8,7 @@ use crate::broker::publish::restriction::{PrefixFilter, Restriction};
 use crate::broker::publish::validate::{BatchFault, validate_batch};
 use crate::control::view::StreamView;
 use crate::model::Revision;
+use crate::model::rollup::ROLLUP;
 use crate::wire::v1::Action;
 use crate::wire::{internal as pb, v1};
 use crate::{Permission, RequestContext, ServiceError, Subjects};
@@ -16,8 +17,10 @@ use crate::{Permission, RequestContext, ServiceError, Subjects};
 pub(super) struct PublishRights {
     /// The revisions of the access state and of the stream from which `allowed` was computed.
     revisions: (u64, Revision),
-    /// `None` if the caller may publish to all subjects of the stream.
+    /// `None` if messages need no check.
     allowed: Option<Vec<PrefixFilter>>,
+    /// The caller may publish to all subjects of the stream, so at most rollups need a check.
+    has_all_subjects: bool,
 }
 
 fn permission<'a>(action: Action, stream: &'a StreamView, subjects: Subjects<'a>) -> Permission<'a> {
@@ -28,14 +31,28 @@ impl PublishRights {
     pub fn compile(context: &RequestContext, stream: &StreamView) -> Result<Self, ServiceError> {
         // Read the revision first, so that a concurrent change causes another compilation.
         let revisions = (context.access_revision(), stream.revision);
-        let allowed = context.publishable_subjects(stream)?;
+        let mut allowed = context.publishable_subjects(stream)?;
+        let has_all_subjects = allowed.is_none();
+        let manage = permission(Action::Manage, stream, Subjects::Filters(&stream.spec.subjects));
+        if has_all_subjects
+            && stream.spec.allow_rollup
+            && context.mode() != v1::AccessMode::Open
+            && !context.is_granted(manage)
+        {
+            allowed = Some(stream.subjects.filters().to_vec());
+        }
         let allowed = allowed.map(|filters| filters.into_iter().map(PrefixFilter::from).collect());
-        Ok(Self { revisions, allowed })
+        Ok(Self {
+            revisions,
+            allowed,
+            has_all_subjects,
+        })
     }
 
-    /// Returns `true` if the caller may publish to only some of the stream's subjects.
-    pub fn is_restricted(&self) -> bool {
-        self.allowed.is_some()
+    /// Returns `true` if the caller's grants might not allow the message.
+    pub fn must_check(&self, message: &v1::Message) -> bool {
+        let is_rollup = |header: &v1::Header| header.name.eq_ignore_ascii_case(ROLLUP);
+        self.allowed.is_some() && (!self.has_all_subjects || message.headers.iter().any(is_rollup))
     }
 
     /// Compiles the rights again if the grants or the stream have changed.
@@ -57,7 +74,13 @@ impl PublishRights {
     ) -> Result<Option<pb::Instructions>, BatchFault> {
         let decide = |subject: Option<&str>| {
             let subjects = subject.map_or(Subjects::Filters(&stream.spec.subjects), Subjects::One);
-            let decision = context.require(permission(Action::Publish, stream, subjects));
+            // A message that affects every subject purges the stream.
+            let action = if subject.is_some() {
+                Action::Publish
+            } else {
+                Action::Manage
+            };
+            let decision = context.require(permission(action, stream, subjects));
             decision.map_err(|error| PublishError::Denied {
                 reason: Box::new(error.reason),
                 message: error.message,
@@ -78,7 +101,7 @@ impl PublishRights {
         stream: &StreamView,
         expect: Option<&v1::Expectation>,
     ) -> Result<(), ServiceError> {
-        let (Some(allowed), Some(expect)) = (&self.allowed, expect) else {
+        let (Some(allowed), Some(expect), false) = (&self.allowed, expect, self.has_all_subjects) else {
             return Ok(());
         };
         for expected in expect.subject.iter().chain(&expect.subjects) {
