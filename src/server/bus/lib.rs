@@ -38,11 +38,28 @@ pub struct Message<'a> {
     pub subject: &'a str,
     /// Empty if no reply is expected.
     pub reply: &'a str,
-    /// For a message that a consumer delivers, its stream and its subject in that stream. Otherwise both are empty.
+    /// For a message that a consumer delivers, its stream and its subject in that stream. Otherwise both are empty,
+    /// except in a [private response](Self::response_for).
     pub stream: &'a str,
     pub stored_subject: &'a str,
     pub headers: &'a [u8],
     pub payload: &'a [u8],
+}
+
+impl<'a> Message<'a> {
+    /// Starts a response that is private to a user. The name travels in `stored_subject`, which older releases ignore
+    /// in a message without a stream.
+    pub fn response_for(user: &'a str) -> Self {
+        Self {
+            stored_subject: user,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the user to whom a response is private.
+    pub fn requester(&self) -> Option<&'a str> {
+        (self.stream.is_empty() && !self.stored_subject.is_empty()).then_some(self.stored_subject)
+    }
 }
 
 /// Receives the messages of one subscription.

@@ -54,7 +54,8 @@ use crate::control::operations::Operations;
 use crate::control::upgrade::Upgrades;
 
 pub use self::access::{
-    AuthenticationFailure, Credentials, DenialCounts, Denials, Permission, RequestContext, SESSION_LIFETIME, Subjects,
+    AuthenticationFailure, Credentials, DenialCounts, Denials, NATS_CONFIG_KEY, Permission, RequestContext,
+    SESSION_LIFETIME, Subjects, is_inbox,
 };
 pub use self::admin::access::AccessHandler;
 pub use self::admin::backup::BackupHandler;

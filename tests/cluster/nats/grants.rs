@@ -226,3 +226,48 @@ async fn publisher_can_erase_one_subject_but_not_the_stream() {
     assert_eq!(admin.api.stream("OBJ_f").await.unwrap().shards[0].messages, 1);
     assert!(app.js.delete_object_store("f").await.is_err());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deliver_subject_in_metadata_needs_its_grant() {
+    let (_cluster, admin) = start(1, AccessMode::Closed).await;
+    let owner = admin.api.as_new_user("owner", &["manage a", "publish * own.*"]).await;
+    let spec = |subject: &str| v1::ConsumerSpec {
+        stream: "a".into(),
+        name: "push".into(),
+        metadata: [(
+            "nats.config".into(),
+            format!(r#"{{"deliver_subject":["{subject}",0]}}"#),
+        )]
+        .into(),
+        ..Default::default()
+    };
+    for (subject, expected) in [("cmd.run", DENIED), ("_INBOX.x", "OK")] {
+        let request = v1::CreateConsumerRequest {
+            spec: Some(spec(subject)),
+        };
+        assert_eq!(reason(owner.consumers().create_consumer(request).await), expected);
+    }
+    for (subject, expected) in [("cmd.run", DENIED), ("own.x", "OK")] {
+        let request = v1::UpdateConsumerRequest {
+            spec: Some(spec(subject)),
+            paths: vec!["metadata".into()],
+            expected_revision: None,
+        };
+        assert_eq!(reason(owner.consumers().update_consumer(request).await), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wildcard_subscriber_receives_no_responses_for_other_users() {
+    let (cluster, admin) = start(1, AccessMode::Closed).await;
+    admin.store("a.1").await;
+    let other = User::create(&cluster[0], "other", &["read * *.*.*"]).await;
+    let mut seen = other.subscribe("*.*.*").await;
+    // The response to the user's own request.
+    next(&mut seen).await;
+    assert_eq!(admin.call("DIRECT.GET.a.a.1", "").await, "stored");
+    admin.call("STREAM.MSG.GET.a", r#"{"seq":1}"#).await;
+    admin.call("STREAM.INFO.a", r#"{"subjects_filter":">"}"#).await;
+    admin.nats.publish("the.last.one", "".into()).await.unwrap();
+    assert_eq!(next(&mut seen).await.subject.as_str(), "the.last.one");
+}

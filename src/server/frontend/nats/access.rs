@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::bus::{Message, ReplyAddress};
-use crate::service::{Permission, RequestContext, Subjects};
+use crate::service::{Permission, RequestContext, Subjects, is_inbox};
 use crate::wire::v1::{AccessMode, Action};
 
 /// A client can answer at least this many of its most recent requests without a grant.
@@ -19,12 +19,6 @@ pub(super) struct Access {
     is_open: AtomicBool,
     /// Hashes of the reply subjects that the client may publish to once, in two generations.
     replies: Mutex<[HashSet<u128>; 2]>,
-}
-
-/// Returns `true` for a filter that matches only one client's randomly named inbox.
-fn is_inbox(filter: &str) -> bool {
-    let name = filter.strip_prefix("_INBOX.").and_then(|rest| rest.split('.').next());
-    name.is_some_and(|name| name != "*" && name != ">")
 }
 
 impl Access {
@@ -97,6 +91,10 @@ impl Access {
         // Anyone who can see a push consumer knows its inbox, so the subscription alone proves nothing.
         if !message.stream.is_empty() {
             return self.may_receive(message.stream, message.stored_subject);
+        }
+        // A wildcard grant can cover other users' inboxes, but must not reveal the streams that they read.
+        if let Some(requester) = message.requester() {
+            return requester == self.context.user() || self.may_subscribe(">");
         }
         if !message.reply.is_empty() {
             let [young, old] = &mut *self.replies.lock();

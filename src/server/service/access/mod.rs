@@ -6,6 +6,7 @@
 
 mod authenticate;
 mod context;
+mod core_subjects;
 mod credentials;
 mod denials;
 mod explain;
@@ -24,6 +25,7 @@ use crate::base::Clock;
 use crate::control::Control;
 
 pub use self::context::RequestContext;
+pub use self::core_subjects::{NATS_CONFIG_KEY, is_inbox};
 pub use self::credentials::Credentials;
 pub(super) use self::denials::add_subject;
 pub use self::denials::{DenialCounts, Denials};

@@ -60,6 +60,7 @@ impl ConsumerHandler {
             .query_first_shard((&spec.namespace, &spec.stream), query_by_name(&spec.name))
             .await?;
         context.require_consume_or_manage(&stream, &spec.filters)?;
+        context.require_deliver_subject(&stream.spec.namespace, &spec, None)?;
         check_start(&stream, &spec, None)?;
         let is_standby = found.first().is_some_and(|found| found.standby);
         // A consumer that was created during a planned promotion would stay behind in this cluster.
@@ -272,7 +273,9 @@ impl ConsumerHandler {
             return Err(conflict_error(Conflict::Revision(now)));
         }
         let spec = consumer_spec::apply_mask(&resolved.spec(), &wanted, &request.paths);
-        resolved.record.spec = Some(spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?);
+        let spec = spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
+        context.require_deliver_subject(&wanted.namespace, &spec, resolved.record.spec.as_ref())?;
+        resolved.record.spec = Some(spec);
         let (target, detail) = (resolved.audit_target(), request.paths.join(", "));
         self.audit.record(context, "consumer.update", target, detail).await?;
         resolved.record.revision += 1;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::delivery::Pull;
 use super::error::{ApiError, ApiResult};
 use super::json::{Unknown, parse, reject_unknown};
+use crate::bus::{Message, Publisher};
 use crate::nats::Nats;
 use crate::nats::access::Access;
 use crate::nats::headers::HeaderBlock;
@@ -98,8 +99,18 @@ impl Account<'_> {
             .await
     }
 
+    /// Sends a response that is private to the user, unless `reply` is empty.
     pub(super) fn respond(&self, reply: &str, headers: HeaderBlock, payload: &[u8]) {
-        self.nats.respond(&self.access.namespace, reply, headers, payload);
+        if !reply.is_empty() {
+            let message = Message {
+                namespace: &self.access.namespace,
+                subject: reply,
+                headers: &headers.finish(),
+                payload,
+                ..Message::response_for(self.context().user())
+            };
+            self.nats.bus.publish_in_cluster(&message, &mut Publisher::default());
+        }
     }
 
     pub(super) async fn handle(self, Request { call, reply, body }: Request) {

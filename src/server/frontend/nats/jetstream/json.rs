@@ -16,7 +16,7 @@ pub(super) type Metadata = BTreeMap<String, String>;
 pub(super) type Unknown = Map<String, Value>;
 
 /// The metadata key under which a stream or consumer stores its [overrides](save_overrides).
-pub(super) const OVERRIDES_KEY: &str = "nats.config";
+pub(super) const OVERRIDES_KEY: &str = crate::service::NATS_CONFIG_KEY;
 /// Go's zero time, which stands for "never".
 pub(super) const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 

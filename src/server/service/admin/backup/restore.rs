@@ -215,6 +215,16 @@ impl BackupHandler {
             Ok::<_, PieceError>((planner.steps, planner.reached_until))
         });
         let (steps, reached_until) = planned.await.map_err(|_| ServiceError::stopping())??;
+        for step in &steps {
+            let Step::Consumers(changes) = step else { continue };
+            for spec in changes
+                .checkpoints
+                .iter()
+                .filter_map(|part| part.consumer.as_ref()?.spec.as_ref())
+            {
+                context.require_deliver_subject(&stream.spec.namespace, spec, None)?;
+            }
+        }
         if let Some(after) = after.filter(|after| *after > tail) {
             self.wait_for_predecessor(&access, &proposed, after).await;
         }
