@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Interest, Link, LinkKind, NODE_NAMESPACE, Reach, Subscriber};
+use super::{Bus, Interest, Link, LinkKind, NODE_NAMESPACE, Reach, Subscriber};
 
 /// The subscriptions that have the same filter and queue group.
 #[derive(Default)]
@@ -90,6 +90,24 @@ impl Node {
         }
     }
 
+    /// Returns the children whose token overlaps a token of a filter.
+    fn overlapping(&self, token: &str) -> impl Iterator<Item = (&str, &Node)> {
+        let is_wildcard = matches!(token, "*" | ">");
+        let all = is_wildcard.then(|| self.children.iter());
+        let some = (!is_wildcard).then(|| [token, "*", ">"].map(|token| self.children.get_key_value(token)));
+        let children = all.into_iter().flatten().chain(some.into_iter().flatten().flatten());
+        children.map(|(token, child)| (&**token, &**child))
+    }
+
+    /// Returns `true` if a subscription at or below this node overlaps the rest of a filter.
+    fn overlaps(&self, filter: &[&str]) -> bool {
+        let Some((token, rest)) = filter.split_first() else {
+            return !self.groups.is_empty();
+        };
+        self.overlapping(token)
+            .any(|(own, child)| own == ">" || *token == ">" || child.overlaps(rest))
+    }
+
     fn announce_all<'a>(&'a self, path: &mut Vec<&'a str>, link: &Link) {
         if let Some((namespace, tokens)) = path.split_first() {
             for group in &self.groups {
@@ -104,6 +122,19 @@ impl Node {
             child.announce_all(path, link);
             path.pop();
         }
+    }
+}
+
+impl Bus {
+    /// Returns `true` if a subscription overlaps the filter. Inboxes, JetStream's own subjects and subscriptions that
+    /// start with a wildcard do not count.
+    pub fn has_overlap(&self, namespace: &str, filter: &str) -> bool {
+        let (table, tokens) = (self.table.read(), filter.split('.').collect::<Vec<_>>());
+        table.root.children.get(namespace).is_some_and(|root| {
+            root.overlapping(tokens[0])
+                .filter(|(first, _)| !matches!(*first, "*" | ">" | "_INBOX" | "$JS"))
+                .any(|(_, child)| filter == ">" || child.overlaps(&tokens[1..]))
+        })
     }
 }
 

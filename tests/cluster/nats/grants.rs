@@ -271,3 +271,37 @@ async fn wildcard_subscriber_receives_no_responses_for_other_users() {
     admin.nats.publish("the.last.one", "".into()).await.unwrap();
     assert_eq!(next(&mut seen).await.subject.as_str(), "the.last.one");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_owner_cannot_claim_subjects_that_core_nats_uses() {
+    let (cluster, admin) = start(1, AccessMode::Closed).await;
+    admin.api.register(user("payments", &["read * pay.> b.>"])).await;
+    let _subscriptions = (admin.subscribe("cmd.*.run").await, admin.subscribe(">").await);
+    let owner = User::create(&cluster[0], "owner", &["manage a", "manage B"]).await;
+    let claim = async |call: &str, name: &str, subject: &str| {
+        let body = format!(r#"{{"name":"{name}","subjects":["{subject}"]}}"#);
+        owner.call(&format!("STREAM.{call}.{name}"), &body).await
+    };
+    for subject in ["pay.>", "pay.refund", "cmd.>", "cmd.x.*"] {
+        for response in [claim("UPDATE", "a", subject).await, claim("CREATE", "B", subject).await] {
+            assert!(response.contains("core NATS clients use"), "{response}");
+        }
+    }
+    let spec = v1::StreamSpec {
+        name: "B".into(),
+        subjects: vec!["*.x.run".into()],
+        ..Default::default()
+    };
+    assert_eq!(reason(owner.api.create(spec).await), DENIED);
+    assert!(!claim("CREATE", "B", "b.>").await.contains("error"));
+    assert!(!claim("UPDATE", "a", "cmd.x.log").await.contains("error"));
+    let _later = admin.subscribe("cmd.>").await;
+    assert!(!claim("UPDATE", "a", "cmd.x.log").await.contains("error"));
+    for row in admin.report().await {
+        admin
+            .api
+            .update_user(&row.user, |change| change.add_grants.extend(row.grant))
+            .await;
+    }
+    assert!(!claim("UPDATE", "a", "pay.>").await.contains("error"));
+}

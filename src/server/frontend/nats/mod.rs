@@ -91,6 +91,12 @@ impl Nats {
         ] {
             metrics::counter!(name).increment(0);
         }
+        let subscriptions = Arc::downgrade(&bus);
+        service.watch_subscriptions(move |namespace, filter| {
+            subscriptions
+                .upgrade()
+                .is_some_and(|bus| bus.has_overlap(namespace, filter))
+        });
         let nats = Arc::new(Self {
             appender: Appender::new(service.publish.clone()),
             service,

@@ -137,7 +137,11 @@ fn describe(permission: Permission<'_>) -> String {
     };
     let filters: Vec<_> = permission.subjects().filters().collect();
     if matches!(permission, Permission::Core { .. }) {
-        return format!("{verb} the core NATS subject {:?}", filters.join(","));
+        let subject = filters.join(",");
+        if action == Action::Manage {
+            return format!("add {subject:?} to a stream, because core NATS clients use that subject");
+        }
+        return format!("{verb} the core NATS subject {subject:?}");
     }
     let subjects = if filters.is_empty() || filters.contains(&">") {
         String::new()

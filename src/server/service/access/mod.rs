@@ -17,7 +17,7 @@ mod rights;
 mod session_token;
 mod streams;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use self::authenticate::CatchUp;
 use self::quota::UsageTable;
@@ -43,6 +43,7 @@ pub(super) struct Gate {
     pub denials: Arc<Denials>,
     usage: UsageTable,
     catch_up: CatchUp,
+    is_subscribed: OnceLock<core_subjects::IsSubscribed>,
 }
 
 impl Gate {
@@ -54,6 +55,7 @@ impl Gate {
             session_secret,
             usage: UsageTable::default(),
             catch_up: CatchUp::default(),
+            is_subscribed: OnceLock::new(),
         })
     }
 }

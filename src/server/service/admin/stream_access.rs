@@ -24,7 +24,8 @@ pub(super) fn is_visible(context: &RequestContext, stream: &StreamView) -> bool 
 /// that others publish by subject.
 pub(super) fn require_subjects(context: &RequestContext, spec: &v1::StreamSpec) -> Result<(), ServiceError> {
     let subjects = Subjects::Filters(&spec.subjects);
-    context.require_subjects(Permission::on(Action::Manage, &spec.namespace, &spec.name, subjects))
+    context.require_subjects(Permission::on(Action::Manage, &spec.namespace, &spec.name, subjects))?;
+    context.require_claim(spec)
 }
 
 /// Converts the error of a change to a stream, without revealing a stream that the caller may not see.
@@ -168,7 +169,7 @@ impl StreamHandler {
                     .is_none_or(|id| id.eq_ignore_ascii_case(&stream.id.to_string()))
             };
             if has_name && stream.state == v1::StreamState::Removed && has_id() {
-                context.require_manage(&stream, &[])?;
+                require_subjects(context, &stream.spec)?;
             }
         }
         Ok(())
