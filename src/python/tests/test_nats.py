@@ -254,6 +254,7 @@ async def test_grants_limit_core_subjects_and_streams(closed: Closed) -> None:
         deliveries = await admin.subscribe("_INBOX.known")
         await manager.add_consumer("orders", durable_name="push", deliver_subject="_INBOX.known")
         await deliveries.next_msg(TIMEOUT)
+        assert 'subscription to "_inbox.known"' in await closed.next_error()
         closed.run("revoke app read * --subject echo")
         assert 'subscription to "echo"' in await closed.next_error()
         assert eavesdropper.pending_msgs == 0

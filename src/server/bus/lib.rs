@@ -6,6 +6,7 @@
 mod frame;
 mod link;
 mod outbox;
+mod reassign;
 mod routes;
 mod table;
 
@@ -66,6 +67,11 @@ impl<'a> Message<'a> {
 pub trait Subscriber: Send + Sync {
     /// Returns `false` if the message was declined. Must not block or call the bus.
     fn deliver(&self, message: &Message<'_>, publisher: &mut Publisher) -> bool;
+
+    /// Returns `true` if this is a worker on a consumer's deliver subject that may receive a stored message.
+    fn may_consume(&self, _deliver_subject: &str, _stream: &str, _stored_subject: &str) -> bool {
+        false
+    }
 }
 
 /// The sender of a series of messages.
@@ -250,6 +256,10 @@ impl Bus {
         let (mut accepted, mut hops, mut groups) = (0, Hops::default(), Vec::new());
         table.matching(message.namespace, message.subject, &mut |group| {
             if group.queue.is_empty() {
+                // Plain subscribers received a reassigned message when it was first sent.
+                if queues.is_some_and(|queues| queues.contains(reassign::DECLINED)) {
+                    return;
+                }
                 accepted += group
                     .local
                     .iter()
@@ -263,7 +273,11 @@ impl Bus {
         // Subscriptions with the same queue name form one group, even if their filters differ.
         groups.sort_unstable_by_key(|group| &group.queue);
         for groups in groups.chunk_by(|one, other| one.queue == other.queue) {
-            accepted += usize::from(deliver_to_queue(groups, message, reach, &mut hops, publisher));
+            if deliver_to_queue(groups, message, reach, &mut hops, publisher) {
+                accepted += 1;
+            } else if reach == Reach::Node && !message.stream.is_empty() {
+                self.reassign(groups, queues.unwrap_or_default(), &mut hops);
+            }
         }
         for (link, queues) in &hops.0 {
             self.forward(link, message, queues, publisher);

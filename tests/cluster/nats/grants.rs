@@ -9,7 +9,7 @@ use mainstem_client::ApiKey;
 
 use super::{address, config, next, wait_for_route, with_listener};
 use crate::harness::access::{grant, user};
-use crate::harness::{Api, Cluster, Failure, Node, Options, TIMEOUT};
+use crate::harness::{Api, Cluster, Failure, Node, Options, TIMEOUT, until};
 
 const DENIED: &str = "PERMISSION_DENIED";
 
@@ -304,4 +304,36 @@ async fn stream_owner_cannot_claim_subjects_that_core_nats_uses() {
             .await;
     }
     assert!(!claim("UPDATE", "a", "pay.>").await.contains("error"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_push_worker_loses_no_messages() {
+    let (mut cluster, admin) = start(3, AccessMode::Closed).await;
+    let leader = cluster.wait().leader("a").await;
+    let key = cluster[0].options.key.clone().unwrap();
+    let at_leader = User::connect(&cluster[leader], &key).await;
+    let config = consumer::push::Config {
+        deliver_group: Some("g".into()),
+        ..push_config("_INBOX.jobs")
+    };
+    admin.js.create_consumer_on_stream(config, "a").await.unwrap();
+    let join = async |offset: usize, name: &str| {
+        let worker = User::create(&cluster[(leader + offset) % 3], name, &["consume a"]).await;
+        let jobs = worker.nats.queue_subscribe("_INBOX.jobs", "g".into()).await.unwrap();
+        wait_for_route(&at_leader.nats, &worker.nats).await;
+        (worker, jobs)
+    };
+    let _revoked = join(1, "revoked").await;
+    admin
+        .api
+        .update_user("revoked", |change| change.remove_grants = vec![grant("consume a")])
+        .await;
+    for _ in 0..20 {
+        admin.store("a.1").await;
+    }
+    until("the delivery is denied", async || !admin.report().await.is_empty()).await;
+    let (_worker, mut jobs) = join(2, "worker").await;
+    for _ in 0..20 {
+        next(&mut jobs).await;
+    }
 }

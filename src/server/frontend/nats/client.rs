@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
@@ -117,6 +117,8 @@ impl Client {
             let receiver = Arc::new(Receiver {
                 client: self.clone(),
                 sid: sid.to_owned(),
+                filter: filter.into(),
+                was_denied: AtomicBool::new(false),
                 delivered: AtomicU64::new(0),
                 max: AtomicU64::new(u64::MAX),
             });
@@ -186,11 +188,22 @@ impl Client {
 struct Receiver {
     client: Arc<Client>,
     sid: String,
+    filter: Box<str>,
+    /// The client has been notified that it may not receive a consumer's messages.
+    was_denied: AtomicBool,
     delivered: AtomicU64,
     max: AtomicU64,
 }
 
 impl Receiver {
+    /// The subscription stays. Otherwise any user who may publish to its subject could end it with a delivery.
+    fn notify_denied(&self) {
+        if !self.was_denied.swap(true, Relaxed) {
+            self.client
+                .send_error(Rejection::SubscribeDenied(self.filter.to_string()));
+        }
+    }
+
     fn is_exhausted(&self) -> bool {
         self.delivered.load(Relaxed) >= self.max.load(Relaxed)
     }
@@ -227,9 +240,26 @@ impl Receiver {
 }
 
 impl Subscriber for Receiver {
+    fn may_consume(&self, deliver_subject: &str, stream: &str, stored_subject: &str) -> bool {
+        if *self.filter != *deliver_subject {
+            return false;
+        }
+        let is_allowed = self.client.access.may_receive(stream, stored_subject);
+        if !is_allowed {
+            self.notify_denied();
+        }
+        is_allowed
+    }
+
     fn deliver(&self, message: &Message<'_>, publisher: &mut Publisher) -> bool {
         let client = &self.client;
-        if publisher.no_echo == Some(client.id) || !client.access.accept(message) {
+        if publisher.no_echo == Some(client.id) {
+            return false;
+        }
+        if !client.access.accept(message) {
+            if *self.filter == *message.subject {
+                self.notify_denied();
+            }
             return false;
         }
         let (delivered, max) = (self.delivered.fetch_add(1, Relaxed) + 1, self.max.load(Relaxed));

@@ -111,6 +111,8 @@ impl Nats {
         });
         nats.tasks
             .spawn_cancellable("push consumers", jetstream::supervise(nats.clone()));
+        nats.tasks
+            .spawn_cancellable("audience queries", jetstream::serve_audience_queries(nats.clone()));
         nats
     }
 

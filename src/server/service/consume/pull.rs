@@ -191,6 +191,16 @@ impl Puller {
         self.buffer.messages.front()
     }
 
+    /// Returns the subject of each message in the page.
+    pub fn subjects(&self) -> impl Iterator<Item = &str> {
+        let stored = self
+            .buffer
+            .messages
+            .iter()
+            .filter_map(|delivery| delivery.message.as_ref());
+        stored.filter_map(|stored| Some(stored.message.as_ref()?.subject.as_str()))
+    }
+
     pub fn advance(&mut self) {
         let Some(delivery) = self.buffer.messages.pop_front() else {
             return;

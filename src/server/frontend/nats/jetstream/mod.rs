@@ -2,6 +2,7 @@
 
 mod acks;
 mod api;
+mod audience;
 mod consumer_config;
 mod consumers;
 mod delivery;
@@ -22,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use self::acks::Acks;
 pub(super) use self::api::Account;
 use self::api::Request;
+pub(super) use self::audience::serve_audience_queries;
 pub(super) use self::delivery::Deliveries;
 pub(super) use self::publish::PublishReceipt;
 use self::publish::Publishes;

@@ -19,24 +19,30 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const QUEUED_MAX: usize = 1_024;
 
-/// Queues the reply subject of each message.
-struct ReplyQueue(mpsc::Sender<String>);
+/// A message between the nodes themselves.
+pub(super) struct NodeMessage {
+    pub reply: String,
+    pub payload: Vec<u8>,
+}
 
-impl Subscriber for ReplyQueue {
+struct NodeQueue(mpsc::Sender<NodeMessage>);
+
+impl Subscriber for NodeQueue {
     fn deliver(&self, message: &Message<'_>, _: &mut Publisher) -> bool {
-        self.0.try_send(message.reply.to_owned()).is_ok()
+        let (reply, payload) = (message.reply.to_owned(), message.payload.to_vec());
+        self.0.try_send(NodeMessage { reply, payload }).is_ok()
     }
 }
 
 impl Nats {
-    fn subscribe_node(&self, subject: &str) -> (Subscription, mpsc::Receiver<String>) {
+    pub(super) fn subscribe_node(&self, subject: &str) -> (Subscription, mpsc::Receiver<NodeMessage>) {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         let interest = Interest {
             namespace: NODE_NAMESPACE.to_owned(),
             filter: subject.to_owned(),
             queue: String::new(),
         };
-        (self.bus.subscribe(interest, Arc::new(ReplyQueue(sender))), receiver)
+        (self.bus.subscribe(interest, Arc::new(NodeQueue(sender))), receiver)
     }
 
     /// Waits briefly until all reachable nodes know the current streams and push consumers. A node that does not know a
@@ -76,7 +82,7 @@ pub(in crate::nats) async fn supervise(nats: Arc<Nats>) {
         if nats.bus.hello().has_listener || !nats.bus.links().is_empty() {
             running = scan(&nats, running);
         }
-        for reply in replies.drain(..) {
+        for NodeMessage { reply, .. } in replies.drain(..) {
             nats.respond(NODE_NAMESPACE, &reply, HeaderBlock::default(), &[]);
         }
     }

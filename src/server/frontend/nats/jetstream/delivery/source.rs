@@ -1,5 +1,7 @@
 //! The two kinds of consumer behind one interface.
 
+use std::collections::BTreeSet;
+
 use crate::service::{OrderedReader, Puller, ServiceError};
 use crate::wire::v1;
 
@@ -30,6 +32,14 @@ impl Source {
         match self {
             Self::Stored(puller) => puller.finish().await,
             Self::Ordered(_) => Ok(()),
+        }
+    }
+
+    /// Returns the subjects of the messages that a stored consumer has claimed.
+    pub fn claimed_subjects(&self) -> BTreeSet<String> {
+        match self {
+            Self::Stored(puller) => puller.subjects().map(str::to_owned).collect(),
+            Self::Ordered(_) => BTreeSet::new(),
         }
     }
 

@@ -288,6 +288,14 @@ impl Task {
             Wait::Demand
         } else if filled.is_err() || source.is_outdated() {
             Wait::Nothing
+        } else if self.key.owner == Owner::Push
+            && self.nats.service.access_mode() == v1::AccessMode::Closed
+            && !self
+                .nats
+                .has_audience(&self.key, &self.config, source.claimed_subjects())
+                .await
+        {
+            Wait::Retry
         } else {
             self.pulls.iter_mut().for_each(|pull| pull.is_established = true);
             self.send_page(&mut source)
