@@ -271,3 +271,30 @@ async fn cursor_is_available_at_start_and_after_gap() {
     let mut reader = from(Start::Cursor(behind)).await;
     assert_eq!(reader.next().await.unwrap().unwrap().sequence, 9);
 }
+
+#[tokio::test]
+async fn read_ends_at_its_initial_tail_unless_unread_messages_are_replaced() {
+    let node = Node::start(Options::plain()).await;
+    let api = node.api().await;
+    let client = Client::connect(&node.client_addr()).await.unwrap();
+    for (name, max_per_subject, expected) in [("log", 0, 10), ("history", 5, 10), ("latest", 1, 20)] {
+        let spec = v1::StreamSpec {
+            name: name.into(),
+            max_per_subject,
+            ..v1::StreamSpec::default()
+        };
+        api.create(spec).await.unwrap();
+        fill(&api, name, 10).await;
+        let reader = client.reader(name).credit(1, 1 << 20).stop_at_tail();
+        let mut reader = reader.open().await.unwrap();
+        fill(&api, name, 10).await;
+        let mut last = 0;
+        while let Some(next) = reader.next().await.transpose() {
+            match next {
+                Ok(message) => last = message.sequence,
+                Err(error) => assert_eq!(error.reason, "TRUNCATED"),
+            }
+        }
+        assert_eq!(last, expected, "{name}");
+    }
+}

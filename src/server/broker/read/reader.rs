@@ -4,6 +4,7 @@
 //! it, or sliced to the requested records. A reader at the tail is woken by the next apply and does not poll.
 
 mod delivery;
+mod end;
 mod fill;
 mod history;
 mod scan;
@@ -127,6 +128,8 @@ pub struct ShardReader {
     unverified_epoch: Option<u64>,
     /// Exclusive upper bound of the sequences to deliver.
     until: Sequence,
+    /// Set if the reader does not follow the shard.
+    end: Option<end::End>,
     /// If not empty, only messages in these ascending ranges are delivered.
     only: Vec<(Sequence, Sequence)>,
     filters: Option<Arc<FilterSet>>,
@@ -167,6 +170,7 @@ impl ShardReader {
             next,
             unverified_epoch: None,
             until: Sequence::new(u64::MAX),
+            end: None,
             only: Vec::new(),
             filters: filters.map(Arc::new),
             skipped_deleted: false,
@@ -265,8 +269,7 @@ impl ShardReader {
 
     /// Returns `true` if the next step would return anything other than [`Step::AtTail`].
     pub fn has_more(&self) -> bool {
-        let at = self.positions();
-        at.removed || self.next < at.floor || self.next < at.tail || self.needs_other_replica()
+        self.positions().removed || !self.is_caught_up() || self.needs_other_replica()
     }
 
     /// Returns `true` if the local replica was removed or is lagging, so that new messages would arrive late or never.
@@ -469,16 +472,19 @@ impl ShardReader {
     /// Applying an entry writes to storage first and updates the tail afterwards. In between, the reader may skip a
     /// message that the entry replaced, without seeing the replacement.
     pub async fn sync_tail(&mut self) {
-        if let Source::Local { shared, groups } = &self.source
-            && self.skipped_deleted
-            && self.next >= self.positions().tail
-        {
-            if groups.directory().is_applying(shared.shard) {
-                let (groups, shard) = (groups.clone(), shared.shard);
-                let _ = run_blocking(move || groups.directory().wait_for_apply(shard)).await;
-            }
-            self.skipped_deleted = false;
+        if !self.skipped_deleted || !self.is_caught_up() {
+            return;
         }
+        if let Source::Local { shared, groups } = &self.source
+            && groups.directory().is_applying(shared.shard)
+        {
+            let (groups, shard) = (groups.clone(), shared.shard);
+            let _ = run_blocking(move || groups.directory().wait_for_apply(shard)).await;
+        }
+        if self.end.is_some() {
+            Box::pin(self.include_replacements()).await;
+        }
+        self.skipped_deleted = false;
     }
 
     /// Waits until the tail is beyond the reader's position, or the shard is removed.

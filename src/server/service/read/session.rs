@@ -196,6 +196,9 @@ async fn open(
                 let end = snapshot_end(watch, open.start.as_ref(), access, *next);
                 reader = reader.watching(&stream, access.place, end, watch.history);
             }
+            if open.stop_at_tail {
+                reader.stop_at_tail(&stream);
+            }
             (access.place.index, reader.share_read_ahead(accesses.len()))
         })
         .collect();
@@ -300,6 +303,7 @@ impl Session {
             // The "caught up" frame must describe the replica that will be read next, so switch replicas even if there
             // is no credit.
             self.find_replicas().await?;
+            let was_caught_up = self.is_caught_up();
             for (_, reader) in &mut self.readers {
                 reader.sync_tail().await;
             }
@@ -323,6 +327,10 @@ impl Session {
                     addresses: Vec::new(),
                     cursor: self.cursor(),
                 }));
+            }
+            if self.stop_at_tail && !caught_up && was_caught_up {
+                // The end has moved, and no further change of the shard may follow.
+                continue;
             }
             let mut changes: FuturesUnordered<_> = self.readers.iter_mut().map(|(_, r)| r.changed()).collect();
             let may_send = throttled_until.is_none() && self.credit.may_send();
@@ -421,7 +429,7 @@ impl Session {
     }
 
     fn is_caught_up(&self) -> bool {
-        self.readers.iter().all(|(_, r)| r.next() >= r.positions().tail)
+        self.readers.iter().all(|(_, r)| r.is_caught_up())
     }
 
     fn caught_up(&self) -> v1::CaughtUp {

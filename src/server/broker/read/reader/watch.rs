@@ -135,7 +135,7 @@ impl ShardReader {
     /// included a delete marker, because the client would otherwise keep a deleted key.
     pub(super) async fn step_watch(&mut self, end: Sequence, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         if self.next >= end {
-            self.until = Sequence::new(u64::MAX);
+            self.until = self.end();
             if let Some(watch) = &mut self.watch {
                 // Changing the mode frees the list of snapshot sequences.
                 watch.mode = Mode::History;
