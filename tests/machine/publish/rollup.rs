@@ -4,7 +4,7 @@ use mainstem::machine::{ItemOutcome, PublishRejection};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
+use mainstem::wire::v1::{ConsumerSpec, DiscardPolicy, Limits, RetentionPolicy};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -343,4 +343,62 @@ fn producers_outlive_the_messages_that_are_replaced() {
     replica.publish_items(2, vec![of(6, All)]);
     replica.publish_items(3, vec![of(5, Nothing), of(6, All)]);
     assert_eq!(retained(&replica), [(2, "a".to_owned())]);
+}
+
+#[test]
+fn full_shard_accepts_exactly_the_batches_that_fit_after_their_replacements() {
+    for seed in 0..40 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let per_subject = seed as usize % 4;
+        let limits = Limits {
+            max_messages: Some(5),
+            max_bytes: Some(300),
+            discard: DiscardPolicy::New.into(),
+            ..Limits::default()
+        };
+        let mut replica = Replica::new(pb::ShardConfig {
+            limits: Some(limits),
+            max_per_subject: per_subject as u32,
+            ..allowing()
+        });
+        replica.level = 4;
+        let mut kept: Vec<Record> = Vec::new();
+        let bytes = |kept: &[Record]| kept.iter().map(Record::size).sum::<u64>();
+        for time in 1..30 {
+            let (mut items, mut expected) = (Vec::new(), Vec::new());
+            for _ in 0..rng.random_range(1..6) {
+                let (mut after, mut messages) = (kept.clone(), Vec::new());
+                for _ in 0..rng.random_range(1..4) {
+                    let subject = format!("k.{}", rng.random_range(0..6));
+                    let (replaces, keep) = match rng.random_range(0..40) {
+                        0 => (All, 0),
+                        1..8 => (Subject, 0),
+                        _ => (Nothing, per_subject.wrapping_sub(1)),
+                    };
+                    // The newest message is first.
+                    let mut seen = 0;
+                    after.retain(|old| {
+                        seen += usize::from(old.subject == subject);
+                        replaces != All && (old.subject != subject || seen <= keep)
+                    });
+                    let message = Record {
+                        payload: rng.random_range(20..90),
+                        ..record(&subject, None)
+                    };
+                    after.insert(0, message.clone());
+                    messages.push((message, replaces));
+                }
+                let fits = after.len() <= 5 && bytes(&after) <= 300;
+                if fits {
+                    kept = after;
+                }
+                expected.push(fits);
+                items.push(item(&messages));
+            }
+            let outcomes = replica.publish_items(time, items);
+            let stored: Vec<_> = outcomes.iter().map(|it| matches!(it, ItemOutcome::Stored(_))).collect();
+            assert_eq!(stored, expected, "seed {seed}: {outcomes:?}");
+            assert_eq!(replica.shard().bytes(), bytes(&kept), "seed {seed}");
+        }
+    }
 }

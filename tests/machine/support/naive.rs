@@ -285,7 +285,14 @@ impl Naive {
             });
         }
         let too_large = || self.too_large(&stored, &rollups);
-        if let Some(rejection) = self.check_item(item, &stored, fresh.len()).or_else(too_large) {
+        let rejection = match self.check_item(item, &stored, fresh.len()) {
+            Some(full @ PublishRejection::StreamFull) if self.level >= 4 => {
+                too_large().or((!self.fits_after_rollups(&stored, &rollups)).then_some(full))
+            }
+            Some(large @ PublishRejection::LargerThanStream) if self.level >= 4 => too_large().or(Some(large)),
+            other => other.or_else(too_large),
+        };
+        if let Some(rejection) = rejection {
             return ItemOutcome::Rejected(rejection);
         }
         let first = self.tail;
@@ -309,6 +316,20 @@ impl Naive {
             whole_duplicate: false,
             totals: vec![],
         })
+    }
+
+    fn fits_after_rollups(&self, stored: &[Message], rollups: &[Option<(u32, bool)>]) -> bool {
+        let usage = |kept: &[&Message]| (kept.len() as u64, kept.iter().map(|message| message.size).sum::<u64>());
+        let mut kept: Vec<_> = self.retained.iter().collect();
+        kept.retain(|message| !self.replaced.contains(&message.sequence));
+        let before = usage(&kept);
+        for (message, rollup) in stored.iter().zip(rollups) {
+            kept.retain(|old| rollup.is_none_or(|(_, all)| !all && old.subject != message.subject));
+            kept.push(message);
+        }
+        let (limits, after) = (self.config.limits.unwrap_or_default(), usage(&kept));
+        limits.max_messages.is_none_or(|max| after.0 <= max.max(before.0))
+            && limits.max_bytes.is_none_or(|max| after.1 <= max.max(before.1))
     }
 
     fn of_subject(&self, subject: &str) -> Vec<u64> {

@@ -251,3 +251,18 @@ async fn a_watch_that_missed_a_marker_does_not_keep_the_key() {
     }
     assert_eq!(changes.next().await.unwrap().unwrap().value.unwrap(), "5");
 }
+
+#[tokio::test]
+async fn a_full_bucket_accepts_writes_that_free_space() {
+    let (node, _, bucket) = start(BucketSettings::new()).await;
+    node.cli_output("stream edit KV_b --max-bytes 4096 --discard new --yes");
+    bucket.put("a", vec![0; 2_000]).await.unwrap();
+    bucket.put("b", vec![0; 1_950]).await.unwrap();
+    assert_eq!(
+        bucket.put("c", vec![0; 500]).await.unwrap_err().reason,
+        reason::STREAM_FULL
+    );
+    bucket.put("a", vec![1; 1_999]).await.unwrap();
+    bucket.delete("b", None).await.unwrap();
+    bucket.put("c", vec![0; 500]).await.unwrap();
+}

@@ -1,5 +1,6 @@
 //! Applies publishes.
 
+mod capacity;
 mod counters;
 mod expectations;
 pub(crate) mod producers;
@@ -17,6 +18,7 @@ use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::batch::BatchView;
 use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
+use capacity::{Capacity, Writes};
 use producers::{BatchResponse, Check, Digest};
 use subjects::Subjects;
 
@@ -29,6 +31,7 @@ struct Scratch {
     groups: Vec<u32>,
     /// The size of each record of the current batch.
     sizes: Vec<u32>,
+    capacity: Capacity,
 }
 
 /// Returns the provenance to store with a batch: its producer and batch sequence, its position in a source stream, or
@@ -139,6 +142,7 @@ impl ShardMachine {
             scratch.subjects.clear();
             let stored = self.at_level(level, |shard| store(shard, &entry, scratch));
             scratch.subjects.clear();
+            scratch.capacity = Capacity::default();
             stored
         })
     }
@@ -306,6 +310,7 @@ impl ShardMachine {
             },
             Err(rejection) => Err(rejection),
         };
+        scratch.capacity.finish_batch(checked.is_ok());
         // If the batch was validated against another revision of the stream, a limit violation is retriable. There are
         // two cases. If the limit was raised, this shard has not applied the update yet. If the limit was lowered, the
         // sending node will ask the client to split the batch once that node learns the new limit.
@@ -426,7 +431,7 @@ impl ShardMachine {
         &mut self,
         entry: &Entry<'_>,
         item: &pb::PublishItem,
-        scratch: &Scratch,
+        scratch: &mut Scratch,
         found: &ScannedItem,
     ) -> Result<Option<PublishRejection>, ViewError> {
         let messages = u64::from(found.view.len()) - found.duplicates.len() as u64;
@@ -439,9 +444,8 @@ impl ShardMachine {
         if self.config.sealed {
             return Ok(Some(PublishRejection::Sealed));
         }
-        let subjects = &scratch.subjects;
         if let Some(expect) = &item.expect
-            && let Some(rejection) = self.check_expectation(entry, expect, subjects)?
+            && let Some(rejection) = self.check_expectation(entry, expect, &scratch.subjects)?
         {
             return Ok(Some(rejection));
         }
@@ -453,17 +457,12 @@ impl ShardMachine {
         if fresh > 0 && self.dedup.ids().len() > max as usize {
             return Ok(Some(PublishRejection::IdsFull { max }));
         }
-        if self.retention.bounds().discard_new && !replaces_existing(item) {
-            let bytes = found.view.message_bytes() - found.duplicate_bytes;
-            let max_messages = self.retention.bounds().max_messages.unwrap_or(u64::MAX);
-            let max_bytes = self.retention.bounds().max_bytes.unwrap_or(u64::MAX);
-            if messages > max_messages || bytes > max_bytes {
-                return Ok(Some(PublishRejection::LargerThanStream));
-            }
-            if self.store.messages() + messages > max_messages || self.store.bytes() + bytes > max_bytes {
-                return Ok(Some(PublishRejection::StreamFull));
-            }
+        // The size check looks up the messages that rollups replace, so the limit on their number must come first.
+        let checks_size_last = entry.level >= 4 && self.config.allow_rollup;
+        if !checks_size_last && let Some(rejection) = self.check_size(entry, item, scratch, found)? {
+            return Ok(Some(rejection));
         }
+        let subjects = &scratch.subjects;
         let divisible = item.divisible && found.view.len() > 1;
         let (groups, duplicates) = (scratch.groups.as_slice(), found.duplicates.as_slice());
         if let Some(position) =
@@ -480,7 +479,46 @@ impl ShardMachine {
             (subjects, groups),
             duplicates,
         )?;
-        Ok(too_large.map(|position| PublishRejection::RollupTooLarge { position, divisible }))
+        match too_large {
+            Some(position) => Ok(Some(PublishRejection::RollupTooLarge { position, divisible })),
+            None if checks_size_last => self.check_size(entry, item, scratch, found),
+            None => Ok(None),
+        }
+    }
+
+    /// Checks a batch against the size limits of a stream that discards new messages.
+    fn check_size(
+        &self,
+        entry: &Entry<'_>,
+        item: &pb::PublishItem,
+        scratch: &mut Scratch,
+        found: &ScannedItem,
+    ) -> Result<Option<PublishRejection>, ViewError> {
+        if !self.retention.bounds().discard_new || replaces_existing(item) {
+            return Ok(None);
+        }
+        let messages = u64::from(found.view.len()) - found.duplicates.len() as u64;
+        let bytes = found.view.message_bytes() - found.duplicate_bytes;
+        let max_messages = self.retention.bounds().max_messages.unwrap_or(u64::MAX);
+        let max_bytes = self.retention.bounds().max_bytes.unwrap_or(u64::MAX);
+        if messages > max_messages || bytes > max_bytes {
+            return Ok(Some(PublishRejection::LargerThanStream));
+        }
+        let (view, store, config) = (entry.view, &self.store, &self.config);
+        let replaces = config.allow_rollup || (config.max_per_subject > 0 && !config.discard_new_per_subject);
+        let fits = if entry.level >= 4 && replaces && max_messages.min(max_bytes) < u64::MAX {
+            let shard = capacity::Shard {
+                view,
+                store,
+                config,
+                subjects: &scratch.subjects,
+            };
+            let writes = Writes::of(item, &scratch.groups, &scratch.sizes, &found.duplicates);
+            scratch.capacity.fits(&shard, writes, (max_messages, max_bytes))?
+        } else {
+            store.messages() + messages <= max_messages && store.bytes() + bytes <= max_bytes
+        };
+        Ok((!fits).then_some(PublishRejection::StreamFull))
     }
 
     /// Assigns sequences to an accepted batch and stores it.
