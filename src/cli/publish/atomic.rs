@@ -96,6 +96,7 @@ impl PubArgs {
             let n = messages.len() as u64 + 1;
             let defaults = templates.render(n);
             if !self.jsonl {
+                checks.note_line(n, record);
                 checks.note_schedule(n, defaults.subject, self.target());
             }
             messages.push(if self.jsonl {

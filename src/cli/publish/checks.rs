@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::PubArgs;
+use super::{PubArgs, RecordSeparator};
 use crate::annotations::headers_of;
 use crate::client::model::schedule::TARGET;
 use crate::client::model::subject::{texts_overlap, validate_subject};
@@ -40,6 +40,25 @@ pub(super) async fn schedule_replaced_by(client: &Client, stream: &str, message:
     ))
 }
 
+/// Returns whether a line is a CSV row whose last field has an opening quote but no closing quote.
+fn ends_in_quoted_field(line: &[u8]) -> bool {
+    if matches!(line, [b'{' | b'[', ..]) || !line.contains(&b'"') {
+        return false;
+    }
+    let (mut is_quoted, mut previous) = (false, b',');
+    for &byte in line {
+        if byte == b'"' {
+            // A quote opens a field, or is the second half of an escaped quote. Otherwise the line is not CSV.
+            if !is_quoted && !matches!(previous, b',' | b';' | b'\t' | b'"') {
+                return false;
+            }
+            is_quoted = !is_quoted;
+        }
+        previous = byte;
+    }
+    is_quoted
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     /// The stream's settings. `None` if no check needs them or the request failed; the publish itself then reports any
@@ -47,6 +66,8 @@ pub(super) struct Checks {
     spec: Option<StreamSpec>,
     has_subject_option: bool,
     quiet: bool,
+    /// The input is split into lines by default, and no split CSV row has been reported yet.
+    checks_csv: bool,
     reported_empty: bool,
     reported_foreign: bool,
     /// Names of the schedules in the stream and in the input so far; `None` if this command does not warn about
@@ -60,6 +81,9 @@ impl Checks {
         let mut checks = Checks {
             has_subject_option: args.subject.is_some(),
             quiet: args.quiet,
+            checks_csv: args.delimiter.is_none()
+                && args.record_separator == RecordSeparator::Newline
+                && args.message.as_deref().is_none_or(|message| message == "-"),
             ..Checks::default()
         };
         let possible_subject = args
@@ -120,6 +144,17 @@ impl Checks {
         }
         self.note_schedule(record, &message.subject, target);
         Ok(message)
+    }
+
+    /// Warns about the first CSV row that is split at a quoted line break.
+    pub(super) fn note_line(&mut self, record: u64, line: &[u8]) {
+        if self.checks_csv && ends_in_quoted_field(line) {
+            self.checks_csv = false;
+            output::warning(format!(
+                "record {record} looks like a CSV row with a quoted line break, and each line becomes a message; \
+                 convert the rows for --jsonl, or pass the row separator with --delimiter"
+            ));
+        }
     }
 
     /// Reports a record that replaces a schedule.

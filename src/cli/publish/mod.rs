@@ -493,6 +493,7 @@ impl PubArgs {
                 if defaults.message_id.is_none() {
                     ledger.note_message_without_id();
                 }
+                checks.note_line(n, record);
                 checks.note_schedule(n, defaults.subject, self.target());
                 let fields = RecordFields {
                     subject: defaults.subject,

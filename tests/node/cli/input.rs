@@ -87,6 +87,13 @@ async fn probable_mistakes_in_the_input_are_reported() {
     assert_contains(&cli.stderr("pub s s.new"), "--subject s.new");
     let indented = cli.stderr_with_input("pub s", b"{\n  \"id\": 1\n}\n");
     assert_contains(&indented, "--delimiter ''");
+    let rows = "1,\"say \"\"hi\"\"\"\n2,5\" disk\n".repeat(400) + "3,\"two\nlines\"\n";
+    for command in ["pub s", "pub s --atomic"] {
+        assert_contains(
+            &cli.stderr_with_input(command, rows.as_bytes()),
+            "record 801 looks like a CSV row",
+        );
+    }
     for text in [&b"{\"id\":1}\n{\"id\":2}\n"[..], b"[INFO] started\n", b"caf\xe9\n"] {
         assert_eq!(cli.stderr_with_input("pub s -q", text), "");
     }
