@@ -1,6 +1,7 @@
 //! `mainstem lock`.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::process::{Child, Command};
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::signals::{Signals, StopSignal};
-use super::units;
+use super::{output, units};
 use crate::client::{BucketSettings, Client, Lock};
 
 /// Maximum number of replicas of an automatically created bucket.
@@ -24,8 +25,8 @@ const EXIT_NOT_FOUND: u8 = 127;
 ///
 /// The lock is released when the command exits, or when its lease expires because the machine is down or unreachable.
 /// If the lease cannot be renewed, the command and its child processes are stopped before another client can acquire
-/// the lock. If `mainstem lock` itself is killed with SIGKILL, the command keeps running. Where that could do harm, use
-/// MAINSTEM_LOCK_TOKEN as a fencing token.
+/// the lock. They are also killed if `mainstem lock` itself is killed. A paused process can outlive its lease, so
+/// use MAINSTEM_LOCK_TOKEN as a fencing token where that could do harm.
 ///
 /// Exits with the command's exit code, or with 5 if another client holds the lock.
 #[derive(Debug, Args)]
@@ -62,6 +63,60 @@ fn signal(group: Option<u32>, signal: libc::c_int) {
     }
 }
 
+/// A process that kills the command's process group if this process dies, which closes the pipe between them. Dropping
+/// the watchdog disarms it.
+struct Watchdog(std::process::Child);
+
+impl Watchdog {
+    const SCRIPT: &str = r#"trap '' HUP INT TERM; read group || exit; read _; kill -s KILL -- "-$group""#;
+
+    fn start() -> std::io::Result<Self> {
+        std::process::Command::new("/bin/sh")
+            .args(["-c", Self::SCRIPT])
+            // The watchdog must survive a signal to this process's group.
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map(Self)
+    }
+
+    fn arm(mut self, command: &Child) -> std::io::Result<Self> {
+        if let (Some(pipe), Some(group)) = (&mut self.0.stdin, command.id()) {
+            writeln!(pipe, "{group}")?;
+        }
+        Ok(self)
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        if self.0.kill().is_ok() {
+            let _ = self.0.wait();
+        }
+    }
+}
+
+/// Makes the kernel kill the command if this process dies, even before the watchdog is armed.
+#[allow(unsafe_code)]
+fn kill_with_parent(command: &mut Command) -> &mut Command {
+    let parent = std::process::id();
+    // SAFETY: the closure only makes two system calls, which are async-signal-safe.
+    unsafe {
+        command.pre_exec(move || {
+            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
+                return Err(std::io::Error::last_os_error());
+            }
+            // The parent may have died before `prctl` took effect.
+            if libc::getppid() as u32 != parent {
+                return Err(std::io::Error::from_raw_os_error(libc::ESRCH));
+            }
+            Ok(())
+        })
+    }
+}
+
 async fn terminate(child: &mut Child, grace: Duration) -> Result<(), Failure> {
     let group = child.id();
     signal(group, libc::SIGTERM);
@@ -93,7 +148,8 @@ impl LockArgs {
         let [program, arguments @ ..] = self.command.as_slice() else {
             return Err(Failure::usage("no command was given"));
         };
-        let child = Command::new(program)
+        let watchdog = Watchdog::start();
+        let child = kill_with_parent(&mut Command::new(program))
             .args(arguments)
             .env("MAINSTEM_LOCK_TOKEN", lock.token().to_string())
             .process_group(0)
@@ -118,6 +174,12 @@ impl LockArgs {
                 return Err(failure.with_code(code));
             }
         };
+        let watchdog = watchdog.and_then(|watchdog| watchdog.arm(&child));
+        if let Err(error) = &watchdog {
+            output::warning(format!(
+                "cannot run /bin/sh ({error}), so the command's child processes keep running if this process is killed"
+            ));
+        }
         let status = tokio::select! {
             status = child.wait() => status?,
             () = lock.lost() => {
@@ -134,6 +196,7 @@ impl LockArgs {
                 return Err(signal_failure(ask));
             }
         };
+        drop(watchdog);
         lock.release().await?;
         if status.success() {
             Ok(())

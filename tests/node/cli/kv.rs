@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Node, Options, cli};
+use crate::harness::{Node, Options, cli, until};
 
 fn json_of(node: &Node, line: &str) -> Value {
     let text = node.cli_output(&format!("{line} --format json"));
@@ -110,4 +110,26 @@ async fn put_reads_the_standard_input() {
         node.cli_output("kv put b k")
             .contains("warning: the standard input is empty")
     );
+}
+
+#[tokio::test]
+async fn killing_lock_kills_the_command_and_its_children() {
+    let node = Node::start(Options::plain()).await;
+    let mut command = cli(&node.client_addr(), node.place(), "lock job --lease 5m -- sh -c");
+    command.arg("sleep 100 & echo $$ $!; wait").stdout(Stdio::piped());
+    let mut lock = command.spawn().unwrap();
+    let mut pids = String::new();
+    BufReader::new(lock.stdout.take().unwrap())
+        .read_line(&mut pids)
+        .unwrap();
+    let second = node.cli_output("lock job --wait 0s -- true");
+    lock.kill().unwrap();
+    lock.wait().unwrap();
+    assert!(second.contains("another client holds"), "{second}");
+    for pid in pids.trim().split(' ') {
+        until("the process has exited", async || {
+            !std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+        })
+        .await;
+    }
 }
