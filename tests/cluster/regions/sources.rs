@@ -193,3 +193,32 @@ async fn messages_deleted_at_the_source_are_logged_and_skipped() {
     publish(&us, "orders", 20, 1).await;
     assert_eq!(wait_for(&eu, "all", 11).await.len(), 11);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edited_filter_continues_from_the_same_position() {
+    let eu = Region::start("eu", &[]).await;
+    eu.client().create_stream(spec("orders")).await.unwrap();
+    eu.client().create_stream(spec("all")).await.unwrap();
+    let edit = |filters: &[&str]| {
+        let mut command = crate::harness::cli(&eu.node.client_addr(), eu.node.place(), "stream edit all");
+        command.args(filters.iter().map(|filter| format!("--source=orders {filter}")));
+        assert!(command.output().unwrap().status.success());
+    };
+    // The last edit returns to a filter that had a position before.
+    for (round, filter) in (0..).zip(["orders.*", "orders.>", "orders.*"]) {
+        edit(&[filter]);
+        publish(&eu, "orders", round * 2, 2).await;
+        let last = ("orders.odd".to_owned(), (round * 2 + 1).to_string());
+        until("the last message is copied", async || {
+            read(&eu, "all").await.contains(&last)
+        })
+        .await;
+        assert_eq!(read(&eu, "all").await, read(&eu, "orders").await);
+    }
+    edit(&["orders.*", "orders.odd=again"]);
+    assert_eq!(
+        wait_for(&eu, "all", 9).await.len(),
+        9,
+        "an additional source starts at the beginning"
+    );
+}

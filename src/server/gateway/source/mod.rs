@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use self::error::SourceError;
 use self::store::{positions, store};
@@ -51,6 +51,8 @@ struct SourceKey {
     stream: StreamId,
     revision: Revision,
     index: usize,
+    /// An upgrade restarts the task, so that it registers its source by the rules of the new feature level.
+    level: u32,
 }
 
 #[derive(Debug, Default)]
@@ -211,6 +213,7 @@ impl Sources {
                     stream: stream.id,
                     revision: stream.revision,
                     index: place,
+                    level: self.local.control.view().feature_level(),
                 };
                 wanted.insert(key, (stream.clone(), source.clone()));
             }
@@ -329,7 +332,8 @@ impl Sources {
             let mut unread = None;
             for epoch in epochs.starts() {
                 let mark = position_key(id, shard, &task.source, epoch.mark);
-                let next = positions(&self.local.broker, &task.stream, &accesses, mark).await?;
+                let family = self.family(task, id, shard, epoch.mark);
+                let next = positions(&self.local.broker, &task.stream, &accesses, mark, &family).await?;
                 let end = epochs.end(epoch.mark);
                 if end.is_none_or(|end| next.iter().any(|next| *next < end)) {
                     unread = Some(Epoch {
@@ -343,6 +347,24 @@ impl Sources {
             // The newest epoch has no end, so at least one epoch is always unread.
             let epoch = unread.ok_or(SourceError::AmbiguousEpochs)?;
             epochs = self.read_epoch(task, (id, shard), &accesses, epoch).await?;
+        }
+    }
+
+    /// Returns the position keys of all the destination's sources that read the same stream as `task`.
+    fn family(&self, task: &SourceTask, id: &str, shard: u32, epoch: u64) -> pb::SourceFamily {
+        let name_of = |source: &v1::StreamSource| {
+            let cluster = if self.is_remote(source) {
+                source.cluster.as_str()
+            } else {
+                self.local.cluster_name.as_str()
+            };
+            format!("{cluster}:{}", source.stream)
+        };
+        let name = name_of(&task.source);
+        let members = task.stream.spec.sources.iter().filter(|source| name_of(source) == name);
+        pb::SourceFamily {
+            id: xxh3_64(format!("{name} {id} {shard} {epoch}").as_bytes()).max(1),
+            sources: members.map(|source| position_key(id, shard, source, epoch)).collect(),
         }
     }
 
@@ -426,7 +448,7 @@ impl Sources {
 }
 
 /// Returns the key under which a destination shard stores how far it has copied one writer epoch of a source shard. A
-/// different filter or subject transform counts as a different source.
+/// different filter or subject transform has a different key.
 fn position_key(id: &str, shard: u32, source: &v1::StreamSource, epoch: u64) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(id.as_bytes());

@@ -14,7 +14,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
-use crate::wire::internal::SourceStamp;
+use crate::wire::internal::{Instructions, SourceFamily, SourceStamp};
 
 /// A source sequence that no destination shard ever expects. It is used to query a shard's position in the source: the
 /// shard rejects a write at this sequence, and reports the sequence that it does expect.
@@ -26,13 +26,20 @@ async fn submit(
     stream: &StreamView,
     accesses: &[ShardAccess],
     items: Vec<(usize, Bytes, SourceStamp)>,
+    family: Option<&SourceFamily>,
 ) -> Result<Vec<Result<ItemOutcome, SourceError>>, SourceError> {
     let (channel, mut answers) = mpsc::channel(items.len().max(1));
     let count = items.len();
     for (tag, (shard, batch, stamp)) in items.into_iter().enumerate() {
         let permit = broker.publish_memory().try_acquire(batch.len());
         // The source's pending scheduled messages are never copied.
-        let instructions = for_accepted_batch(stream, &batch, false);
+        let instructions = match family {
+            None => for_accepted_batch(stream, &batch, false),
+            Some(family) => Some(Instructions {
+                source_family: Some(family.clone()),
+                ..Instructions::default()
+            }),
+        };
         let access = accesses.get(shard).ok_or(SourceError::StreamChanged)?;
         let item = Item {
             batch,
@@ -66,12 +73,13 @@ async fn submit(
     Ok(outcomes)
 }
 
-/// Returns the next source sequence that each destination shard expects.
+/// Registers the family of `source`, and returns the next source sequence that each destination shard expects.
 pub(super) async fn positions(
     broker: &Broker,
     stream: &StreamView,
     accesses: &[ShardAccess],
     source: u64,
+    family: &SourceFamily,
 ) -> Result<Vec<u64>, SourceError> {
     let stamp = SourceStamp {
         source,
@@ -79,7 +87,7 @@ pub(super) async fn positions(
         upto: PROBE_POSITION,
     };
     let asked = (0..accesses.len()).map(|shard| (shard, Bytes::new(), stamp)).collect();
-    let answers = submit(broker, stream, accesses, asked).await?;
+    let answers = submit(broker, stream, accesses, asked, Some(family)).await?;
     let next = answers.into_iter().map(|answer| match answer? {
         ItemOutcome::Rejected(PublishRejection::SourceAt { next }) => Ok(next),
         ItemOutcome::Rejected(rejection) => Err(rejection.into()),
@@ -105,7 +113,7 @@ pub(super) async fn store(
         };
         (part.shard, part.batch.clone(), stamp)
     };
-    let outcomes = submit(broker, stream, accesses, gathered.iter().map(item).collect()).await?;
+    let outcomes = submit(broker, stream, accesses, gathered.iter().map(item).collect(), None).await?;
     let mut skipped = Vec::new();
     for (outcome, part) in outcomes.into_iter().zip(gathered) {
         // If a shard rejects a batch temporarily, it also rejects later batches as out of order. Fail, so that reading
@@ -144,7 +152,7 @@ async fn store_individually(
         let stamp = SourceStamp { source, from, upto };
         for batch in [single, Bytes::new()] {
             let is_message = !batch.is_empty();
-            let stored = submit(broker, stream, accesses, vec![(part.shard, batch, stamp)]).await?;
+            let stored = submit(broker, stream, accesses, vec![(part.shard, batch, stamp)], None).await?;
             match stored.into_iter().next().ok_or(SourceError::NoResponse)?? {
                 ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => break,
                 ItemOutcome::Rejected(rejection) if is_message && rejection.retry() == RetryClass::CannotWork => {

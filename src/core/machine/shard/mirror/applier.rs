@@ -91,6 +91,9 @@ impl MirrorApplier<'_> {
                 .gathered
                 .iter()
                 .for_each(|stamp| self.sources.advance(stamp.source, stamp.upto));
+            if level >= 4 {
+                self.sources.follow_families(&mirror.gathered);
+            }
         }
         if level >= 3 {
             self.retention.follow_expired_marker(mirror.expired_marker);

@@ -220,6 +220,12 @@ impl ShardMachine {
         let changed = self.changed_since(item);
         let Some(stamp) = &item.producer else {
             let source = if entry.level >= 2 { item.source.as_ref() } else { None };
+            if entry.level >= 4
+                && changed.is_none()
+                && let Some(family) = item.instructions.as_ref().and_then(|all| all.source_family.as_ref())
+            {
+                self.sources.register(family);
+            }
             if let Some(rejection) = changed.or_else(|| self.sources.check(source?)) {
                 return Ok(ItemOutcome::Rejected(rejection));
             }
