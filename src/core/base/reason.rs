@@ -238,7 +238,8 @@ reasons! {
     USER_NOT_FOUND: NotFound, CannotWork, "The user does not exist. List the users with `mainstem user ls`.";
     VERSION_DOWN: FailedPrecondition, CannotWork, "The cluster version cannot be lowered.";
     VERSION_NOT_KNOWN: FailedPrecondition, DidNotHappen, "Some nodes do not support this cluster version. Upgrade them first.";
-    WATCH_EXPIRED: OutOfRange, CannotWork, "A delete marker may have expired before the watch read it. Open a new \
+    WATCH_EXPIRED: OutOfRange, CannotWork, "Values were purged, or a delete marker may have expired before the \
+        watch read it. Open a new \
         watch, and discard any keys that are missing from its snapshot.";
     WOULD_BREAK_QUORUM: FailedPrecondition, DidNotHappen, "The change would leave too few live voters for a quorum. The error text has the counts.";
     WRONG_SHARD: InvalidArgument, CannotWork, "The message belongs to another shard. Partition messages with the stream's shard map.";

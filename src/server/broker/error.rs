@@ -251,7 +251,7 @@ pub enum ReadError {
         tail: Sequence,
     },
     #[error(
-        "the watch fell behind and may have missed a delete marker that has expired; read the current values again"
+        "the watch may have missed a deletion, because of a purge or an expired delete marker; read the current values again"
     )]
     WatchExpired,
     #[error(

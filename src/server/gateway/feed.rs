@@ -64,6 +64,14 @@ struct Feed {
     deleted_from: Option<Sequence>,
     /// True if more messages were deleted after the running scan started, so that another scan is needed.
     deleted_more: bool,
+    /// The value of `seen_deletion` when the running scan started.
+    scan_covers: u64,
+    /// The value of `scan_covers` of the last scan whose pages have all been sent.
+    sent_deletion: u64,
+    /// The last report of sent deletions.
+    reported: pb::DeletionsSent,
+    /// The next report, with the first retained sequence and the `last_deletion` that must be sent before it.
+    unreported: Option<(pb::DeletionsSent, Sequence, u64)>,
     /// Tracks which purges the receiving cluster knows about, because a purge makes message IDs reusable. `None` if
     /// that cluster only uses the stream as a source, and so does not store its message IDs.
     purges: Option<PurgesSent>,
@@ -121,6 +129,10 @@ pub(super) async fn follow(
         removed: None,
         seen_deletion: part.at.last_deletion,
         deleted_more: false,
+        scan_covers: part.at.last_deletion,
+        sent_deletion: 0,
+        reported: pb::DeletionsSent::default(),
+        unreported: None,
         removal: stream.removal.clone(),
         // Messages that the receiving cluster holds may have been deleted while it was disconnected.
         deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(Sequence::FIRST),
@@ -234,6 +246,7 @@ impl Feed {
             last_time_us: at.last_time.map_or(0, |time| time.get()),
             has_schedules: at.has_schedules,
             expired_marker,
+            deletions_sent: self.deletions_sent(expired_marker),
             ..pb::FollowFrame::default()
         }
     }
@@ -252,6 +265,7 @@ impl Feed {
         if self.deleted_from.is_none() && std::mem::take(&mut self.deleted_more) {
             // Scan from the first sequence, because the first retained message may be in the middle of a batch.
             self.deleted_from = Some(Sequence::FIRST);
+            self.scan_covers = self.seen_deletion;
         }
         let Some(from) = self.deleted_from.take() else {
             return Ok(Vec::new());
@@ -260,7 +274,31 @@ impl Feed {
         deleted.truncate(MAX_DELETED_BATCHES);
         // An empty page ends the scan.
         self.deleted_from = deleted.last().map(|last| Sequence::new(last.base + 1));
+        if deleted.is_empty() {
+            self.sent_deletion = self.scan_covers;
+        }
         Ok(deleted)
+    }
+
+    /// Reports purges and expired delete markers to a mirror once it has the resulting deletions. A watch that reloaded
+    /// earlier would still find the deleted values there.
+    fn deletions_sent(&mut self, expired_marker: u64) -> Option<pb::DeletionsSent> {
+        if self.purges.is_none() || self.broker.view().feature_level() < 4 {
+            return None;
+        }
+        let at = self.parts.positions();
+        let current = pb::DeletionsSent {
+            watch_version: at.watch_version,
+            expired_marker,
+        };
+        if current != self.reported {
+            self.unreported.get_or_insert((current, at.floor, at.last_deletion));
+        }
+        let sent = self
+            .unreported
+            .take_if(|(_, floor, deletion)| *floor <= self.floor && *deletion <= self.sent_deletion);
+        self.reported = sent?.0;
+        Some(self.reported)
     }
 
     /// Adds the message IDs that the shard remembers for deduplication to the response, if the receiving cluster has
@@ -320,6 +358,7 @@ impl Feed {
                 || !frame.batches.is_empty()
                 || !frame.deleted.is_empty()
                 || frame.ids.is_some()
+                || frame.deletions_sent.is_some()
             {
                 return Ok(Some(frame));
             }

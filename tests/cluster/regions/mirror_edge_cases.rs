@@ -1,9 +1,9 @@
 //! Mirror edge cases: a start position beyond the tail, conflicting subjects, detached streams, and a floor inside a
 //! batch.
 
-use mainstem::client::Message;
+use mainstem::client::{BucketSettings, Message};
 
-use crate::harness::until;
+use crate::harness::{TIMEOUT, until};
 use crate::regions::forwarding::spec;
 use crate::regions::mirrors::{publish, two_regions};
 
@@ -64,4 +64,29 @@ async fn mirror_receives_deletions_in_the_floor_batch() {
         .await;
     }
     assert!(us.says("mirror promote stock").contains("written here"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_at_a_mirror_reports_purged_keys() {
+    let (eu, us) = two_regions().await;
+    eu.client().create_bucket("b", BucketSettings::new()).await.unwrap();
+    for key in ["a", "b"] {
+        eu.client().bucket("b").put(key, "1").await.unwrap();
+    }
+    us.says("mirror create KV_b --from eu");
+    us.wait_for_messages("KV_b", 2).await;
+    let mut watch = us.client().bucket("b").watch(">", false).await.unwrap();
+    let mut next = async || {
+        let entry = tokio::time::timeout(TIMEOUT, watch.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
+        (entry.key, entry.value.is_some())
+    };
+    assert!(next().await.1 && next().await.1);
+    eu.says("stream delete-message KV_b 2 --yes");
+    assert_eq!(next().await, ("b".to_owned(), false));
+    eu.says("stream purge KV_b --yes");
+    assert_eq!(next().await, ("a".to_owned(), false));
 }

@@ -266,3 +266,42 @@ async fn a_full_bucket_accepts_writes_that_free_space() {
     bucket.delete("b", None).await.unwrap();
     bucket.put("c", vec![0; 500]).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_reports_purged_keys() {
+    let (mut node, _, _) = start(BucketSettings::new()).await;
+    let proxy = Proxy::to(&node).await;
+    let client = proxy.client();
+    let bucket = client.bucket("b");
+    for key in ["a", "b", "c", "d"] {
+        bucket.put(key, "1").await.unwrap();
+    }
+    let purge = async |key: &str| {
+        let purge = Purge::matching(format!("$KV.b.{key}")).unwrap();
+        client.purge_stream("KV_b", purge).await.unwrap();
+    };
+    let mut restart = async || {
+        node.kill9().await;
+        node.restart().await;
+        proxy.retarget(&node);
+    };
+    let mut watch = bucket.watch(">", false).await.unwrap();
+    assert_eq!(until_caught_up(&mut watch).await.len(), 4);
+    client.delete_message("KV_b", 0, 2).await.unwrap();
+    assert_eq!(until_caught_up(&mut watch).await, ["-b"]);
+    // A watch reconnects only when it is polled.
+    restart().await;
+    bucket.keys().await.unwrap();
+    purge("c").await;
+    assert_eq!(until_caught_up(&mut watch).await, ["-c"]);
+
+    // Neither a reconnect nor the purge of a marker that was delivered causes a reload.
+    restart().await;
+    bucket.delete("d", None).await.unwrap();
+    assert_eq!(next(&mut watch).await, "-d");
+    purge("d").await;
+    for value in ["2", "3"] {
+        bucket.put("a", value).await.unwrap();
+        assert_eq!(next(&mut watch).await, format!("a={value}"));
+    }
+}

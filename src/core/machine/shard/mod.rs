@@ -17,6 +17,7 @@ mod mirror;
 mod moving;
 mod publish;
 mod purge;
+mod resync;
 mod retention;
 mod schedules;
 mod store;
@@ -68,6 +69,7 @@ pub struct ShardMachine {
     mirror: MirrorState,
     consumers: ConsumerTable,
     sources: SourcePositions,
+    resync: Option<pb::WatchResync>,
     moves: MoveState,
     rollups: RollupState,
 }
@@ -87,6 +89,7 @@ impl ShardMachine {
             mirror: MirrorState::default(),
             consumers: ConsumerTable::default(),
             sources: SourcePositions::default(),
+            resync: None,
             moves: MoveState::default(),
             rollups: RollupState::default(),
             config,
@@ -126,6 +129,7 @@ impl ShardMachine {
             retention: Retention::load(&config, &record),
             schedules: Schedules::load(&record),
             sources: SourcePositions::load(&record.sources),
+            resync: record.resync,
             moves: MoveState::load(&record),
             mirror: MirrorState::load(record.epochs),
             consumers: ConsumerTable::with_removed(record.removed_consumers),
@@ -327,6 +331,7 @@ impl ShardMachine {
             given_up: self.moves.aborted,
             epochs: self.mirror.epochs().stored().to_vec(),
             sources: self.source_positions(),
+            resync: self.resync,
             removed_consumers: self.consumers.removed().to_vec(),
             ..pb::ShardRecord::default()
         };

@@ -28,7 +28,7 @@ impl ShardMachine {
         if level >= 2
             && let Some(sequence) = purge.only_sequence
         {
-            return self.delete_one(view, sink, sequence).map(Ok);
+            return self.delete_one(view, sink, level, sequence).map(Ok);
         }
         let filter = match purge.filter.as_str() {
             "" => None,
@@ -59,6 +59,7 @@ impl ShardMachine {
             },
         };
         let before = self.store.messages();
+        let deletes_values = level >= 4 && self.begin_purge(view, filter.as_ref(), below)?;
         let next = match filter {
             None => {
                 // Nothing is purged if `keep` covers all messages.
@@ -87,6 +88,9 @@ impl ShardMachine {
                 next
             }
         };
+        if deletes_values && self.store.messages() < before {
+            self.invalidate_watches(level);
+        }
         self.write(sink);
         Ok(Ok(PurgeOutcome {
             messages: before - self.store.messages(),
@@ -115,6 +119,7 @@ impl ShardMachine {
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
+        level: u32,
         sequence: u64,
     ) -> Result<PurgeOutcome, ViewError> {
         let before = self.store.messages();
@@ -123,6 +128,7 @@ impl ShardMachine {
             self.store.delete_ranges(view, sink, vec![message])?;
         }
         if self.store.messages() < before {
+            self.invalidate_watches(level);
             let gone = [Sequence::new(sequence)];
             self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(&gone, rewrite));
         }

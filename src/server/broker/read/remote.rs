@@ -74,6 +74,7 @@ pub struct RemoteShard {
 pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
     at.tail > known.tail
         || at.floor > known.floor
+        || at.watch_version > known.watch_version
         || at.last_deletion > known.last_deletion
         || (at.removed && !known.removed)
 }
@@ -204,6 +205,7 @@ impl RemoteShard {
                 floor,
                 last_deletion,
                 ids_purged,
+                watch_version: known.watch_version.max(at.watch_version),
                 removed,
                 ..newest
             };

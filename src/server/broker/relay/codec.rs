@@ -331,6 +331,7 @@ pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
         closed: at.closed,
         last_deletion: Some(at.last_deletion),
         ids_purged: at.ids_purged,
+        watch_version: at.watch_version,
         has_schedules: at.has_schedules,
     }
 }
@@ -356,6 +357,7 @@ pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         last_deletion: 0,
         ids: 0,
         ids_purged: at.ids_purged,
+        watch_version: at.watch_version,
         has_schedules: at.has_schedules,
     };
     Positions {

@@ -56,7 +56,9 @@ fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
         let stored = u64::from(batch.record_count).saturating_sub(batch.rejected.len() as u64);
         batch.base.saturating_add(stored)
     };
-    let adds = |frame: &pb::FollowFrame| frame.deleted.is_empty() && frame.ids.is_none() && frame.diverged.is_none();
+    let adds = |frame: &pb::FollowFrame| {
+        frame.deleted.is_empty() && frame.ids.is_none() && frame.deletions_sent.is_none() && frame.diverged.is_none()
+    };
     let end = one.batches.last().map(end);
     adds(one) && adds(next) && end.is_some() && end == next.batches.first().map(|first| first.base)
 }

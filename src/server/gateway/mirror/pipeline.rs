@@ -48,6 +48,7 @@ impl<'a> Pipeline<'a> {
             && frame.deleted.is_empty()
             && frame.gathered.is_empty()
             && frame.ids.is_none()
+            && frame.deletions_sent.is_none()
             && frame.floor < frame.tail
             && frame.floor <= shared.positions().floor.get();
         if !only_adds {

@@ -46,7 +46,7 @@ impl ShardWriter<'_> {
         let is_new = |batch: &pb::MirroredBatch| batch.base + u64::from(batch.record_count) > tail;
         let mut batches = frame.batches.into_iter().filter(is_new).peekable();
         let mut deleted = Some(frame.deleted);
-        let mut are_ids_stored = frame.ids.is_none();
+        let mut is_state_stored = frame.ids.is_none() && frame.deletions_sent.is_none();
         loop {
             let some = next_entry(&mut batches, stream.as_deref(), frame.has_schedules);
             let at = self.shard.positions();
@@ -64,10 +64,10 @@ impl ShardWriter<'_> {
                 ours.is_none_or(|ours| ours.upto < stamp.upto)
             };
             let has_gathered = at.tail.get() >= frame.gathered_at && frame.gathered.iter().any(is_news);
-            if some.is_empty() && deleted.is_empty() && are_ids_stored && !has_trimmed && !jumps && !has_gathered {
+            if some.is_empty() && deleted.is_empty() && is_state_stored && !has_trimmed && !jumps && !has_gathered {
                 return Ok(());
             }
-            are_ids_stored = true;
+            is_state_stored = true;
             let mirror = pb::Mirror {
                 shard_id: self.shard.shard.get(),
                 revision: 0,
@@ -80,6 +80,11 @@ impl ShardWriter<'_> {
                 gathered: frame.gathered.clone(),
                 gathered_at: frame.gathered_at,
                 ids: frame.ids.clone(),
+                deletions_sent: if batches.peek().is_none() {
+                    frame.deletions_sent
+                } else {
+                    None
+                },
                 expired_marker: frame.expired_marker,
             };
             match self.store_one(mirror).await? {

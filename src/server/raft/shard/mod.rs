@@ -61,6 +61,8 @@ pub struct Positions {
     /// Number of message IDs that were dropped from the deduplication window because their messages were purged.
     /// Mirrors of the stream must drop those IDs too.
     pub ids_purged: u64,
+    /// Increases when values are deleted without a delete marker. Watches must then reload the current values.
+    pub watch_version: u64,
     /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
 }
@@ -86,6 +88,7 @@ impl Positions {
             last_deletion: 0,
             ids: 0,
             ids_purged: 0,
+            watch_version: 0,
             has_schedules: false,
         }
     }
@@ -111,6 +114,7 @@ impl Positions {
             last_deletion: 0,
             ids: machine.ids() as u64,
             ids_purged: machine.ids_purged(),
+            watch_version: machine.watch_version(),
             has_schedules: machine.has_schedules(),
         };
         Self {

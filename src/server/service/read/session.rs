@@ -4,6 +4,7 @@
 //! frame. Nothing is read ahead for a client that has stopped reading.
 
 mod linger;
+mod resync;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +58,7 @@ struct Session {
     credit: Credit,
     stop_at_tail: bool,
     keep_open: bool,
+    resync: resync::Resync,
     /// The client has closed its side and will grant no more credit.
     input_ended: bool,
     /// Time of the last frame sent, or of the last heartbeat skipped because the queue was full.
@@ -209,6 +211,7 @@ async fn open(
         stream,
         consistency,
         places: accesses.iter().map(|access| access.place).collect(),
+        resync: resync::Resync::new(&open, &readers),
         readers,
         turn: 0,
         credit: Credit::new(credit),
@@ -224,7 +227,7 @@ async fn open(
         .clone()
         .filter_map(|(shard, r)| Some(position(*shard, r.snapshot_end()?)));
     let opened = v1::ReadOpened {
-        snapshot_end: ends.collect(),
+        snapshot_end: ends.chain(session.resync.entries()).collect(),
         stream_id: session.stream.id.to_string(),
         epoch: session.stream.epoch.get(),
         positions: readers.map(|(shard, r)| position(*shard, r.next())).collect(),
@@ -282,6 +285,7 @@ impl Session {
             if removal.is_cancelled() {
                 return Err(ServiceError::from(ReadError::Removed).into());
             }
+            self.resync.check(&self.readers).map_err(ServiceError::from)?;
             // Check here too, because a busy reader never reaches the `select!` below. Do not block on a full queue.
             if output.has_capacity() && addresses.has_changed().is_ok_and(|changed| changed) {
                 addresses.mark_unchanged();
@@ -311,6 +315,7 @@ impl Session {
             if caught_up && !reported_caught_up {
                 if tail_check.is_confirmed() {
                     reported_caught_up = true;
+                    self.resync.has_caught_up = true;
                     send(output, Out::CaughtUp(self.caught_up())).await?;
                     self.last_sent = Instant::now();
                     tail_check.reset();

@@ -44,6 +44,9 @@ impl ShardMachine {
             return Ok(MirrorOutcome::Rejected(rejection));
         }
         self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
+        if level >= 4 {
+            self.note_missed_marker(mirror);
+        }
         let trimmed = self.at_level(level, |shard| {
             let mut applier = MirrorApplier {
                 config: &shard.config,
@@ -55,6 +58,12 @@ impl ShardMachine {
             };
             applier.apply(view, sink, shard.clock, level, mirror)
         })?;
+        if level >= 4
+            && !trimmed.more
+            && let Some(sent) = mirror.deletions_sent
+        {
+            self.settle_deletions(sent);
+        }
         self.mirror.follow(&epochs, self.store.tail());
         self.write(sink);
         Ok(MirrorOutcome::Stored {

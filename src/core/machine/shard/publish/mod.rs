@@ -543,6 +543,9 @@ impl ShardMachine {
             item,
             (found.view.len(), &found.duplicates),
         )?;
+        if all.is_some() {
+            self.invalidate_watches(entry.level);
+        }
         let first = self.store.tail();
         let mut offset = first.since(entry.base) as u32;
         let mut rejected = found.duplicates.iter().map(|duplicate| duplicate.position).peekable();

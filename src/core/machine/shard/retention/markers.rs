@@ -119,7 +119,7 @@ impl Retention {
         store.delete_ranges(view, sink, hidden)
     }
 
-    /// Records that the delete marker at `sequence` has expired at a mirror's origin.
+    /// Records that the delete marker at `sequence` has expired at a mirror's origin, or is being purged.
     pub fn follow_expired_marker(&mut self, sequence: u64) {
         self.expired_marker = self.expired_marker.max(sequence);
     }
