@@ -11,7 +11,7 @@ use super::relay::codec::stamp_to_pb;
 use super::router::Router;
 use super::{ShardAccess, ShardSource};
 use crate::base::blocking::run_blocking;
-use crate::machine::shard::known_ids;
+use crate::machine::shard::{dedup_page, known_ids};
 use crate::machine::{Epochs, GroupOutcome, MirrorOutcome};
 use crate::model::{Sequence, StoredBatch};
 use crate::raft::{Applied, Group, Positions, ProposeError, ShardHandle};
@@ -19,6 +19,8 @@ use crate::wire::internal as pb;
 
 /// Maximum number of deleted records returned by one lookup.
 const DELETED_MAX: usize = 100_000;
+/// Size of the message IDs after which a page of deduplication state ends.
+const DEDUP_PAGE_BYTES: usize = 256 << 10;
 
 /// A range of a shard's batches in their stored form.
 pub struct ShardChunk {
@@ -217,6 +219,53 @@ impl Mirroring {
         let ids = found.await.map_err(|e| ReadError::Storage(e.to_string()))??;
         self.lookups.ensure_still_local(shared)?;
         Ok(ids)
+    }
+
+    /// Returns the first page of the deduplication state of a range of sequences. Requires cluster version 4.
+    pub async fn dedup_page(&self, access: &ShardAccess, range: pb::DedupRange) -> Result<pb::DedupPage, ReadError> {
+        match &access.source {
+            ShardSource::Local { shared, .. } => self.dedup_page_local(shared, range).await,
+            ShardSource::Remote(remote) => {
+                let found = remote.find(pb::relay_lookup::What::Dedup(range)).await?;
+                found
+                    .dedup
+                    .ok_or_else(|| ReadError::Unreachable("the other node does not report message IDs".into()))
+            }
+        }
+    }
+
+    /// Like [`dedup_page`](Self::dedup_page), but reads the local replica.
+    pub(super) async fn dedup_page_local(
+        &self,
+        shared: &ShardHandle,
+        range: pb::DedupRange,
+    ) -> Result<pb::DedupPage, ReadError> {
+        if shared.positions().tail.get() < range.upto {
+            return Err(ReadError::ReplicaUnavailable);
+        }
+        let (state, shard) = (self.router.groups.state().clone(), shared.shard);
+        let found = run_blocking(move || {
+            let (mut blocks, mut bytes, mut upto) = (Vec::new(), 0, Sequence::new(range.upto));
+            let scanned = state.id_blocks_from(shard, Sequence::new(range.from), |at, block| {
+                if at >= upto || bytes >= DEDUP_PAGE_BYTES {
+                    upto = upto.min(at);
+                    return false;
+                }
+                bytes += block.len();
+                blocks.push((at, bytes::Bytes::copy_from_slice(block)));
+                true
+            });
+            scanned.map_err(storage)?;
+            let producers = if range.from < range.trimmed_upto {
+                state.producers(shard).map_err(storage)?
+            } else {
+                Vec::new()
+            };
+            dedup_page(range, blocks, upto, &producers).map_err(|e| ReadError::Storage(e.to_string()))
+        });
+        let page = found.await.map_err(|e| ReadError::Storage(e.to_string()))??;
+        self.lookups.ensure_still_local(shared)?;
+        Ok(page)
     }
 
     /// Proposes mirrored data from another cluster. The local replica must be the leader.

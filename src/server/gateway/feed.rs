@@ -50,8 +50,10 @@ struct Feed {
     broker: Arc<Broker>,
     access: ShardAccess,
     parts: ChunkReader,
-    /// The first response message, until it is sent.
-    first: Option<pb::FollowFrame>,
+    /// The response message to send next: the first one, or the rest of one that was split.
+    queued: Option<pb::FollowFrame>,
+    /// The sequence below which the receiving cluster has the deduplication state.
+    dedup_sent: u64,
     /// The next sequence that the receiving cluster expects after everything sent so far.
     sent: Sequence,
     /// The shard's first retained sequence, as last sent to the receiving cluster.
@@ -139,7 +141,8 @@ pub(super) async fn follow(
         purges: (!is_over && !request.gathers).then(PurgesSent::default),
         wants_consumers: request.consumers && !is_over && !request.gathers,
         consumers: None,
-        first: None,
+        queued: None,
+        dedup_sent: from.get(),
         draining,
         is_over,
     };
@@ -166,7 +169,7 @@ pub(super) async fn follow(
     }
     feed.add_ids(&at, &mut first).await?;
     feed.add_consumers(&mut first)?;
-    feed.first = Some(first);
+    feed.queued = Some(first);
     let frames = try_unfold(feed, |mut feed| async move {
         let next = feed.next().await.map_err(Status::from)?;
         Ok(next.map(|frame| (frame, feed)))
@@ -326,9 +329,61 @@ impl Feed {
         Ok(!update.changes.is_empty())
     }
 
+    /// Adds the deduplication state that a mirror cannot derive from the frame's batches. If that state needs several
+    /// pages, returns the part of the frame that the first page covers, and queues the rest.
+    async fn with_dedup(&mut self, mut frame: pb::FollowFrame) -> Result<pb::FollowFrame, ReadError> {
+        let start = frame.batches.first().map(|first| first.base);
+        let Some(start) = start.or((frame.floor == frame.tail).then_some(frame.floor)) else {
+            return Ok(frame);
+        };
+        let end_of = |batch: &pb::MirroredBatch| batch.base + stored_count(batch);
+        let has_gap = self.dedup_sent < start && start <= frame.floor;
+        let has_holes = |batch: &&pb::MirroredBatch| !batch.deleted.is_empty();
+        let range = pb::DedupRange {
+            from: if has_gap { self.dedup_sent } else { start },
+            trimmed_upto: start,
+            upto: frame.batches.iter().rfind(has_holes).map_or(start, end_of),
+        };
+        self.dedup_sent = frame.batches.last().map_or(start, end_of);
+        if range.from >= range.upto || self.purges.is_none() || self.broker.view().feature_level() < 4 {
+            return Ok(frame);
+        }
+        let page = self.broker.mirroring().dedup_page(&self.access, range).await?;
+        if page.upto < range.upto {
+            let covered = frame.batches.partition_point(|batch| batch.base < page.upto);
+            let (floor, tail) = match covered {
+                0 => (page.upto, page.upto),
+                _ if has_gap => (frame.floor, frame.tail),
+                _ => (Sequence::FIRST.get(), frame.tail),
+            };
+            let part = pb::FollowFrame {
+                batches: frame.batches.drain(..covered).collect(),
+                epochs: frame.epochs.clone(),
+                ids: frame.ids.clone(),
+                floor,
+                tail,
+                last_time_us: frame.last_time_us,
+                has_schedules: frame.has_schedules,
+                expired_marker: frame.expired_marker,
+                ..pb::FollowFrame::default()
+            };
+            self.dedup_sent = page.upto;
+            self.queued = Some(std::mem::replace(&mut frame, part));
+        }
+        frame.dedup = (!page.ids.is_empty() || !page.batches.is_empty()).then_some(page);
+        Ok(frame)
+    }
+
     async fn next(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {
-        if let Some(first) = self.first.take() {
-            return Ok(Some(first));
+        match self.next_change().await? {
+            Some(frame) => Ok(Some(self.with_dedup(frame).await?)),
+            None => Ok(None),
+        }
+    }
+
+    async fn next_change(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {
+        if let Some(queued) = self.queued.take() {
+            return Ok(Some(queued));
         }
         if self.is_over {
             return Ok(None);

@@ -2,7 +2,9 @@
 //! batch.
 
 use mainstem::client::{BucketSettings, Message};
+use mainstem::wire::v1;
 
+use crate::harness::batch::{Codec, Record, encode};
 use crate::harness::{TIMEOUT, until};
 use crate::regions::forwarding::spec;
 use crate::regions::mirrors::{publish, two_regions};
@@ -89,4 +91,40 @@ async fn watch_at_a_mirror_reports_purged_keys() {
     assert_eq!(next().await, ("b".to_owned(), false));
     eu.says("stream purge KV_b --yes");
     assert_eq!(next().await, ("a".to_owned(), false));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promotion_deduplicates_messages_that_were_deleted_before_they_were_mirrored() {
+    let (eu, us) = two_regions().await;
+    let (origin, mirror) = (eu.node.api().await, us.node.api().await);
+    // The first stream trims each batch immediately. In the second, an old message keeps the erased batches in place.
+    for (name, options) in [("trimmed", "--retention interest"), ("erased", "--max-per-subject 1")] {
+        eu.says(&format!("stream create {name} {options} --duplicate-window 10m"));
+        eu.says(&format!("pub {name}.old x"));
+        // The IDs need more than one page.
+        let batch = |number: u64| {
+            let record = |n| Record::new(name, "").id(&format!("{number}-{n}"));
+            encode(&(0..9_000).map(record).collect::<Vec<_>>(), Codec::None)
+        };
+        let mut session = origin.session_on(name).await.unwrap();
+        for number in 1..=3 {
+            session.ask(number, batch(number)).await.unwrap();
+        }
+        us.says(&format!("mirror create {name} --from eu"));
+        super::catches_up(&us.node, &eu.node, name).await;
+        let said = us.says(&format!("mirror promote {name}"));
+        assert!(said.contains("written here"), "{said}");
+
+        let open = v1::PublishOpen {
+            stream: name.into(),
+            producer_id: Some(session.opened.producer_id),
+            ..v1::PublishOpen::default()
+        };
+        let mut resumed = mirror.session(open).await.unwrap();
+        // First the producer's retry, and then the same IDs in new batches.
+        for (sequence, number) in [(3, 3), (4, 1), (5, 2), (6, 3)] {
+            resumed.ask(sequence, batch(number)).await.unwrap();
+        }
+        assert_eq!(super::tails(&us.node, name).await, [27_002], "{name}");
+    }
 }

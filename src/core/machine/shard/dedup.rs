@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use super::ids::IdWindow;
+use super::ids::deleted::DeletedIds;
 use super::ids::mirrored::OriginIds;
+use super::ids::{IdWindow, sequences_of};
 use super::publish::producers::{BatchResponse, Check, Digest, ProducerLimits, Producers};
 use crate::machine::LoadError;
 use crate::machine::port::ShardSink;
@@ -270,8 +271,9 @@ impl Deduplication {
         (self.window, self.stamped) = (self.window.max(earliest), self.stamped.max(earliest));
         // Use the origin's time, because a fast clock may have advanced the shard's own time while this cluster was the
         // writer.
-        if let Some(last) = mirror.batches.last() {
-            let time = TimeUs::new(mirror.clock_us.max(last.append_time_us));
+        let last = mirror.batches.last().map(|last| last.append_time_us);
+        if last.is_some() || (level >= 4 && mirror.dedup.is_some() && mirror.clock_us > 0) {
+            let time = TimeUs::new(mirror.clock_us.max(last.unwrap_or(0)));
             self.advance_window(sink, config, clock, level, time, time);
         }
         self.ids.forget(self.window, config.duplicate_window_us);
@@ -292,6 +294,43 @@ impl Deduplication {
         // follows it later.
         self.ids_purged = self.ids_purged.max(ids.purged);
         known
+    }
+
+    /// Adds the ID of a mirrored message that was erased at the origin.
+    pub fn insert_deleted_id(&mut self, ids: &DeletedIds, sequence: Sequence) {
+        self.ids.insert_deleted(ids, sequence);
+    }
+
+    /// Records the IDs and producers of the sequences in `gap`, which the origin trimmed before they were mirrored.
+    pub fn follow_gap(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        page: &pb::DedupPage,
+        ids: &DeletedIds,
+        gap: Range<u64>,
+    ) {
+        for (at, block) in &page.ids {
+            // Blocks expire in order, so their timestamps must ascend.
+            let time = TimeUs::new(block.time_us);
+            let time = self.ids.newest().map_or(time, |newest| newest.max(time));
+            if !self.is_in_window(config, time) {
+                continue;
+            }
+            for sequence in sequences_of(block).flatten().filter(|sequence| gap.contains(sequence)) {
+                self.ids.insert_deleted(ids, Sequence::new(sequence));
+            }
+            self.write_ids(sink, Sequence::new(gap.start.max(*at)), time);
+        }
+        let shard = self.shard;
+        for batch in page.batches.iter().filter(|batch| gap.contains(&batch.first)) {
+            self.producers
+                .forget(TimeUs::new(batch.time_us), config.producer_idle_us, |id| {
+                    sink.drop_producer(shard, id)
+                });
+            self.producers.follow_trimmed(batch, config.producers_max);
+        }
+        self.write_producers(sink, Sequence::new(gap.end), Term::new(0));
     }
 
     /// Records a mirrored batch as its producer's latest batch. `deleted` holds the offsets of its deleted messages.

@@ -475,6 +475,13 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             ..pb::RelayFound::default()
         }));
     }
+    if let pb::relay_lookup::What::Dedup(range) = what {
+        let page = broker.mirroring.dedup_page_local(shared, range).await;
+        return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
+            dedup: Some(page.map_err(|e| read_failure(&e))?),
+            ..pb::RelayFound::default()
+        }));
+    }
     if let pb::relay_lookup::What::Subjects(asked) = what {
         let page = broker.lookups.subjects_local(shared, asked).await;
         let page = page.map_err(|e| read_failure(&e))?;
@@ -506,6 +513,7 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
                 .producer_sequence_local(shared, producer.producer_id, producer.epoch)
         }
         pb::relay_lookup::What::DeletedFrom(_)
+        | pb::relay_lookup::What::Dedup(_)
         | pb::relay_lookup::What::Subjects(_)
         | pb::relay_lookup::What::KnownIds(_) => Ok(None),
     };

@@ -57,7 +57,11 @@ fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
         batch.base.saturating_add(stored)
     };
     let adds = |frame: &pb::FollowFrame| {
-        frame.deleted.is_empty() && frame.ids.is_none() && frame.deletions_sent.is_none() && frame.diverged.is_none()
+        frame.deleted.is_empty()
+            && frame.ids.is_none()
+            && frame.dedup.is_none()
+            && frame.deletions_sent.is_none()
+            && frame.diverged.is_none()
     };
     let end = one.batches.last().map(end);
     adds(one) && adds(next) && end.is_some() && end == next.batches.first().map(|first| first.base)

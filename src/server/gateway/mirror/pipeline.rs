@@ -73,6 +73,7 @@ impl<'a> Pipeline<'a> {
                 floor: part.floor,
                 expired_marker: part.expired_marker,
                 batches: part.batches.clone(),
+                dedup: part.dedup.clone(),
                 ..pb::Mirror::default()
             };
             let proposed = self.writer.local.broker.mirroring().propose_mirror(group, mirror).await;

@@ -80,6 +80,7 @@ impl ShardWriter<'_> {
                 gathered: frame.gathered.clone(),
                 gathered_at: frame.gathered_at,
                 ids: frame.ids.clone(),
+                dedup: frame.dedup.clone(),
                 deletions_sent: if batches.peek().is_none() {
                     frame.deletions_sent
                 } else {

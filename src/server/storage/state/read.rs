@@ -285,6 +285,30 @@ impl StateDb {
         Ok(out)
     }
 
+    /// Calls `each` with the blocks of message IDs from the one that covers `from`, until it returns `false`.
+    pub fn id_blocks_from(
+        &self,
+        shard: ShardId,
+        from: Sequence,
+        mut each: impl FnMut(Sequence, &[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        let floor = self.0.floors.get(shard).ids;
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(Key::Ids(shard, floor).encode());
+        let mut iter = self.0.db.raw_iterator_opt(options);
+        let start = Key::Ids(shard, from.max(floor)).encode();
+        iter.seek_for_prev(&start);
+        iter.status()
+            .map_err(|e| read_error(Area::State, "reading message IDs", &e))?;
+        let start = iter.key().map_or(start, <[u8]>::to_vec);
+        self.scan((start, keys::ids_of(shard).1), |key, payload| {
+            let Some(Key::Ids(_, at)) = Key::decode(key) else {
+                return Err(corrupt(Area::State, key, "not a block of message IDs"));
+            };
+            Ok(each(at, payload))
+        })
+    }
+
     /// Returns the key and value of every catalog record of one kind.
     pub fn meta_records(&self, kind: MetaKind) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         let mut out = Vec::new();

@@ -47,6 +47,13 @@ pub(in crate::machine::shard) fn sequences_of(record: &pb::IdBlock) -> impl Iter
     singles.chain(decode_runs(&record.runs))
 }
 
+/// Returns the IDs of a block that was stored at feature level 3 or later, with their sequences.
+pub(super) fn fingerprints_of(record: &pb::IdBlock) -> impl Iterator<Item = (Sequence, Fingerprint)> {
+    let ids = record.fingerprints.as_chunks::<FINGERPRINT_BYTES>().0.iter();
+    let sequences = decode_runs(&record.runs).flatten().map(Sequence::new);
+    sequences.zip(ids.map(|id| Fingerprint(u128::from_le_bytes(*id))))
+}
+
 /// Decodes sequence ranges from pairs of numbers. Each pair holds the distance from the end of the previous range, and
 /// the length of the range.
 pub(in crate::machine::shard) fn decode_runs(runs: &[u64]) -> impl Iterator<Item = Range<u64>> {

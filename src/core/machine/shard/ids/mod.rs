@@ -9,6 +9,7 @@
 //! proportional to the number of blocks, not the number of IDs.
 
 mod block;
+pub(crate) mod deleted;
 mod index;
 pub(crate) mod mirrored;
 
@@ -111,7 +112,14 @@ impl IdWindow {
     /// Adds an ID of the log entry being applied at feature level `level`. If the ID is a duplicate, returns `Err` with
     /// the sequence of the earlier message.
     pub fn insert(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
-        let fingerprint = Fingerprint::of(id);
+        self.insert_fingerprint(Fingerprint::of(id), sequence)?;
+        if level < 3 {
+            self.fresh.texts.get_or_insert_default().push(id);
+        }
+        Ok(())
+    }
+
+    fn insert_fingerprint(&mut self, fingerprint: Fingerprint, sequence: Sequence) -> Result<(), Sequence> {
         if let Some(original) = self.find_stored(fingerprint) {
             return Err(original);
         }
@@ -120,9 +128,6 @@ impl IdWindow {
             Entry::Vacant(vacant) => vacant.insert(sequence),
         };
         self.fresh.ids.push((fingerprint, sequence));
-        if level < 3 {
-            self.fresh.texts.get_or_insert_default().push(id);
-        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use crate::machine::outcome::MirrorRejection;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::dedup::Deduplication;
+use crate::machine::shard::ids::deleted::DeletedIds;
 use crate::machine::shard::ids::mirrored::OriginIds;
 use crate::machine::shard::publish::sources::SourcePositions;
 use crate::machine::shard::publish::subjects::Subjects;
@@ -43,6 +44,8 @@ pub(super) struct MirrorApplier<'a> {
     pub retention: &'a mut Retention,
     pub schedules: &'a mut Schedules,
     pub sources: &'a mut SourcePositions,
+    /// The IDs of the command's messages that the origin has deleted.
+    pub deleted_ids: DeletedIds,
 }
 
 impl MirrorApplier<'_> {
@@ -58,6 +61,19 @@ impl MirrorApplier<'_> {
         // Mirrored messages do not update the cache of last messages.
         self.store.forget_last_messages();
         self.dedup.follow_time(sink, self.config, clock, level, mirror);
+        if level >= 4
+            && let Some(page) = &mirror.dedup
+        {
+            self.deleted_ids = DeletedIds::of(page);
+            let tail = self.store.tail().get();
+            let start = mirror.batches.first().map(|first| first.base);
+            if let Some(start) = start.or(mirror.is_empty.then_some(mirror.floor))
+                && start > tail
+            {
+                self.dedup
+                    .follow_gap(sink, self.config, page, &self.deleted_ids, tail..start);
+            }
+        }
         let known = self.dedup.follow_ids(sink, mirror.ids.as_ref());
         let mut work = self.store.budget(level);
         // When the origin delivers a scheduled message, it deletes the original in the same log entry, but reports that
@@ -178,6 +194,8 @@ impl MirrorApplier<'_> {
                 // Ignore duplicates. A duplicate here means that the origin had forgotten the message ID, perhaps
                 // because its deduplication window was shorter at the time.
                 let _ = self.dedup.insert_id(self.store.level(), id, next);
+            } else if remembers_ids && !known.is_forgotten(next) {
+                self.dedup.insert_deleted_id(&self.deleted_ids, next);
             }
             next = next.plus(1);
         }

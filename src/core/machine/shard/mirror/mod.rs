@@ -55,6 +55,7 @@ impl ShardMachine {
                 retention: &mut shard.retention,
                 schedules: &mut shard.schedules,
                 sources: &mut shard.sources,
+                deleted_ids: Default::default(),
             };
             applier.apply(view, sink, shard.clock, level, mirror)
         })?;

@@ -282,6 +282,52 @@ impl Producers {
         self.record_response(id, time, response, digest);
     }
 
+    /// Returns the remembered batches whose messages were stored from a sequence in `range`, in sequence order.
+    pub fn stored_in(&self, range: std::ops::Range<u64>) -> Vec<pb::TrimmedBatch> {
+        let mut batches = Vec::new();
+        for (&producer_id, producer) in &self.known {
+            for (sequence, (response, digest)) in (1..=producer.sequence).rev().zip(&producer.responses) {
+                if let BatchResponse::Stored {
+                    first,
+                    count,
+                    time,
+                    term,
+                } = *response
+                    && count > 0
+                    && range.contains(&first.get())
+                {
+                    batches.push(pb::TrimmedBatch {
+                        producer: Some(pb::ProducerStamp {
+                            producer_id,
+                            epoch: producer.epoch,
+                            sequence,
+                        }),
+                        first: first.get(),
+                        count,
+                        time_us: time.get(),
+                        term: term.get(),
+                        digest: digest.0,
+                    });
+                }
+            }
+        }
+        batches.sort_unstable_by_key(|batch| batch.first);
+        batches
+    }
+
+    /// Like [`follow`](Self::follow), for a batch that the origin trimmed before it was mirrored.
+    pub fn follow_trimmed(&mut self, batch: &pb::TrimmedBatch, max: u32) {
+        let Some(stamp) = &batch.producer else { return };
+        let time = TimeUs::new(batch.time_us);
+        let response = BatchResponse::Stored {
+            first: Sequence::new(batch.first),
+            count: batch.count,
+            time,
+            term: Term::new(batch.term),
+        };
+        self.follow(stamp, time, response, Digest(batch.digest), max);
+    }
+
     fn forget_oldest(&mut self) {
         if let Some((time, id)) = self.by_time.pop_first() {
             self.closed.remove(&(time, id));
