@@ -127,8 +127,8 @@ reasons! {
         [Limits](limits.md). Removed streams count until their grace period ends.";
     MAP_CHANGED: FailedPrecondition, DidNotHappen, "The stream's shard map has changed. Partition the messages again with the map whose epoch is in `actual`.";
     MESSAGE_IDS_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "The shard's deduplication table holds \
-        `duplicate_ids_max` message IDs. Retry until the oldest expire (both clients and `mainstem pub` do this), \
-        raise `duplicate_ids_max`, or shorten `duplicate_window`.";
+        `duplicate_ids_max` message IDs, or its share of the node's `limits.message_ids_max`. Retry until the oldest \
+        expire (both clients and `mainstem pub` do this), raise the limit, or shorten `duplicate_window`.";
     MESSAGE_TOO_LARGE: InvalidArgument, CannotWork, "The message exceeds the size limit of the stream or the server.";
     METHOD_UNKNOWN: Unimplemented, CannotWork, "The gRPC service or method does not exist. The server may be older than the client.";
     MIRROR_FAILED: FailedPrecondition, CannotWork, "The mirror cannot be created or changed as requested in its current state. The error text says why.";

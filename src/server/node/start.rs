@@ -250,6 +250,7 @@ impl RunningEngine {
         );
         work.spawn_vital("upkeep", groups.clone().run_maintenance(work.token()));
         work.spawn_vital("stuck disk", watch_disk_stall(groups.clone(), work.token()));
+        groups.directory().id_budget.set_limit(config.limits.message_ids_max);
         // Start the broker before the groups, because peers may forward calls as soon as this node leads a group.
         let broker = Broker::start(
             view.clone(),

@@ -129,3 +129,31 @@ async fn batch_with_too_many_keys_is_split_in_order() {
             .eq(records.iter().map(|record| &record.subject))
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_limit_rejects_new_ids_only_for_shards_above_their_share() {
+    let node = Node::start(Options::plain().flag("--message-ids-max", "1000")).await;
+    let api = node.api().await;
+    for name in ["busy", "quiet"] {
+        api.create(spec(name, None)).await.unwrap();
+    }
+    let publish = async |name: &str, ids: std::ops::Range<u32>| {
+        let message = |id: u32| v1::Message {
+            subject: name.into(),
+            message_id: Some(id.to_string()),
+            ..v1::Message::default()
+        };
+        api.publish(name, ids.map(message).collect()).await
+    };
+    publish("busy", 0..999).await.unwrap();
+    publish("quiet", 0..1).await.unwrap();
+    assert_eq!(
+        publish("busy", 999..1_000).await.unwrap_err().reason,
+        "MESSAGE_IDS_FULL"
+    );
+    assert!(publish("busy", 0..1).await.unwrap().acks[0].duplicate);
+    publish("quiet", 1..2).await.unwrap();
+    node.cli_output("stream purge busy --yes");
+    publish("busy", 0..600).await.unwrap();
+    publish("busy", 600..601).await.unwrap();
+}

@@ -148,6 +148,7 @@ impl From<Item> for PendingBatch {
                 increments: item.options.increments,
                 instructions: item.options.instructions,
                 waited: None,
+                ids_share: None,
                 work: item.options.work,
             },
             submitted: item.reply.submitted,
@@ -382,7 +383,9 @@ impl Worker {
     }
 
     async fn propose(&mut self, replica: &Group, mut waiting: Vec<PendingBatch>) {
-        let items = self.items_of(&mut waiting);
+        let mut items = self.items_of(&mut waiting);
+        let ids_share = self.router.groups.directory().id_budget.share();
+        items.iter_mut().for_each(|item| item.ids_share = ids_share);
         self.metrics
             .record_entry(items.len(), items.iter().map(|i| i.batch.len()).sum());
         self.clock.settled().await;

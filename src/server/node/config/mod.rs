@@ -123,6 +123,7 @@ pub struct TlsSection {
 #[derive(Debug, Clone, PartialEq)]
 pub struct LimitsSection {
     pub publish_memory: ByteSize,
+    pub message_ids_max: u32,
     pub read_memory: ByteSize,
     pub connections_max: u32,
     pub connection_requests_max: u32,
@@ -235,6 +236,7 @@ impl Default for Config {
             },
             limits: LimitsSection {
                 publish_memory: ByteSize::mib(64),
+                message_ids_max: 32_000_000,
                 read_memory: ByteSize::mib(64),
                 connections_max: 1_024,
                 connection_requests_max: 1_024,

@@ -260,6 +260,8 @@ settings! {
         "Memory for in-flight publishes, from arrival to acknowledgement.";
     limits.read_memory: ByteSize, "read-memory", "MAINSTEM_READ_MEMORY", Some(("16MiB", "3GiB")),
         "Memory for messages that were read for clients but not yet sent; see docs/reference/memory.md.";
+    limits.message_ids_max: u32, "message-ids-max", "MAINSTEM_MESSAGE_IDS_MAX", Some(("1000", "4000000000")),
+        "Number of message IDs that all replicas on the node keep in memory; see docs/reference/memory.md.";
     limits.connections_max: u32, "connections-max", "MAINSTEM_CONNECTIONS_MAX", Some(("1", "100000")),
         "Maximum number of client connections. Requests on further connections are rejected with \
          `TOO_MANY_CONNECTIONS`.";

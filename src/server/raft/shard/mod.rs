@@ -3,6 +3,7 @@
 //! Only the state machine writes to this view.
 
 mod consumer_statuses;
+mod id_budget;
 pub(super) mod in_flight;
 pub(super) mod subscriptions;
 
@@ -18,6 +19,7 @@ use crate::machine::{ConsumerStatus, Epochs, ExpiryDeadlines, ShardMachine};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::SourceStamp;
 use consumer_statuses::ConsumerStatuses;
+use id_budget::IdBudget;
 use in_flight::InFlightPublishes;
 use subscriptions::Subscriptions;
 
@@ -187,13 +189,14 @@ pub struct ShardHandle {
     source_positions: Mutex<Arc<[SourceStamp]>>,
     recent: Mutex<RecentBatches>,
     budget: Arc<RecentBudget>,
+    id_budget: Arc<IdBudget>,
     /// Publishes that this node has proposed as the leader and not yet applied.
     pub in_flight: Arc<InFlightPublishes>,
     pub subscriptions: Arc<Subscriptions>,
 }
 
 impl ShardHandle {
-    pub fn new(shard: ShardId, group: GroupId, budget: Arc<RecentBudget>) -> Arc<Self> {
+    pub fn new(shard: ShardId, group: GroupId, budget: Arc<RecentBudget>, id_budget: Arc<IdBudget>) -> Arc<Self> {
         Arc::new(Self {
             shard,
             group: AtomicU64::new(group.get()),
@@ -208,6 +211,7 @@ impl ShardHandle {
             source_positions: Mutex::new(Arc::default()),
             recent: Mutex::default(),
             budget,
+            id_budget,
             in_flight: Arc::default(),
             subscriptions: Arc::default(),
         })
@@ -328,8 +332,10 @@ impl ShardHandle {
     /// before responding to the proposal.
     pub(super) fn publish(&self, positions: Positions) {
         self.subscriptions.advance(positions.tail, || {
-            self.positions
-                .send_if_modified(|known| std::mem::replace(known, positions) != positions);
+            self.positions.send_if_modified(|known| {
+                self.id_budget.update(known.ids, positions.ids);
+                std::mem::replace(known, positions) != positions
+            });
         });
     }
 
@@ -410,6 +416,7 @@ impl ShardHandle {
 
 impl Drop for ShardHandle {
     fn drop(&mut self) {
+        self.id_budget.update(self.positions().ids, 0);
         self.clear_locked(&mut self.recent.lock());
     }
 }
@@ -420,6 +427,7 @@ const APPLY_LOCKS: usize = 1_024;
 /// The shards that have a replica on this node. A shard keeps its handle when it moves between groups.
 #[derive(Debug)]
 pub struct ShardDirectory {
+    pub id_budget: Arc<IdBudget>,
     shards: RwLock<HashMap<ShardId, Arc<ShardHandle>>>,
     /// Striped locks, held while a replica changes a shard, so that two groups never change it concurrently.
     apply_locks: Box<[Mutex<()>]>,
@@ -430,6 +438,7 @@ pub struct ShardDirectory {
 impl Default for ShardDirectory {
     fn default() -> Self {
         Self {
+            id_budget: Arc::default(),
             shards: RwLock::default(),
             apply_locks: std::iter::repeat_with(Mutex::default).take(APPLY_LOCKS).collect(),
             installing: Mutex::default(),
@@ -476,7 +485,7 @@ impl ShardDirectory {
             handle.set_owner(group, target);
             return handle;
         }
-        let handle = ShardHandle::new(shard, group, budget.clone());
+        let handle = ShardHandle::new(shard, group, budget.clone(), self.id_budget.clone());
         handle.set_owner(group, target);
         handle.publish(positions);
         self.shards.write().insert(shard, handle.clone());
@@ -543,7 +552,7 @@ mod tests {
     #[test]
     fn recent_batches_are_bounded_and_found_by_sequence() {
         let budget = RecentBudget::new(3_000);
-        let shard = ShardHandle::new(ShardId::new(1), GroupId::new(2), budget.clone());
+        let shard = ShardHandle::new(ShardId::new(1), GroupId::new(2), budget.clone(), Arc::default());
         for n in 0..10 {
             shard.push_recent(batch(1 + n * 10, 10, 872));
         }
@@ -563,7 +572,7 @@ mod tests {
     #[test]
     fn gap_clears_recent_batches() {
         let budget = RecentBudget::new(1 << 20);
-        let shard = ShardHandle::new(ShardId::new(1), GroupId::new(2), budget.clone());
+        let shard = ShardHandle::new(ShardId::new(1), GroupId::new(2), budget.clone(), Arc::default());
         shard.push_recent(batch(1, 10, 100));
         shard.push_recent(batch(21, 10, 100));
         assert!(shard.recent_from(Sequence::new(1), 1 << 20).is_none());

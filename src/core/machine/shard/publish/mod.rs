@@ -463,6 +463,13 @@ impl ShardMachine {
         if fresh > 0 && self.dedup.ids().len() > max as usize {
             return Ok(Some(PublishRejection::IdsFull { max }));
         }
+        if entry.level >= 4
+            && fresh > 0
+            && let Some(max) = item.ids_share
+            && self.dedup.ids().len() - fresh >= max as usize
+        {
+            return Ok(Some(PublishRejection::IdsFull { max }));
+        }
         // The size check looks up the messages that rollups replace, so the limit on their number must come first.
         let checks_size_last = entry.level >= 4 && self.config.allow_rollup;
         if !checks_size_last && let Some(rejection) = self.check_size(entry, item, scratch, found)? {
