@@ -9,8 +9,7 @@
 //! dropped only if the leader's node has also closed its own sessions to this node.
 //!
 //! Safety does not depend on this detection. The election is an ordinary one that starts earlier, and no read relies on
-//! the lease. Reads rely only on a replica not voting for another leader within [`VOTE_DELAY`] of its last response to
-//! the current one. See `docs/internals/replication.md`.
+//! the lease. See `docs/internals/replication.md`.
 
 use std::time::{Duration, Instant};
 
@@ -88,8 +87,8 @@ pub(crate) async fn replace_dead_leader(group: Group, dead: ReplicaId) {
         return;
     }
     let former = metrics.vote;
-    // Wait before dropping the lease. If the leader is in fact alive, it may still be serving reads based on this
-    // replica's last response.
+    // Wait before dropping the lease. If the leader is in fact alive and runs an earlier release, it may still be
+    // serving reads based on this replica's last response.
     tokio::time::sleep(VOTE_DELAY).await;
     // A transfer request makes openraft drop the leader's lease. The request names no replica, so it starts no
     // election.

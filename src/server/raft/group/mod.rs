@@ -26,7 +26,7 @@ use super::log::purge::{LogRetention, PeerProgress, PurgeHold};
 use super::log::{GroupLog, TAIL_BYTES_MAX};
 use super::registry::GroupsOptions;
 use super::state_machine::GroupStateMachine;
-use super::transport::{PeerNetwork, Peers};
+use super::transport::{BarrierCounter, PeerNetwork, Peers};
 use super::types::{Applied, Mainstem, Proposal, RaftInstant};
 use crate::base::RetryClass;
 use crate::base::metric_names as names;
@@ -223,6 +223,7 @@ pub struct Group {
     digests: Arc<LatestDigests>,
     /// Lets concurrent reads share one round of heartbeats.
     reads: Arc<Rounds<Result<LogIndex, BarrierError>>>,
+    barriers: BarrierCounter,
     keep: LogRetention,
     peers: Option<Peers>,
     /// Arrival time of the last heartbeat from a leader.
@@ -306,7 +307,8 @@ impl Group {
             .map_err(|e| stopped(e.to_string()))?;
         let (hold, stop, ended) = (machine.hold(), machine.stop_token(), machine.stopped_token());
         let checked = machine.digests();
-        let network = PeerNetwork::new(options.peers.clone(), id, hold.clone());
+        let barriers = BarrierCounter::default();
+        let network = PeerNetwork::new(options.peers.clone(), id, hold.clone(), barriers.clone());
         let raft = Raft::new(replica.get(), Arc::new(config), network, log.clone(), machine)
             .await
             .map_err(|e| stopped(e.to_string()))?;
@@ -326,6 +328,7 @@ impl Group {
             hold,
             digests: checked,
             reads: Arc::default(),
+            barriers,
             keep: options.retention,
             peers: options.peers.clone(),
             last_heartbeat: Arc::default(),
@@ -443,6 +446,7 @@ impl Group {
     }
 
     async fn confirm_leadership(&self) -> Result<LogIndex, BarrierError> {
+        self.barriers.increment();
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(LogIndex::new(read.log_id().index)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(BarrierError::NotLeader {

@@ -6,6 +6,8 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -24,8 +26,7 @@ use crate::wire::internal as pb;
 /// Maximum number of in-flight requests per stream.
 pub(super) const REQUESTS_MAX: usize = 64;
 
-/// Minimum time between a replica's response to its leader and its vote for another candidate. A response that arrives
-/// within this time of its request therefore proves that the leader is still current.
+/// Minimum time between a replica's response to its leader and its vote for another candidate.
 pub(crate) const VOTE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum interval between append responses that are passed on to openraft. Without this limit,
 /// [`InFlight::must_suppress_response`] could hide every response of a replica that is slightly slower than the others.
@@ -38,6 +39,21 @@ pub(super) fn unreachable(text: impl ToString) -> RPCError<Mainstem> {
     RPCError::Unreachable(Unreachable::from_string(text))
 }
 
+/// Counts the read barriers that a replica has started. This orders barriers and append requests without a clock.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct BarrierCounter(Arc<AtomicU64>);
+
+impl BarrierCounter {
+    /// Must be called before openraft receives the read.
+    pub fn increment(&self) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
 /// An append request that is awaiting its response. Its size counts against the limit on in-flight bytes to the peer.
 struct InFlight {
     bytes: usize,
@@ -45,6 +61,8 @@ struct InFlight {
     /// Send time on a clock that keeps running during system suspend, because a response may stay unread for the whole
     /// suspend.
     boot_us: u64,
+    /// Number of read barriers that had started before the request was sent.
+    barriers: u64,
     /// The last entry that the replica will have once it has accepted this request.
     last: Option<LogId>,
     /// If openraft has since made a request without entries, the commit index of that later request. openraft would
@@ -64,14 +82,14 @@ impl InFlight {
     /// openraft treats a response as also acknowledging later requests that add no entries, and takes the time of the
     /// last such request as proof of leadership. That is unsafe, because the response may have been sent before that
     /// request, and before a new leader was elected. A response is therefore hidden if a later response will cover the
-    /// same entries. As an exception, it is passed on if it arrived within [`VOTE_DELAY`] and a client may be waiting
-    /// for the commit.
+    /// same entries.
     ///
-    /// That exception does not apply after a reconnect in the same term. The replica may have mistaken the end of the
-    /// previous session for the leader's exit, and may vote for another candidate immediately.
-    fn must_suppress_response(&self, last: &Option<LogId>, is_reconnected: bool) -> bool {
+    /// As an exception, a response is passed on if a client may be waiting for the commit, and no read barrier has
+    /// started since its request was sent. The response must also be recent, so that a leader that was paused does not
+    /// report contact with a quorum.
+    fn must_suppress_response(&self, last: &Option<LogId>, barriers: u64) -> bool {
         let Some(commit) = &self.later_commit else { return false };
-        *last >= self.last && (commit >= last || self.age() >= VOTE_DELAY || is_reconnected)
+        *last >= self.last && (commit >= last || barriers != self.barriers || self.age() >= VOTE_DELAY)
     }
 }
 
@@ -93,8 +111,7 @@ struct HeldRequest {
 
 struct Pipeline<S> {
     stream: AppendStream,
-    /// Whether this leader had an earlier session with the replica.
-    is_reconnected: bool,
+    barriers: BarrierCounter,
     /// Sent before any request from `input`.
     first: Option<AppendEntriesRequest<Mainstem>>,
     input: S,
@@ -115,7 +132,7 @@ struct Pipeline<S> {
 /// or an error.
 pub(super) fn append<S>(
     stream: AppendStream,
-    is_reconnected: bool,
+    barriers: BarrierCounter,
     first: AppendEntriesRequest<Mainstem>,
     input: S,
 ) -> impl Stream<Item = AppendResult> + Send
@@ -124,7 +141,7 @@ where
 {
     let state = Pipeline {
         stream,
-        is_reconnected,
+        barriers,
         first: Some(first),
         input,
         input_ended: false,
@@ -183,7 +200,7 @@ where
                     self.in_flight_bytes -= done.bytes;
                     let result = convert::appended_from_pb(result);
                     if let Ok(Ok(last)) = &result
-                        && done.must_suppress_response(last, self.is_reconnected)
+                        && done.must_suppress_response(last, self.barriers.get())
                     {
                         if self.idle()
                             && let Some(held) = self.held.as_mut().filter(|held| held.request.leader_commit < *last)
@@ -283,12 +300,14 @@ where
     }
 
     fn send(&mut self, append: pb::Append, bytes: usize, permit: OwnedSemaphorePermit) -> Result<(), SessionError> {
+        let barriers = self.barriers.get();
         self.stream.send(append, bytes)?;
         self.in_flight_bytes += bytes;
         self.in_flight.push_back(InFlight {
             bytes,
             sent_at: Instant::now(),
             boot_us: since_boot_us(),
+            barriers,
             last: self.sent.flatten(),
             later_commit: None,
             _permit: permit,

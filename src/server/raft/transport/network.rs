@@ -1,6 +1,6 @@
 //! Implements openraft's network traits on top of [`Peers`].
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -17,7 +17,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot};
 use rand::Rng as _;
 
-use super::append::{append, unreachable};
+use super::append::{BarrierCounter, append, unreachable};
 use super::convert;
 use super::error::SessionError;
 use super::peers::Peers;
@@ -46,11 +46,17 @@ pub(crate) struct PeerNetwork {
     peers: Option<Peers>,
     group: GroupId,
     hold: Arc<PurgeHold>,
+    barriers: BarrierCounter,
 }
 
 impl PeerNetwork {
-    pub fn new(peers: Option<Peers>, group: GroupId, hold: Arc<PurgeHold>) -> Self {
-        Self { peers, group, hold }
+    pub fn new(peers: Option<Peers>, group: GroupId, hold: Arc<PurgeHold>, barriers: BarrierCounter) -> Self {
+        Self {
+            peers,
+            group,
+            hold,
+            barriers,
+        }
     }
 
     fn connection(&self, target: u64, heartbeats: bool) -> PeerConnection {
@@ -60,8 +66,7 @@ impl PeerNetwork {
             to: ReplicaId::new(target),
             heartbeats,
             hold: self.hold.clone(),
-            last_session: Weak::new(),
-            is_reconnected: false,
+            barriers: self.barriers.clone(),
         }
     }
 }
@@ -89,10 +94,7 @@ pub(crate) struct PeerConnection {
     /// Whether this connection carries only heartbeats. Each heartbeat is one empty append request that is sent with
     /// priority.
     heartbeats: bool,
-    /// The session of the previous append stream.
-    last_session: Weak<Session>,
-    /// Whether the append streams have used more than one session.
-    is_reconnected: bool,
+    barriers: BarrierCounter,
 }
 
 impl PeerConnection {
@@ -254,15 +256,8 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
             // lookup.
             let begin = async move {
                 let first = input.next().await?;
-                let opened = match self.session(&option).await {
-                    Ok(session) => {
-                        let now = Arc::downgrade(&session);
-                        let before = std::mem::replace(&mut self.last_session, now);
-                        self.is_reconnected |= !before.ptr_eq(&Weak::new()) && !before.ptr_eq(&self.last_session);
-                        session.open(self.group, self.to).map_err(unreachable)
-                    }
-                    Err(e) => Err(e),
-                };
+                let session = self.session(&option).await;
+                let opened = session.and_then(|session| session.open(self.group, self.to).map_err(unreachable));
                 let (hold, to) = (self.hold.clone(), self.to);
                 let abort_if_stalled = move |response| match response {
                     Ok(Ok(_)) if hold.take_stalled(to) => {
@@ -271,7 +266,7 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                     response => response,
                 };
                 Some(match opened {
-                    Ok(stream) => append(stream, self.is_reconnected, first, input)
+                    Ok(stream) => append(stream, self.barriers.clone(), first, input)
                         .map(abort_if_stalled)
                         .left_stream(),
                     Err(e) => futures_util::stream::iter([Err(e)]).right_stream(),

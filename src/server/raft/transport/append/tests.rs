@@ -40,6 +40,7 @@ struct Sender {
     frames: Frames,
     responses: tokio::task::JoinHandle<Vec<Option<LogId>>>,
     stream: u64,
+    barriers: BarrierCounter,
 }
 
 impl Sender {
@@ -61,7 +62,8 @@ impl Sender {
             Some((request, requests))
         });
         let id = stream.id;
-        let responses = append(stream, false, request(0, 1, 0), requests.boxed());
+        let barriers = BarrierCounter::default();
+        let responses = append(stream, barriers.clone(), request(0, 1, 0), requests.boxed());
         let responses = responses.map(|response| response.unwrap().unwrap()).collect();
         let mut sender = Self {
             input: Some(input),
@@ -69,6 +71,7 @@ impl Sender {
             frames,
             responses: tokio::spawn(responses),
             stream: id,
+            barriers,
         };
         assert_eq!(sender.sent().await, (1, 0));
         sender
@@ -210,6 +213,19 @@ async fn stale_response_does_not_confirm_later_request() {
         run_pending_tasks().await;
     }
     assert_eq!(sender.end().await, [1, 2, 2, 3].map(|index| Some(id(index))));
+}
+
+/// No time passes between the request and its response, as on a virtual machine that is suspended with its clocks.
+#[tokio::test(start_paused = true)]
+async fn response_does_not_confirm_a_read_that_began_after_its_request() {
+    let mut sender = Sender::new(GROUP).await;
+    sender.barriers.increment();
+    sender.send(request(1, 1, 0));
+    run_pending_tasks().await;
+    sender.respond(1);
+    assert_eq!(sender.sent().await, (0, 0));
+    sender.respond(1);
+    assert_eq!(sender.end().await, [Some(id(1))], "only the second response counts");
 }
 
 /// The leader must see the progress of a replica that always responds just after each commit. Log purges and membership
