@@ -63,7 +63,8 @@ fn store_options(config: &Config) -> StoreOptions {
         commit_on_caller: tokio::runtime::Handle::current().metrics().num_workers() > 1,
         threads: true,
         min_blob_bytes: storage.min_blob.0,
-        blob_file_bytes: storage.blob_file.0,
+        // Reclaiming part of a file needs space for a copy of the rest, even on a full disk.
+        blob_file_bytes: storage.blob_file.0.min((storage.min_free.0 / 4).max(4 << 20)),
         space_interval: storage.space_interval,
         reclaim_interval: storage.reclaim_interval,
         garbage_ratio_max: storage.garbage_ratio_max,

@@ -55,6 +55,11 @@ const COLLECT_PAUSE_FACTOR: u32 = 2;
 /// is affordable then, because rewriting live data does not slow clients down.
 const QUIET_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 const QUIET_SHARE: f64 = 1.0 / 3.0;
+/// Allowed share of garbage while space is low, unless collecting all garbage would end the shortage.
+const LOW_SPACE_RATIO_MAX: f64 = 0.01;
+/// Interval between passes while space is low and each pass deletes files. The free space limits how much one pass can
+/// rewrite, so many passes may be needed.
+const LOW_SPACE_INTERVAL: Duration = Duration::from_millis(100);
 /// Time without writes after which the log counts as idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -125,30 +130,45 @@ impl Reclaim {
 
     /// Runs reclamation passes until the store is closed.
     pub fn run(mut self, meter: &SpaceMeter) {
+        let mut deleted_files = false;
         loop {
             measure(&self.log, &self.state, meter);
             // When space is low, delete staged snapshot data instead of keeping it for reuse.
-            self.is_low = self.state.space().low;
-            self.state.sweep_incoming(if self.is_low {
-                Duration::ZERO
+            let is_low = self.state.space().low;
+            self.state
+                .sweep_incoming(if is_low { Duration::ZERO } else { STAGED_IDLE_TIMEOUT });
+            let interval = if is_low && deleted_files {
+                LOW_SPACE_INTERVAL.min(self.opts.reclaim_interval)
             } else {
-                STAGED_IDLE_TIMEOUT
-            });
-            if self.stop.wait(self.opts.reclaim_interval) {
+                self.opts.reclaim_interval
+            };
+            if self.stop.wait(interval) {
                 return;
             }
+            let files_before = is_low.then(|| self.data_files());
             if let Err(error) = self.step() {
                 if matches!(error, StorageError::Poisoned(_)) {
                     return;
                 }
                 tracing::warn!(%error, "failed to reclaim trimmed space; will retry");
             }
+            deleted_files = files_before.is_some_and(|(blobs, payloads)| {
+                let (blobs_now, payloads_now) = self.data_files();
+                !blobs.is_subset(&blobs_now) || !payloads.is_subset(&payloads_now)
+            });
         }
+    }
+
+    /// Returns the numbers of the blob files and of the payload files.
+    fn data_files(&self) -> (BTreeSet<u64>, BTreeSet<u64>) {
+        let blobs = blob_files(&self.state).iter().map(|file| file.number).collect();
+        (blobs, self.state.0.payload.sizes().into_keys().collect())
     }
 
     /// Runs one reclamation pass.
     pub fn step(&mut self) -> Result<(), StorageError> {
         let quiet = self.is_quiet();
+        self.is_low = self.state.space().low;
         self.flush_waiting_trims()?;
         self.remove_trimmed()?;
         if !self.leftovers_compacted {
@@ -161,7 +181,7 @@ impl Reclaim {
             self.compact_removed()?;
             self.compact_not_before = Instant::now() + started.elapsed() * COMPACT_PAUSE_FACTOR;
         }
-        if !self.stop.is_closing() && Instant::now() >= self.collect_not_before {
+        if !self.stop.is_closing() && (self.is_low || Instant::now() >= self.collect_not_before) {
             let started = Instant::now();
             self.collect_garbage(quiet)?;
             self.collect_not_before = Instant::now() + started.elapsed() * COLLECT_PAUSE_FACTOR;
@@ -175,10 +195,28 @@ impl Reclaim {
         payload.step((&self.log, &self.state), limits, &self.stop)
     }
 
+    /// Returns the size of the garbage in these blob files and in all payload files.
+    fn garbage_bytes(&self, blobs: &[BlobFile]) -> u64 {
+        let in_blobs: u64 = blobs.iter().map(|file| file.garbage_bytes).sum();
+        in_blobs + self.state.0.garbage.payload.lock().garbage_bytes
+    }
+
     fn garbage_limits(&self, quiet: bool) -> GarbageLimits {
+        let space = self.state.space();
+        let (ratio_max, bytes_min) = if !space.low {
+            let share = if quiet { QUIET_SHARE } else { 1.0 };
+            (self.opts.garbage_ratio_max * share, self.opts.garbage_min_bytes)
+        } else if space.free + self.garbage_bytes(&blob_files(&self.state)) >= space.needed {
+            (0.0, 0)
+        } else {
+            (
+                LOW_SPACE_RATIO_MAX.min(self.opts.garbage_ratio_max),
+                self.opts.garbage_min_bytes,
+            )
+        };
         GarbageLimits {
-            ratio_max: self.opts.garbage_ratio_max * if quiet || self.is_low { QUIET_SHARE } else { 1.0 },
-            bytes_min: self.opts.garbage_min_bytes,
+            ratio_max,
+            bytes_min,
             // Use at most half of the free space, because rewritten data exists twice during the pass.
             moved_bytes_max: self.state.free().map_or(0, |free| MOVED_BYTES_MAX.min(free / 2)),
         }
@@ -309,9 +347,11 @@ impl Reclaim {
 
     fn collect_garbage(&mut self, quiet: bool) -> Result<(), StorageError> {
         let files = blob_files(&self.state);
-        let in_blobs: u64 = files.iter().map(|f| f.garbage_bytes).sum();
-        let in_payloads = self.state.0.garbage.payload.lock().garbage_bytes;
-        metrics::gauge!(names::BLOB_GARBAGE_BYTES).set((in_blobs + in_payloads) as f64);
+        metrics::gauge!(names::BLOB_GARBAGE_BYTES).set(self.garbage_bytes(&files) as f64);
+        // A snapshot export can retain the old files, so rewriting would only use more space.
+        if self.is_low && self.state.0.floors.is_pinned() {
+            return Ok(());
+        }
         let limits = self.garbage_limits(quiet);
         let count = files_to_collect(&files, limits.ratio_max, limits.bytes_min, limits.moved_bytes_max);
         if count == 0 {

@@ -7,3 +7,4 @@ pub(super) mod faults;
 pub(super) mod lifecycle;
 pub(super) mod metrics;
 pub(super) mod process;
+pub(super) mod resources;

@@ -296,7 +296,8 @@ settings! {
     storage.min_blob: ByteSize, "storage-min-blob", "MAINSTEM_STORAGE_MIN_BLOB", Some(("0", "64MiB")),
         "Batches of at least this size are stored in blob or payload files, which compaction does not rewrite.";
     storage.blob_file: ByteSize, "storage-blob-file", "MAINSTEM_STORAGE_BLOB_FILE", Some(("1MiB", "16GiB")),
-        "Target size of a blob or payload file. For payload files, the target is at most 256MiB.";
+        "Target size of a blob or payload file. For payload files, the target is at most 256MiB. A target above \
+         4MiB is limited to a quarter of `min_free`, so that a file can be rewritten on a full disk.";
     storage.payload_min: ByteSize, "storage-payload-min", "MAINSTEM_STORAGE_PAYLOAD_MIN", Some(("0", "1GiB")),
         "A group commit of at least this size is written once, to a payload file, at the cost of a second fsync. \
          The threshold rises in proportion if the disk's fastest fsync takes more than 0.2 ms.";
