@@ -173,7 +173,7 @@ fn run_node(
     if let Err(error) = effective.check() {
         return usage(&error);
     }
-    let config = effective.config;
+    let mut config = effective.config;
     if let Err(error) = check_key_files(&config) {
         print_error(error);
         return Exit::Usage;
@@ -189,7 +189,7 @@ fn run_node(
     for warning in &effective.warnings {
         tracing::warn!("{warning}");
     }
-    raise_file_limit();
+    super::file_limit::apply(&mut config);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("mainstem")
@@ -262,24 +262,4 @@ fn watch_signals(
         std::process::exit(Exit::Failed as i32);
     });
     Ok(())
-}
-
-/// Raises the soft limit on open files to the hard limit. The common default of 1,024 is too low for a store and its
-/// connections.
-// There is no safe wrapper in `std`.
-#[allow(unsafe_code)]
-fn raise_file_limit() {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: `limit` is a valid rlimit for the call to fill.
-    if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 || limit.rlim_cur >= limit.rlim_max {
-        return;
-    }
-    limit.rlim_cur = limit.rlim_max;
-    // SAFETY: `limit` is a valid rlimit; the soft limit is raised to the hard one, which is always allowed.
-    if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } != 0 {
-        tracing::debug!("cannot raise the limit of open files");
-    }
 }

@@ -34,7 +34,7 @@ use mainstem_gateway::{CLUSTER_URI, Dial, Forwarder, Gateway, LinkService, admit
 
 /// Maximum number of gateway connections. Each node of a linked cluster uses four connections, and more while it
 /// reconnects.
-const CONNECTIONS_MAX: usize = 4_096;
+pub(super) const CONNECTIONS_MAX: usize = 4_096;
 /// Maximum number of concurrent requests on one connection.
 const REQUESTS_MAX: u32 = 65_536;
 /// Minimum and maximum backoff between attempts to add a configured link.
@@ -50,7 +50,8 @@ pub async fn bind(config: &Config) -> Result<Option<(GatewayListener, SocketAddr
         return Ok(None);
     };
     let failed = BindError::of("gateway", "--gateway-listen", address);
-    let listener = BoundedListener::bind(address, CONNECTIONS_MAX).await.map_err(failed)?;
+    let limit = CONNECTIONS_MAX.min(super::file_limit::connections_cap(config));
+    let listener = BoundedListener::bind(address, limit).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok(Some((Arc::new(Mutex::new(Some(listener))), address)))
 }

@@ -13,6 +13,7 @@ pub mod config;
 mod dev_cluster;
 mod discovery;
 pub mod engine;
+mod file_limit;
 pub mod gateway;
 mod health;
 mod listener;

@@ -157,9 +157,8 @@ impl Node {
         let mut peer = None;
         if let Some(address) = config.listen.peer {
             let error = BindError::of("peers", "--peer-listen", address);
-            let listener = BoundedListener::bind(address, PEER_CONNECTIONS_MAX)
-                .await
-                .map_err(error)?;
+            let limit = PEER_CONNECTIONS_MAX.min(super::file_limit::connections_cap(&config));
+            let listener = BoundedListener::bind(address, limit).await.map_err(error)?;
             let address = listener.local_addr().map_err(error)?;
             peer = Some((Arc::new(Mutex::new(Some(listener))), address));
         }

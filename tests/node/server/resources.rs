@@ -41,3 +41,34 @@ async fn small_purge_frees_space_on_full_disk() {
         assert_eq!(api.read_all("large").await.unwrap().len(), 30);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_leave_file_descriptors_for_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let (script, program) = (dir.path().join("script"), dir.path().join("limited"));
+    let binary = crate::harness::binary();
+    std::fs::write(&script, format!("#!/bin/sh\nulimit -n 300\nexec {binary:?} \"$@\"\n")).unwrap();
+    // Another process creates the executable, because a concurrent fork could keep it open for writing.
+    assert!(
+        std::process::Command::new("install")
+            .args([&script, &program])
+            .status()
+            .unwrap()
+            .success()
+    );
+    let mut options = Options::plain()
+        .flag("--storage-payload-min", "0")
+        .flag("--storage-blob-file", "1MiB");
+    options.program = Some(program);
+    let node = Node::start(options).await;
+    let api = node.api().await;
+    api.create_simple("s", 1).await;
+    let mut idle = Vec::new();
+    for _ in 0..300 {
+        idle.push(tokio::net::TcpStream::connect(node.client_addr()).await.unwrap());
+    }
+    for n in 1..=6 {
+        super::faults::publish(&api, n, 600_000).await.unwrap();
+    }
+    assert!(node.has_logged(&["allows only 150 connections"]), "{}", node.log());
+}
