@@ -328,6 +328,22 @@ fn stream_lost_during_move_can_be_forgotten() {
         catalog.apply_rejected(forget(true)),
         MetaRejection::InFlight { .. }
     ));
+    // The node stays, but its replica is unrecoverable.
+    for version in [3, 4] {
+        let mut damaged = catalog.copy();
+        damaged.upgrade(version);
+        let outcome = damaged.apply(Op::ForgetStream(pb::ForgetStream {
+            stream_id: stream_id.clone(),
+            dropped: true,
+            left_shards: vec![shard_id],
+        }));
+        assert_eq!(
+            matches!(outcome, MetaOutcome::StreamForgotten(_)),
+            version == 4,
+            "{outcome:?}"
+        );
+        assert_eq!(damaged.machine.groups().all(|group| group.pooled), version == 4);
+    }
     let lost = catalog.group(from).replicas[0].node_id;
     catalog.apply_ok(self::remove(lost, None));
     let forgotten = catalog.apply_ok(forget(true));

@@ -122,6 +122,23 @@ fn only_an_empty_group_without_a_quorum_is_dropped() {
     assert!(cluster.has_deleted_group(group), "the nodes may delete its replicas");
 }
 
+#[test]
+fn single_replica_group_is_dropped_only_with_a_replacement() {
+    let mut catalog = Catalog::new(1);
+    catalog.upgrade(4);
+    let group = catalog.group(catalog.machine.cluster().unwrap().pool_groups[0]);
+    let drop_group = |unreachable_nodes| {
+        Op::DropLostGroup(pb::DropLostGroup {
+            group_id: group.group_id,
+            unrecoverable_replicas: vec![group.replicas[0].replica_id],
+            unreachable_nodes,
+        })
+    };
+    catalog.apply_rejected(drop_group(vec![1]));
+    catalog.apply_ok(drop_group(Vec::new()));
+    assert_eq!(catalog.machine.cluster().unwrap().pool_groups.len(), 2);
+}
+
 /// The group's only replica is damaged, but its node keeps running.
 #[test]
 fn group_with_stopped_replica_gets_no_new_streams() {

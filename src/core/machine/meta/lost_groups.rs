@@ -76,6 +76,11 @@ impl MetaMachine {
             return Err(rejected("has not lost its quorum"));
         }
         let node = self.replacement_node(&group, &lost.unreachable_nodes);
+        // The number of these groups is the target size of every pool, so a deleted one would never be created again.
+        let sets_pool_size = wanted_replicas(&group) == 1 && group.placement.is_none();
+        if node.is_none() && sets_pool_size && self.cluster_version() >= 4 {
+            return Err(rejected("has no node for its replacement"));
+        }
         self.replace_pool_group(sink, &mut cluster, &group, node);
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }

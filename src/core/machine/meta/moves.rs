@@ -312,17 +312,26 @@ impl MetaMachine {
 
     /// Ends the shard moves of a removed stream if their Raft groups have permanently lost their quorum and cannot
     /// complete them. Fails if the stream has any other move in progress.
+    ///
+    /// The catalog does not record unrecoverable replicas. From cluster version 4, the proposer therefore lists a shard
+    /// in `left_shards` if either group of its move is lost.
     pub(super) fn end_lost_moves(
         &mut self,
         sink: &mut dyn ShardSink,
         mut stream: Arc<pb::StreamRecord>,
+        left_shards: &[u64],
     ) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let is_lost = |group| {
             let group = self.groups.get(&GroupId::new(group));
             group.is_none_or(|group| self.is_lost(group))
         };
-        let may_end = |moving: &pb::ShardMove| is_lost(moving.from_group) && is_lost(moving.to_group);
-        if let Some((shard, _)) = moves(&stream).find(|(_, moving)| !self.checks_revisions() || !may_end(moving)) {
+        let may_end = |shard: &ShardId, moving: &pb::ShardMove| {
+            (is_lost(moving.from_group) && is_lost(moving.to_group))
+                || (self.cluster_version() >= 4 && left_shards.contains(&shard.get()))
+        };
+        if let Some((shard, _)) =
+            moves(&stream).find(|(shard, moving)| !self.checks_revisions() || !may_end(shard, moving))
+        {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved to another group"),
             });

@@ -348,7 +348,7 @@ impl MetaMachine {
             self.raise_revision(sink);
             return Ok(MetaOutcome::StreamDoomed(stream));
         }
-        let stream = self.end_lost_moves(sink, stream)?;
+        let stream = self.end_lost_moves(sink, stream, &forget.left_shards)?;
         self.drop_stream(sink, &stream);
         for place in stream
             .shards

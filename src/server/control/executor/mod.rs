@@ -42,6 +42,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ACTIONS_PER_ROUND: usize = 64;
 /// First feature level that has the `DropLostGroup` command.
 const DROP_LOST_GROUP_FEATURE_LEVEL: u32 = 3;
+/// From this feature level, deleting a stream ends the shard moves that have lost one of their two groups.
+const END_LOST_MOVES_FEATURE_LEVEL: u32 = 4;
 
 /// The state of the nodes and shards, as the catalog leader has collected it from ping responses.
 struct Observations {
@@ -234,6 +236,15 @@ impl Executor {
         (self.local.view.group_record(group)).is_some_and(|record| is_lost(&record, is_gone))
     }
 
+    /// Returns true if the shard is in a move that cannot finish, because its source or target group is lost.
+    fn has_lost_move(&self, place: &ShardPlace, observed: &Observations) -> bool {
+        let moves = self.local.view.moves_of(place.group);
+        let own = moves.iter().filter(|on| on.shard == place.shard);
+        let mut groups = own.flat_map(|on| [on.moving.from_group, on.moving.to_group]);
+        self.local.view.feature_level() >= END_LOST_MOVES_FEATURE_LEVEL
+            && groups.any(|group| self.is_lost(GroupId::new(group), &observed.unrecoverable))
+    }
+
     fn is_on_removed_node(&self, replica: &pb::ReplicaRecord) -> bool {
         let node = self.local.view.node(NodeId::new(replica.node_id));
         node.is_some_and(|node| node.state() == pb::NodeState::Removed)
@@ -248,7 +259,8 @@ impl Executor {
         if unrecoverable.is_empty() || view.feature_level() < DROP_LOST_GROUP_FEATURE_LEVEL {
             return;
         }
-        let lost = view.group_records().into_iter().find(|record| {
+        let mut lost = view.group_records();
+        lost.retain(|record| {
             let group = GroupId::new(record.group_id);
             record.pooled
                 && record.shards == 0
@@ -256,18 +268,20 @@ impl Executor {
                 && record.replicas.iter().any(|replica| self.is_on_removed_node(replica))
                 && self.is_lost(group, unrecoverable)
         });
-        let Some(record) = lost else { return };
-        let replicas = record.replicas.iter().map(|replica| replica.replica_id);
-        let op = pb::meta_command::Op::DropLostGroup(pb::DropLostGroup {
-            group_id: record.group_id,
-            unrecoverable_replicas: replicas.filter(|id| unrecoverable.contains(id)).collect(),
-            unreachable_nodes: self.catalog.liveness.unreachable_nodes(),
-        });
-        if self.catalog.try_propose("deleting a lost group", op).await {
-            tracing::info!(
-                group = record.group_id,
-                "deleted an empty group that had lost its quorum"
-            );
+        for record in lost {
+            let replicas = record.replicas.iter().map(|replica| replica.replica_id);
+            let op = pb::meta_command::Op::DropLostGroup(pb::DropLostGroup {
+                group_id: record.group_id,
+                unrecoverable_replicas: replicas.filter(|id| unrecoverable.contains(id)).collect(),
+                unreachable_nodes: self.catalog.liveness.unreachable_nodes(),
+            });
+            if self.catalog.try_propose("deleting a lost group", op).await {
+                tracing::info!(
+                    group = record.group_id,
+                    "deleted an empty group that had lost its quorum"
+                );
+                return;
+            }
         }
     }
 
@@ -288,11 +302,13 @@ impl Executor {
             };
             // Shards of a group that lost its quorum to corrupt data are recorded for later cleanup, because that data
             // may become readable again.
-            let is_left = |p: &&ShardPlace| !is_gone(p);
+            let is_left = |p: &&ShardPlace| !is_gone(p) || self.has_lost_move(p, observed);
             let may_leave = self.local.view.feature_level() >= 2;
             let gone = || {
                 let mut left = stream.shards.iter().filter(is_left);
-                left.all(|p| may_leave && self.is_lost(p.group, &observed.unrecoverable))
+                left.all(|p| {
+                    (may_leave && self.is_lost(p.group, &observed.unrecoverable)) || self.has_lost_move(p, observed)
+                })
             };
             if stream.state == v1::StreamState::Creating && all(&observed.existing_shards) {
                 self.catalog.activate(&stream).await;
