@@ -101,6 +101,15 @@ impl HandshakeError {
         matches!(self, HandshakeError::ByPeer { reason, .. } if *reason == pb::PeerRefusal::Removed)
     }
 
+    /// Returns whether the rejection can end without an operator. For example, a node that is being rebuilt briefly
+    /// responds under its former ID.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(
+            self.to_pb().reason(),
+            pb::PeerRefusal::OtherNode | pb::PeerRefusal::Busy
+        )
+    }
+
     pub(super) fn from_pb(refused: &pb::PeerRefused) -> Self {
         HandshakeError::ByPeer {
             reason: refused.reason(),

@@ -355,7 +355,7 @@ impl PeersInner {
                     }
                     state.send_replace(LinkState::Down(text.into()));
                     self.map.clear_moved(node, &address);
-                    true
+                    !error.is_transient()
                 }
                 Err(error) => {
                     let text = error.to_string();
