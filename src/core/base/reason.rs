@@ -106,7 +106,7 @@ reasons! {
     CREDENTIAL_TAKEN: AlreadyExists, CannotWork, "The key ID or certificate name is already registered. Generate another key, or remove the existing credential first.";
     DAMAGED: DataLoss, CannotWork, "Stored data is corrupt and is not served. Check the node's log and see [Recovery](../operate/recovery.md).";
     DELETED: NotFound, CannotWork, "The message has been deleted or purged.";
-    DISK_LOW: ResourceExhausted, DidNotHappen, "The node is low on disk space. Free some space, or lower the stream limits. Reads still work.";
+    DISK_LOW: ResourceExhausted, DidNotHappen, "The shard's leader, or a follower that its quorum needs, is low on disk space. Free some space, or lower the stream limits. Reads still work.";
     EARLIER_UNKNOWN: Unavailable, DidNotHappen, "An earlier batch from this producer has an unknown outcome. Resend that batch first, then this one.";
     EXPECTATION_FAILED: FailedPrecondition, CannotWork, "The publish expectation was not met. `actual` holds the current value.";
     FIELD_FIXED: InvalidArgument, CannotWork, "This field cannot be changed after the stream is created.";

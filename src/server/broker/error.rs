@@ -116,7 +116,7 @@ pub enum PublishError {
     #[error("the server is overloaded ({what}); nothing was stored, slow down and retry")]
     Overloaded { what: &'static str },
     #[error(
-        "the disk of the shard's leader is nearly full ({free} bytes free, {needed} required); nothing was stored, \
+        "a disk that the shard needs is nearly full ({free} bytes free, {needed} required); nothing was stored, \
          free some space or set tighter limits"
     )]
     DiskLow { free: u64, needed: u64 },

@@ -112,13 +112,19 @@ impl StateDb {
     /// This snapshot may use part of `min_free_bytes`, the space that publishes must leave free. Otherwise a replica
     /// with a full disk could never catch up on the deletions that would free its space. Half of `min_free_bytes`
     /// remains for the log. The rest is halved, because two snapshots can be received concurrently.
-    pub fn catch_up_bytes(&self) -> std::io::Result<u64> {
-        Ok(self
-            .available_bytes()?
-            .max(self.free()?.saturating_sub(self.reserve()) / 2))
+    ///
+    /// A snapshot that is smaller than the state that it replaces (`frees_space`) may also use the log's part.
+    pub fn catch_up_bytes(&self, frees_space: bool) -> std::io::Result<u64> {
+        let free = self.free()?;
+        let kept = if frees_space {
+            self.reserve().min(free / 4)
+        } else {
+            self.reserve()
+        };
+        Ok(self.available_bytes()?.max(free.saturating_sub(kept) / 2))
     }
 
-    /// Returns the free space that snapshots must leave for the log.
+    /// Returns the free space that replicated messages must leave for deletions and for a restart.
     pub fn reserve(&self) -> u64 {
         self.0.min_free_bytes / 2
     }

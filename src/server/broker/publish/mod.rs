@@ -52,10 +52,14 @@ pub struct Publishes {
 impl Publishes {
     /// Rejects publishes if the disk is almost full or local data is corrupt.
     ///
-    /// Disk space matters only on the leader: a forwarded publish is not stored here, and the leader runs its own
+    /// Only the leader checks disk space: a forwarded publish is not stored here, and the leader runs its own
     /// check. A node with corrupt data still accepts publishes for groups that have other replicas, because its own
     /// replica is rebuilt from them.
     pub fn admit(&self, group: GroupId) -> Result<(), PublishError> {
+        if let Some(follower) = self.router.groups.quorum_low_space(group) {
+            let (free, needed) = (follower.free_bytes, follower.needed_bytes);
+            return Err(PublishError::DiskLow { free, needed });
+        }
         let space = self.store.space();
         if space.low && (self.router.is_standalone() || self.leads_on_full_disk(group, &space)) {
             let error = PublishError::DiskLow {

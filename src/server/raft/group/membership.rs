@@ -284,8 +284,12 @@ impl Group {
         match &metrics.replication {
             Some(replication) if metrics.state.is_leader() => {
                 let own = self.replica.get();
-                let matched = replication.iter().filter(|(id, _)| **id != own);
-                PeerProgress::Behind(matched.map(|(_, m)| m.map_or(0, |m| m.index)).min().unwrap_or(0))
+                // A follower with a full disk cannot replay the messages that precede a purge, so it needs a snapshot.
+                let low = self.hold.low_space();
+                let is_full = |id: u64| low.get(&ReplicaId::new(id)).is_some_and(|space| space.is_full);
+                let matched = replication.iter().filter(|(id, _)| **id != own && !is_full(**id));
+                let slowest = matched.map(|(_, m)| m.map_or(0, |m| m.index)).min();
+                slowest.map_or(PeerProgress::None, PeerProgress::Behind)
             }
             Some(_) | None => match self.hold.leader_hints() {
                 Some(hints) => hints.needed_after.map_or(PeerProgress::Unknown, PeerProgress::Behind),

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use super::lag_history::{LagHistory, LogLag};
 use super::laggards::Laggards;
 use crate::model::ReplicaId;
+use crate::wire::internal::LowSpace;
 
 /// Limits on the log retained for lagging replicas. A replica that lags beyond them gets a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,6 +135,8 @@ struct Inner {
     /// On a follower, the replication progress that the leader reported in its latest heartbeat.
     leader_hints: Option<LeaderHints>,
     laggards: Laggards,
+    /// The followers whose latest heartbeat response reported a shortage of disk space.
+    low_space: BTreeMap<ReplicaId, LowSpace>,
 }
 
 /// Tracks the part of the local log that other replicas still need.
@@ -148,10 +151,27 @@ impl PurgeHold {
 
     /// Stores the progress of the followers. Pass `None` if this replica is not the leader.
     pub(crate) fn set_followers(&self, others: Option<BTreeMap<ReplicaId, FollowerProgress>>) {
-        self.0.lock().followers = others.map(|others| {
+        let mut inner = self.0.lock();
+        inner
+            .low_space
+            .retain(|id, _| others.as_ref().is_some_and(|others| others.contains_key(id)));
+        inner.followers = others.map(|others| {
             let needed_after = others.values().map(|other| other.matched).min();
             (needed_after.unwrap_or(u64::MAX), others)
         });
+    }
+
+    pub(crate) fn set_low_space(&self, follower: ReplicaId, space: Option<LowSpace>) {
+        let low = &mut self.0.lock().low_space;
+        match space {
+            Some(space) => low.insert(follower, space),
+            None => low.remove(&follower),
+        };
+    }
+
+    /// Returns the followers that are low on disk space.
+    pub(crate) fn low_space(&self) -> BTreeMap<ReplicaId, LowSpace> {
+        self.0.lock().low_space.clone()
     }
 
     /// Returns the replication progress to report in the next heartbeat to `follower`, without the commit index. A new

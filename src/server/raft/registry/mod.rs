@@ -12,6 +12,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::RwLock;
 use tokio::sync::{broadcast, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,8 @@ use crate::base::blocking::run_blocking;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, LogIndex, ReplicaId, ShardId};
 use crate::storage::{Done, LogDb, LogMeta, StateDb, StorageError, Store};
+use crate::types::Mainstem;
+use crate::wire::internal::LowSpace;
 use bootstrap::bootstrap_after_timeout;
 use failures::{Failure, Failures};
 use gauges::GroupMetrics;
@@ -584,6 +587,14 @@ impl Replicas for Groups {
             }),
             None => Err(ReplicaError::NotHosted(group)),
         }
+    }
+
+    fn low_space(&self) -> Option<LowSpace> {
+        self.own_low_space()
+    }
+
+    fn has_space_for(&self, group: GroupId, request: &AppendEntriesRequest<Mainstem>, opens_stream: bool) -> bool {
+        self.append_fits(group, request, opens_stream)
     }
 
     fn rejects_append(&self, group: GroupId, from: u64) -> bool {

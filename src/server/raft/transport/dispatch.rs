@@ -57,6 +57,12 @@ pub(crate) trait Replicas: Send + Sync + 'static {
     /// Returns whether the local replica must reject entries starting at index `from`, because it is empty and needs a
     /// snapshot first.
     fn rejects_append(&self, group: GroupId, from: u64) -> bool;
+
+    /// Returns this node's shortage of disk space, if it has one.
+    fn low_space(&self) -> Option<pb::LowSpace>;
+
+    /// Returns whether the local replica may accept `request`, given the free disk space.
+    fn has_space_for(&self, group: GroupId, request: &AppendEntriesRequest<Mainstem>, opens_stream: bool) -> bool;
 }
 
 /// Requests of one append stream that the replica has not read yet.
@@ -210,7 +216,8 @@ impl Dispatch {
                     let replica = self.find(call.group_id, call.to_replica);
                     let replicas = self.replicas.clone();
                     let work = async move {
-                        let response = heartbeat(replica?, &call).await?;
+                        let mut response = heartbeat(replica?, &call).await?;
+                        response.low_space = replicas.low_space();
                         if matches!(response.result, Some(pb::heartbeat_answer::Result::Success(_))) {
                             let hints = LeaderHints {
                                 needed_after: call.needed_after,
@@ -279,7 +286,7 @@ impl Dispatch {
     }
 
     fn append(&mut self, mut append: pb::Append) -> Result<(), ProtocolError> {
-        let id = append.stream;
+        let (id, opens_stream) = (append.stream, append.open.is_some());
         if let Some(open) = append.open.take() {
             if self.streams.len() >= STREAMS_MAX || self.streams.contains_key(&id) {
                 return Err(ProtocolError::InvalidStream);
@@ -305,6 +312,9 @@ impl Dispatch {
         let request = request.and_then(|request| match begins_a_log(&request) {
             Some(from) if self.replicas.rejects_append(*group, from) => {
                 Err(ReplicaError::NeedsSnapshot { group: *group, from })
+            }
+            Some(_) | None if !self.replicas.has_space_for(*group, &request, opens_stream) => {
+                Err(ReplicaError::DiskFull)
             }
             Some(_) | None => Ok(request),
         });
@@ -373,7 +383,10 @@ async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::Heartbe
         AppendEntriesResponse::Conflict => pb::heartbeat_answer::Result::Conflict(pb::Blank {}),
         AppendEntriesResponse::HigherVote(vote) => pb::heartbeat_answer::Result::HigherVote(vote_to_pb(&vote)),
     };
-    Ok(pb::HeartbeatAnswer { result: Some(result) })
+    Ok(pb::HeartbeatAnswer {
+        result: Some(result),
+        low_space: None,
+    })
 }
 
 async fn vote(raft: RaftHandle, call: &pb::VoteCall) -> Result<pb::call_answer::Result, ReplicaError> {

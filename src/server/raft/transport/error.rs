@@ -92,6 +92,8 @@ pub(crate) enum ReplicaError {
     },
     #[error("{group}: the replica is empty and needs a snapshot; it cannot start from entry {from}")]
     NeedsSnapshot { group: GroupId, from: u64 },
+    #[error("the replica's disk is full; it stores no messages until space is freed")]
+    DiskFull,
     #[error("the transfer request is missing a vote")]
     MissingVote,
     #[error(transparent)]

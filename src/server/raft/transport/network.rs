@@ -209,6 +209,7 @@ impl PeerConnection {
         let CallResult::Heartbeat(response) = response else {
             return Err(unexpected_response());
         };
+        self.hold.set_low_space(self.to, response.low_space);
         match (response.result, rpc.prev_log_id) {
             (Some(pb::heartbeat_answer::Result::Success(_)), prev) => Ok(Ok(prev)),
             (Some(pb::heartbeat_answer::Result::HigherVote(vote)), _) => {

@@ -34,7 +34,7 @@ impl Staging {
         let (group, shards) = (self.incoming.group, self.shards.clone());
         // Matching chunks of the local index are copied to staging files before the transfer checks free space, so
         // limit their total size here.
-        let mut available = self.incoming.db.catch_up_bytes().unwrap_or(u64::MAX);
+        let mut available = self.incoming.db.catch_up_bytes(false).unwrap_or(u64::MAX);
         let mut matcher = PieceMatcher::new(next, |piece, data| {
             if piece.from.family == Family::Index && !staged.contains(&piece.digest) && piece.bytes <= available {
                 available -= piece.bytes;

@@ -177,10 +177,17 @@ impl ServerInner {
         let opening = blocking(move || Staging::open(&state, group, shards));
         let staging = with_keepalive(responder, opening).await?;
         let has_local_data = staging.has_local_data();
+        let local = self
+            .groups
+            .directory()
+            .all()
+            .into_iter()
+            .filter(|shard| shard.group() == group);
+        let frees_space = offer.bytes < local.map(|shard| shard.positions().bytes).sum::<u64>();
         let admit = |bytes: u64| {
             let state = self.groups.state();
             let free_space = if has_local_data {
-                state.catch_up_bytes()
+                state.catch_up_bytes(frees_space)
             } else {
                 state.available_bytes()
             };
