@@ -6,7 +6,7 @@
 #   docker compose -f deploy/compose/cluster.yml up -d
 #   docker compose -f deploy/compose/cluster.yml exec n1 mainstem cluster health --exit-when-healthy --nodes 3
 #   export MAINSTEM_SERVER=127.0.0.1:7411,127.0.0.1:7421,127.0.0.1:7431 MAINSTEM_KEY_FILE=$PWD/deploy/compose/admin.key
-#   mainstem stream create orders --subjects 'orders.>' --replicas 3
+#   mainstem stream create orders --subjects 'orders.>'
 #
 # The cluster is closed: every client needs an API key, and admin.key is the key of the user `admin`.
 #
@@ -22,6 +22,7 @@ x-node: &node
 
 x-environment: &environment
   MAINSTEM_CLUSTER_NAME: compose
+  MAINSTEM_DEFAULT_REPLICAS: "3"
   MAINSTEM_TOKEN_FILE: /run/secrets/token
   MAINSTEM_ADMIN_KEY_FILE: /run/secrets/admin_key
   MAINSTEM_LISTEN: 0.0.0.0:7411

@@ -7,7 +7,7 @@
 #   docker compose -f deploy/compose/supercluster.yml up -d
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem cluster health --exit-when-healthy --nodes 3
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem gateway ls
-#   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem stream create orders --replicas 3
+#   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem stream create orders
 #   docker compose -f deploy/compose/supercluster.yml exec us1 mainstem mirror create orders --from eu
 #
 # Both clusters are closed, and admin.key is the key of the user `admin` in each. A call that crosses the link needs a
@@ -30,6 +30,7 @@ x-node: &node
       condition: service_completed_successfully
 
 x-environment: &environment
+  MAINSTEM_DEFAULT_REPLICAS: "3"
   MAINSTEM_TOKEN_FILE: /run/secrets/token
   MAINSTEM_ADMIN_KEY_FILE: /run/secrets/admin_key
   MAINSTEM_LISTEN: 0.0.0.0:7411

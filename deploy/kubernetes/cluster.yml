@@ -101,6 +101,7 @@ spec:
                 fieldRef: { fieldPath: metadata.name }
             - { name: MAINSTEM_CLUSTER_NAME, value: kubernetes }
             - { name: MAINSTEM_BOOTSTRAP, value: "true" }
+            - { name: MAINSTEM_DEFAULT_REPLICAS, value: "3" }
             - name: MAINSTEM_JOIN
               value: mainstem-0.mainstem-nodes:7412,mainstem-1.mainstem-nodes:7412,mainstem-2.mainstem-nodes:7412
             - { name: MAINSTEM_TOKEN_FILE, value: /etc/mainstem/token }

@@ -13,6 +13,7 @@ use crate::model::NodeId;
 use crate::model::node_name::{self, Known};
 use crate::wire::v1;
 use crate::wire::v1::cluster_service_client::ClusterServiceClient;
+use crate::wire::v1::settings_service_client::SettingsServiceClient;
 use crate::wire::v1::upgrade_service_client::UpgradeServiceClient;
 
 /// Number of shards per page of a cluster report. The value is large because older servers rebuild the whole report for
@@ -279,6 +280,28 @@ impl Client {
     ) -> Result<v1::ClusterSettings, ClientError> {
         request.request_id = request_id();
         let call = async |c| cluster(c).update_settings(self.request(request.clone())).await;
+        required(self.connection.call(Idempotency::Safe, call).await?.settings)
+    }
+
+    /// Returns all cluster-wide settings and their defaults. Older servers fail with the code `Unimplemented`.
+    pub async fn settings(&self) -> Result<v1::GetSettingsResponse, ClientError> {
+        let request = v1::GetSettingsRequest {};
+        let call = async |c| SettingsServiceClient::new(c).get_settings(self.request(request)).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Like [`update_settings`](Self::update_settings), but can also set the default number of replicas. Older servers
+    /// fail with the code `Unimplemented`.
+    pub async fn set_settings(&self, changes: v1::SettingValues) -> Result<v1::SettingValues, ClientError> {
+        let request = v1::SetSettingsRequest {
+            settings: Some(changes),
+            request_id: request_id(),
+        };
+        let call = async |c| {
+            SettingsServiceClient::new(c)
+                .set_settings(self.request(request.clone()))
+                .await
+        };
         required(self.connection.call(Idempotency::Safe, call).await?.settings)
     }
 

@@ -43,6 +43,7 @@ fn facts(node: &Node) -> NodeIdentity {
         zone: String::new(),
         tags: BTreeMap::new(),
         replace_after: Duration::from_secs(300),
+        default_replicas: 1,
     }
 }
 

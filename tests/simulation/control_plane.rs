@@ -131,6 +131,7 @@ pub fn facts(store: &Store) -> NodeIdentity {
         zone: String::new(),
         tags: BTreeMap::new(),
         replace_after: REPLACE_AFTER,
+        default_replicas: 1,
     }
 }
 

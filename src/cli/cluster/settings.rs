@@ -5,10 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::json::settings_json;
-use crate::client::Client;
 use crate::client::model::micros;
-use crate::client::proto::{ClusterSettings, UpdateSettingsRequest};
+use crate::client::proto::{ClusterSettings, SettingValues, UpdateSettingsRequest};
+use crate::client::{Client, ClientError};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
 use crate::units::{self, show_duration_us};
@@ -16,6 +15,7 @@ use crate::units::{self, show_duration_us};
 const REPLACE_AFTER: &str = "replace-after";
 const MOVES_PER_NODE: &str = "moves-per-node";
 const META_VOTERS: &str = "meta-voters";
+const DEFAULT_REPLICAS: &str = "default-replicas";
 
 /// Show the cluster-wide settings and their defaults
 #[derive(Debug, Args)]
@@ -40,6 +40,7 @@ enum Change {
     ReplaceAfter(Duration),
     MovesPerNode(u32),
     MetaVoters(u32),
+    DefaultReplicas(u32),
 }
 
 fn change(text: &str) -> Result<Change, String> {
@@ -59,14 +60,16 @@ fn change(text: &str) -> Result<Change, String> {
         REPLACE_AFTER => units::duration(value).map(Change::ReplaceAfter),
         MOVES_PER_NODE => number().map(Change::MovesPerNode),
         META_VOTERS => number().map(Change::MetaVoters),
+        DEFAULT_REPLICAS => number().map(Change::DefaultReplicas),
         _ => Err(format!(
-            "unknown setting `{key}`; the settings are {REPLACE_AFTER}, {MOVES_PER_NODE} and {META_VOTERS}"
+            "unknown setting `{key}`; the settings are {DEFAULT_REPLICAS}, {REPLACE_AFTER}, {MOVES_PER_NODE} and \
+             {META_VOTERS}"
         )),
     }
 }
 
-fn request(changes: &[Change]) -> Result<UpdateSettingsRequest, Failure> {
-    let mut request = UpdateSettingsRequest::default();
+fn request(changes: &[Change]) -> Result<SettingValues, Failure> {
+    let mut request = SettingValues::default();
     for change in changes {
         let (key, is_twice) = match *change {
             Change::ReplaceAfter(time) => {
@@ -75,6 +78,7 @@ fn request(changes: &[Change]) -> Result<UpdateSettingsRequest, Failure> {
             }
             Change::MovesPerNode(n) => (MOVES_PER_NODE, request.moves_per_node_max.replace(n).is_some()),
             Change::MetaVoters(n) => (META_VOTERS, request.meta_voters_max.replace(n).is_some()),
+            Change::DefaultReplicas(n) => (DEFAULT_REPLICAS, request.default_replicas.replace(n).is_some()),
         };
         if is_twice {
             return Err(Failure::usage(format!("{key} is given twice")));
@@ -83,22 +87,50 @@ fn request(changes: &[Change]) -> Result<UpdateSettingsRequest, Failure> {
     Ok(request)
 }
 
+fn is_unknown_method(error: &ClientError) -> bool {
+    matches!(error.reason.as_str(), "METHOD_UNKNOWN" | "UNIMPLEMENTED")
+}
+
+/// Converts the settings of a server that has no `SettingsService`.
+fn from_older_server(settings: ClusterSettings) -> SettingValues {
+    let mut values = SettingValues::default();
+    values.meta_voters_max = Some(settings.meta_voters_max);
+    values.replace_after_us = Some(settings.replace_after_us);
+    values.moves_per_node_max = Some(settings.moves_per_node_max);
+    values.default_replicas = Some(1);
+    values
+}
+
+fn settings_json(values: &SettingValues) -> serde_json::Value {
+    json!({
+        "meta_voters_max": values.meta_voters_max,
+        "replace_after_us": values.replace_after_us,
+        "moves_per_node_max": values.moves_per_node_max,
+        "default_replicas": values.default_replicas,
+    })
+}
+
 /// Returns the key, value and description of each setting.
-fn rows(s: &ClusterSettings) -> [(&'static str, String, &'static str); 3] {
+fn rows(s: &SettingValues) -> [(&'static str, String, &'static str); 4] {
     [
         (
+            DEFAULT_REPLICAS,
+            s.default_replicas().to_string(),
+            "replicas of a new stream or bucket that specifies none; 1 to 7",
+        ),
+        (
             REPLACE_AFTER,
-            show_duration_us(s.replace_after_us),
+            show_duration_us(s.replace_after_us()),
             "time a node may be offline before its replicas are rebuilt elsewhere; 1s to 30days",
         ),
         (
             MOVES_PER_NODE,
-            s.moves_per_node_max.to_string(),
+            s.moves_per_node_max().to_string(),
             "maximum concurrent replica moves to or from one node; 1 to 64",
         ),
         (
             META_VOTERS,
-            s.meta_voters_max.to_string(),
+            s.meta_voters_max().to_string(),
             "maximum voters of the catalog; 1, 3 or 5, which tolerate 0, 1 or 2 failures",
         ),
     ]
@@ -106,9 +138,15 @@ fn rows(s: &ClusterSettings) -> [(&'static str, String, &'static str); 3] {
 
 impl SettingsArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let cluster = client.cluster().await?;
-        let now = cluster.settings.unwrap_or_default();
-        let defaults = cluster.default_settings.unwrap_or_default();
+        let both = match client.settings().await {
+            Ok(response) => [response.settings, response.defaults],
+            Err(error) if is_unknown_method(&error) => {
+                let cluster = client.cluster().await?;
+                [cluster.settings, cluster.default_settings].map(|settings| settings.map(from_older_server))
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let [now, defaults] = both.map(Option::unwrap_or_default);
         if self.format.format == Format::Json {
             return output::json(&json!({ "settings": settings_json(&now), "defaults": settings_json(&defaults) }));
         }
@@ -122,7 +160,19 @@ impl SettingsArgs {
 
 impl SetArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let now = client.update_settings(request(&self.changes)?).await?;
+        let changes = request(&self.changes)?;
+        let now = match client.set_settings(changes).await {
+            Err(error) if is_unknown_method(&error) && changes.default_replicas.is_none() => {
+                let request = UpdateSettingsRequest {
+                    meta_voters_max: changes.meta_voters_max,
+                    replace_after_us: changes.replace_after_us,
+                    moves_per_node_max: changes.moves_per_node_max,
+                    request_id: String::new(),
+                };
+                from_older_server(client.update_settings(request).await?)
+            }
+            result => result?,
+        };
         match self.format.format {
             Format::Json => output::json(&settings_json(&now)),
             Format::Table => {
@@ -153,7 +203,10 @@ mod tests {
             ("replace-after=never", "--leaders-only"),
             ("moves-per-node=-1", "moves-per-node=3"),
             ("meta-voters=three", "meta-voters=3"),
-            ("voters=3", "are replace-after, moves-per-node and meta-voters"),
+            (
+                "voters=3",
+                "are default-replicas, replace-after, moves-per-node and meta-voters",
+            ),
         ] {
             let error = change(bad).err().unwrap_or_default();
             assert!(error.contains(word), "{bad}: {error}");

@@ -47,9 +47,9 @@ pub(super) struct CreateArgs {
     /// Revisions to keep per key, 1 to 64; cannot be changed later
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     history: u32,
-    /// Number of replicas
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    replicas: u32,
+    /// Number of replicas [default: the cluster's `default-replicas`, initially 1]
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
     /// Number of shards; cannot be changed later
     #[arg(long, value_name = "N", default_value_t = 1)]
     shards: u32,
@@ -121,7 +121,7 @@ impl CreateArgs {
         let bucket = &self.bucket;
         let settings = BucketSettings {
             history: self.history,
-            replicas: self.replicas,
+            replicas: self.replicas.unwrap_or_default(),
             shards: self.shards,
             max_age: self.max_age.filter(|age| !age.is_zero()),
             marker_ttl: self.marker_ttl,
@@ -132,8 +132,9 @@ impl CreateArgs {
             Err(error) if error.reason == "STREAM_DIFFERS" => error,
             Err(error) => return Err(failure(bucket, error)),
         };
-        let existing = flags(&stream_of(client, bucket).await?.spec.unwrap_or_default());
-        let requested = flags(&settings.stream_spec(bucket));
+        let current = stream_of(client, bucket).await?.spec.unwrap_or_default();
+        let settings = settings.replicas(self.replicas.unwrap_or(current.replicas));
+        let (existing, requested) = (flags(&current), flags(&settings.stream_spec(bucket)));
         let pairs = existing.iter().zip(&requested).filter(|(is, wanted)| is != wanted);
         let differences: Vec<String> = pairs
             .map(|((flag, is), (_, wanted))| format!("{flag} is {is}, not {wanted}"))

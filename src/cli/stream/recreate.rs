@@ -157,6 +157,8 @@ impl Flags {
         for option in options {
             match option.path {
                 "shards" | "partitioning" | "duplicate_window_us" => {}
+                // Even one replica is stated, because the cluster may have another default.
+                "replicas" => flags.create.push(flag("replicas", spec.replicas.max(1))),
                 path if path.starts_with("limits.") => flags.after_import.extend(flags_of(option, spec)),
                 _ => flags.create.extend(flags_of(option, spec)),
             }

@@ -192,9 +192,9 @@ pub(super) struct CreateArgs {
     /// Number of shards; messages are ordered within a shard. Cannot be changed later
     #[arg(long, alias = "partitions", value_name = "N", default_value_t = 1, value_parser = units::shards())]
     shards: u32,
-    /// Replicas per shard, 1 to 7
-    #[arg(long, alias = "replication-factor", value_name = "N", default_value_t = 1, value_parser = units::replicas())]
-    replicas: u32,
+    /// Replicas per shard, 1 to 7 [default: the cluster's `default-replicas`, initially 1]
+    #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
+    replicas: Option<u32>,
     /// How a message's shard is chosen: by `subject`, by `key`, or by subject tokens, e.g. `tokens:1,3`. Cannot be
     /// changed later
     #[arg(long, alias = "partitioning", value_name = "MODE", default_value = "subject", value_parser = partitioning)]
@@ -404,7 +404,7 @@ impl CreateArgs {
         let (spec, _) = self.settings.read(self.name)?;
         let spec = StreamSpec {
             shards: self.shards,
-            replicas: self.replicas,
+            replicas: self.replicas.unwrap_or_default(),
             partitioning: Some(self.partition_by),
             dedicated: self.dedicated,
             retention: match self.retention {

@@ -27,7 +27,7 @@ const DUPLICATE_IDS_MAX: u32 = 1_000_000;
 pub struct BucketSettings {
     /// The number of revisions that are kept of each key, 1–64; 0 means 1.
     pub history: u32,
-    /// The number of replicas; 0 means 1.
+    /// The number of replicas; 0 means the cluster's default.
     pub replicas: u32,
     /// The number of shards over which the keys are distributed; 0 means 1.
     pub shards: u32,
@@ -45,7 +45,7 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// The default settings: one revision per key, one replica and one shard.
+    /// The default settings: one revision per key, one shard, and the cluster's default number of replicas.
     pub fn new() -> Self {
         Self::default()
     }

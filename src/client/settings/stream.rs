@@ -104,7 +104,8 @@ pub struct StreamConfig {
 }
 
 impl StreamConfig {
-    /// Creates a configuration with the defaults: one shard, one replica, no limits, and the subjects `NAME` and
+    /// Creates a configuration with the defaults: one shard, the cluster's default number of replicas,
+    /// no limits, and the subjects `NAME` and
     /// `NAME.>`.
     pub fn new(name: impl Into<String>) -> Self {
         Self {

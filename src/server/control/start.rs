@@ -60,6 +60,8 @@ pub struct NodeIdentity {
     /// How long a node may be offline before its replicas are rebuilt elsewhere. Used only as the initial cluster
     /// setting when this node founds the cluster.
     pub replace_after: Duration,
+    /// The initial default number of replicas, if this node founds the cluster.
+    pub default_replicas: u32,
 }
 
 impl NodeIdentity {
@@ -216,6 +218,7 @@ impl Control {
             started?.wait_ready(START_TIMEOUT).await?;
             let settings = pb::ClusterSettings {
                 replace_after_us: micros(self.local.facts.replace_after),
+                default_replicas: self.local.facts.default_replicas,
                 ..pb::ClusterSettings::default()
             };
             self.found_cluster(start.cluster_id, Some(settings), key_file).await?;

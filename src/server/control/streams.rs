@@ -8,6 +8,7 @@ use super::local::LocalNode;
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
 use crate::base::abbreviate_list;
+use crate::machine::placement::Settings;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{Revision, Sequence, ShardId, StreamId};
 use crate::wire::{internal as pb, spec, v1};
@@ -129,7 +130,7 @@ impl StreamAdmin {
         origin: Origin,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
         let spec = spec::normalise(&requested).and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
-        let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
+        let mut spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
         self.check_feature_level(&spec)?;
         if spec.sealed {
             let why = "sealed: a stream cannot be created sealed; create it, publish its messages, then seal it with \
@@ -137,6 +138,14 @@ impl StreamAdmin {
             return Err(AdminError::Invalid(why.into()));
         }
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
+        if requested.replicas == 0 {
+            // A stale copy of the catalog could have a lower default.
+            self.catalog.barrier().await?;
+            spec.replicas = match self.local.view.stream(&namespace, &name) {
+                Some(existing) => existing.spec.replicas,
+                None => Settings::of(&self.local.view.cluster().unwrap_or_default()).default_replicas,
+            };
+        }
         let outcome = self
             .catalog
             .propose_as(
@@ -345,7 +354,10 @@ impl StreamAdmin {
         }
         let spec = spec::apply_mask(&current.spec, requested, paths);
         let spec = spec.and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
-        let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
+        let mut spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
+        if requested.replicas == 0 {
+            spec.replicas = current.spec.replicas;
+        }
         self.check_feature_level(&spec)?;
         Ok(pb::UpdateStream {
             namespace: namespace.to_owned(),

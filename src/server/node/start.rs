@@ -471,6 +471,7 @@ pub(super) fn facts(context: &Context, identity: &Identity) -> NodeIdentity {
         zone: config.node.zone.clone().unwrap_or_default(),
         tags: config.node.tags.clone().unwrap_or_default().0,
         replace_after: config.cluster.replace_after,
+        default_replicas: config.cluster.default_replicas,
     }
 }
 

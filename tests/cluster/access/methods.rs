@@ -107,6 +107,7 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
         ),
         "FinishRestore" => ("", request!(FinishRestoreRequest, name: stream)),
         "GetRegionStatus" | "UnprotectRegion" => ("operate", Vec::new()),
+        "GetSettings" | "SetSettings" => ("operate", Vec::new()),
         // This needs `operate`, and `manage` on all streams.
         "ProtectRegion" => ("", Vec::new()),
         "GetReport" => ("observe operate", request!(GetReportRequest, stream: stream)),

@@ -3,6 +3,7 @@
 mod consumers;
 mod core;
 mod grants;
+mod default_replicas;
 pub mod ledger;
 mod publishes;
 mod push;

@@ -123,6 +123,7 @@ impl Node {
             zone: super::rescue::zone(no),
             tags: BTreeMap::new(),
             replace_after: Duration::from_secs(600),
+            default_replicas: 1,
         }
     }
 

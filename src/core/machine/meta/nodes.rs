@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use super::reuse::CHECKED_FROM;
 use super::{FIRST_META_REPLICA, MetaMachine, MetaOutcome, MetaRejection};
+use crate::machine::placement::Settings;
 use crate::machine::port::{MetaKind, ShardSink};
-use crate::model::limits::{META_VOTERS_MAX, NODES_MAX, NODES_REMEMBERED_MAX, PLACEMENT_TAGS_MAX};
+use crate::model::limits::{META_VOTERS_MAX, NODES_MAX, NODES_REMEMBERED_MAX, PLACEMENT_TAGS_MAX, REPLICAS_MAX};
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::spec;
@@ -381,6 +382,15 @@ impl MetaMachine {
                 ));
             }
             settings.moves_per_node_max = moves;
+        }
+        // At an earlier version, some replicas may not know the field, so all of them must ignore it.
+        if let Some(replicas) = update.default_replicas
+            && self.cluster_version() >= Settings::DEFAULT_REPLICAS_VERSION
+        {
+            if !(1..=REPLICAS_MAX).contains(&replicas) {
+                return bad(format!("default_replicas is {replicas}; 1-{REPLICAS_MAX} is allowed"));
+            }
+            settings.default_replicas = replicas;
         }
         if known.settings.unwrap_or_default() == *settings {
             return Ok(MetaOutcome::ClusterChanged(known.clone()));

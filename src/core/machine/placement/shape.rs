@@ -237,6 +237,8 @@ pub struct Settings {
     pub replace_after_us: u64,
     /// Maximum number of replicas that may move to or from one node concurrently.
     pub moves_per_node_max: u32,
+    /// Number of replicas of a new stream that specifies none.
+    pub default_replicas: u32,
 }
 
 impl Default for Settings {
@@ -245,11 +247,15 @@ impl Default for Settings {
             meta_voters_max: META_VOTERS_MAX,
             replace_after_us: 300_000_000,
             moves_per_node_max: 2,
+            default_replicas: 1,
         }
     }
 }
 
 impl Settings {
+    /// The first cluster version in which `default_replicas` can be set.
+    pub const DEFAULT_REPLICAS_VERSION: u32 = 4;
+
     /// Reads the settings from the cluster record.
     pub fn of(cluster: &pb::ClusterRecord) -> Self {
         let default = Self::default();
@@ -262,6 +268,7 @@ impl Settings {
                 us => us,
             },
             moves_per_node_max: or(set.moves_per_node_max, default.moves_per_node_max),
+            default_replicas: or(set.default_replicas, default.default_replicas),
         }
     }
 }

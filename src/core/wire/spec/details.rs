@@ -46,7 +46,10 @@ pub(super) fn bounded(spec: &StreamSpec) -> Vec<Bounded> {
 pub fn create_details(current: Option<&StreamSpec>, requested: &StreamSpec, level: u32) -> Option<Details> {
     Some(match normalise(requested).and_then(|spec| for_level(spec, level)) {
         Err(error) => invalid(error, bounded(requested)),
-        Ok(spec) => {
+        Ok(mut spec) => {
+            if requested.replicas == 0 {
+                spec.replicas = current?.replicas;
+            }
             let requested = keeping_ids_max(&spec, current?);
             differences(fields(current?), fields(&requested), |_| true, is_fixed)
         }

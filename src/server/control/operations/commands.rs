@@ -5,10 +5,10 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::status::{node_state, settings_report};
+use super::status::node_state;
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::base::RetryClass;
-use crate::machine::MetaOutcome;
+use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{GroupId, NodeId, ReplicaId, TimeUs, micros};
 use crate::placement::{Settings, Step, plan};
 use crate::raft::transport::PeerMethod;
@@ -309,7 +309,16 @@ impl Operations {
         &self,
         update: pb::UpdateSettings,
         origin: Origin,
-    ) -> Result<v1::ClusterSettings, OperationError> {
+    ) -> Result<Settings, OperationError> {
+        if update.default_replicas.is_some() {
+            self.control.catalog.barrier().await?;
+            let needed = Settings::DEFAULT_REPLICAS_VERSION;
+            let active = self.view().cluster().unwrap_or_default().cluster_version.max(1);
+            if active < needed {
+                let rejection = MetaRejection::UpgradeNeeded { needed, active };
+                return Err(outcome_error(MetaOutcome::Rejected(rejection)));
+            }
+        }
         let outcome = self
             .control
             .catalog
@@ -318,7 +327,7 @@ impl Operations {
         let MetaOutcome::ClusterChanged(cluster) = outcome else {
             return Err(outcome_error(outcome));
         };
-        let settings = settings_report(Settings::of(&cluster));
+        let settings = Settings::of(&cluster);
         tracing::info!(?settings, "updated the cluster settings");
         Ok(settings)
     }

@@ -169,6 +169,11 @@ grpc!(GatewayService {
     mirrors.detach_mirror: DetachMirrorRequest -> DetachMirrorResponse;
 });
 
+grpc!(SettingsService {
+    cluster.get_settings: GetSettingsRequest -> GetSettingsResponse;
+    cluster.set_settings: SetSettingsRequest -> SetSettingsResponse;
+});
+
 grpc!(RegionService {
     links.protect_region: ProtectRegionRequest -> ProtectRegionResponse;
     links.unprotect_region: UnprotectRegionRequest -> UnprotectRegionResponse;
@@ -351,6 +356,7 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
         .add_service(served!(StreamServiceServer, grpc))
         .add_service(served!(ClusterServiceServer, grpc))
         .add_service(served!(GatewayServiceServer, grpc))
+        .add_service(served!(SettingsServiceServer, grpc))
         .add_service(served!(RegionServiceServer, grpc))
         .add_service(served!(ServerServiceServer, grpc))
         .add_service(served!(QuarantineServiceServer, grpc))

@@ -66,6 +66,7 @@ pub struct ClusterSection {
     pub admin_key_file: Option<PathBuf>,
     pub recover_admin: Option<PathBuf>,
     pub replace_after: Duration,
+    pub default_replicas: u32,
     pub upgrade_delay: Duration,
 }
 
@@ -194,6 +195,7 @@ impl Default for Config {
                 admin_key_file: None,
                 recover_admin: None,
                 replace_after: Duration::from_secs(300),
+                default_replicas: 1,
                 upgrade_delay: Duration::from_secs(72 * 3_600),
             },
             listen: ListenSection {

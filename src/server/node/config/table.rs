@@ -183,6 +183,8 @@ settings! {
          The change is audited. Each key is added only once, so a restart does not restore it after it is revoked.";
     cluster.replace_after: Duration, "replace-after", "MAINSTEM_REPLACE_AFTER", Some(("1s", "30days")),
         "With --bootstrap: how long a node may be unreachable before its replicas are rebuilt on others. Read once, when the cluster is created; change it later with `mainstem cluster set replace-after=DURATION`.";
+    cluster.default_replicas: u32, "default-replicas", "MAINSTEM_DEFAULT_REPLICAS", Some(("1", "7")),
+        "With --bootstrap: the number of replicas of a stream or bucket that specifies none. Read once, when the cluster is created; change it later with `mainstem cluster set default-replicas=N`.";
     cluster.upgrade_delay: Duration, "upgrade-delay", "MAINSTEM_UPGRADE_DELAY", Some(("0s", "1year")),
         "How long this node must have been running before the cluster activates a new cluster version automatically. \
          Until then, the nodes can return to their previous binary. See `mainstem cluster upgrade`.";
@@ -391,12 +393,14 @@ fn cluster_settings_section() -> String {
         "\n## Cluster-wide settings\n\nThese settings are stored in the catalog and apply to all nodes. \
          `mainstem cluster settings` shows them, and `mainstem cluster set KEY=VALUE` changes them without a restart.\n\n\
          | key | default | allowed | description |\n|---|---|---|---|\n\
+         | `default-replicas` | {} | 1 to 7 | Number of replicas of a new stream or bucket that specifies none. |\n\
          | `replace-after` | {} | 1s to 30days | How long a node may be offline before its replicas are rebuilt on other \
          nodes. Does not apply to a node in maintenance (`mainstem node drain NODE --leaders-only`). |\n\
          | `moves-per-node` | {} | 1 to 64 | Maximum number of concurrent replica moves to or from one node. A higher \
          value finishes sooner, but slows down publishers and readers. |\n\
          | `meta-voters` | {} | 1, 3 or 5 | Maximum number of catalog voters. 1, 3 and 5 voters tolerate 0, 1 and 2 \
          failures. |\n",
+        default.default_replicas,
         humantime::format_duration(Duration::from_micros(default.replace_after_us)),
         default.moves_per_node_max,
         default.meta_voters_max,

@@ -14,6 +14,7 @@ use crate::broker::namespace_or_default;
 use crate::control::operations::Operations;
 use crate::control::operations::{DEFAULT_TIMEOUT, ReportQuery, TIMEOUT_MAX, Target};
 use crate::control::reports::Watcher;
+use crate::machine::placement::Settings;
 use crate::model::GroupId;
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::wire::{internal as pb, v1};
@@ -34,6 +35,15 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 
 fn bad(message: impl Into<String>) -> ServiceError {
     ServiceError::new(reason::BAD_REQUEST, message)
+}
+
+fn values_of(settings: Settings) -> v1::SettingValues {
+    let mut values = v1::SettingValues::default();
+    values.meta_voters_max = Some(settings.meta_voters_max);
+    values.replace_after_us = Some(settings.replace_after_us);
+    values.moves_per_node_max = Some(settings.moves_per_node_max);
+    values.default_replicas = Some(settings.default_replicas);
+    values
 }
 
 fn timeout(requested: Option<u64>) -> Result<Duration, ServiceError> {
@@ -311,25 +321,71 @@ impl ClusterHandler {
         })
     }
 
+    pub async fn get_settings(
+        &self,
+        context: &RequestContext,
+        _: v1::GetSettingsRequest,
+    ) -> Result<v1::GetSettingsResponse, ServiceError> {
+        self.admission.ensure_member(context, Permission::OBSERVE_CLUSTER)?;
+        let cluster = self.broker.view().cluster().unwrap_or_default();
+        let mut response = v1::GetSettingsResponse::default();
+        response.settings = Some(values_of(Settings::of(&cluster)));
+        response.defaults = Some(values_of(Settings::default()));
+        Ok(response)
+    }
+
+    pub async fn set_settings(
+        &self,
+        context: &RequestContext,
+        request: v1::SetSettingsRequest,
+    ) -> Result<v1::SetSettingsResponse, ServiceError> {
+        let values = request.settings.unwrap_or_default();
+        let update = pb::UpdateSettings {
+            meta_voters_max: values.meta_voters_max,
+            replace_after_us: values.replace_after_us,
+            moves_per_node_max: values.moves_per_node_max,
+            default_replicas: values.default_replicas,
+        };
+        let mut response = v1::SetSettingsResponse::default();
+        response.settings = Some(values_of(
+            self.change_settings(context, update, request.request_id).await?,
+        ));
+        Ok(response)
+    }
+
     pub async fn update_settings(
         &self,
         context: &RequestContext,
         request: v1::UpdateSettingsRequest,
     ) -> Result<v1::UpdateSettingsResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         let update = pb::UpdateSettings {
             meta_voters_max: request.meta_voters_max,
             replace_after_us: request.replace_after_us,
             moves_per_node_max: request.moves_per_node_max,
+            default_replicas: None,
         };
+        let settings = self.change_settings(context, update, request.request_id).await?;
+        Ok(v1::UpdateSettingsResponse {
+            settings: Some(v1::ClusterSettings {
+                meta_voters_max: settings.meta_voters_max,
+                replace_after_us: settings.replace_after_us,
+                moves_per_node_max: settings.moves_per_node_max,
+            }),
+        })
+    }
+
+    async fn change_settings(
+        &self,
+        context: &RequestContext,
+        update: pb::UpdateSettings,
+        request_id: String,
+    ) -> Result<Settings, ServiceError> {
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         if update == pb::UpdateSettings::default() {
             return Err(bad("specify at least one setting to change"));
         }
-        let origin = context.origin(check_request_id(request.request_id)?);
-        let settings = self.operations.update_settings(update, origin).await;
-        Ok(v1::UpdateSettingsResponse {
-            settings: Some(settings.map_err(ServiceError::from)?),
-        })
+        let origin = context.origin(check_request_id(request_id)?);
+        Ok(self.operations.update_settings(update, origin).await?)
     }
 
     pub async fn plan(&self, context: &RequestContext, _: v1::PlanRequest) -> Result<v1::PlanResponse, ServiceError> {

@@ -245,6 +245,7 @@ impl MetaMachine {
                     ("meta_voters_max", list(update.meta_voters_max)),
                     ("replace_after_us", list(update.replace_after_us)),
                     ("moves_per_node_max", list(update.moves_per_node_max)),
+                    ("default_replicas", list(update.default_replicas)),
                 ];
                 event("cluster.settings", "", "", details)
             }

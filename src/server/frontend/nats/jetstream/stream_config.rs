@@ -293,6 +293,7 @@ impl StreamConfig {
 
     /// Returns the native settings. Those that JetStream does not have are taken from `base`.
     pub fn into_spec(mut self, base: &v1::StreamSpec) -> ApiResult<v1::StreamSpec> {
+        let replicas = self.num_replicas;
         self.normalise()?;
         let mut sources: Vec<_> = base
             .sources
@@ -360,6 +361,8 @@ impl StreamConfig {
         let mut spec = spec::normalise(&spec)
             .map_err(|error| ApiError::bad_stream(format!("{}: {}", nats_name(&error.field), error.problem)))?;
         save_overrides(&self, &Self::derive(&spec), &mut spec.metadata);
+        // 0 selects the cluster's default, or keeps the number of an existing stream.
+        spec.replicas = replicas;
         Ok(spec)
     }
 }
