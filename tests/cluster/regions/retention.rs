@@ -94,3 +94,25 @@ async fn limits_stream_promotion_requires_no_consumers() {
     let said = us.says(PROMOTE);
     assert!(said.contains("written here"), "{said}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mirror_and_source_pause_on_a_full_disk() {
+    let (eu, mut us) = two_regions().await;
+    us.node.kill9().await;
+    us.node.options.faults = true;
+    us.node.restart().await;
+    eu.says("stream create events");
+    wait_for_output(&us.node, "mirror create events --from eu", " follows ").await;
+    mirror_five_events(&eu, &us).await;
+    us.node.faults("space 100000000");
+    wait_for_output(&us.node, "info", "disk_low").await;
+    us.node.cli_output("stream create copy --source events");
+    publish(&eu.client(), "events", (5..8).map(|n| n.to_string())).await;
+    wait_for_output(&us.node, STATUS, "nearly full").await;
+    eu.node.cli_output("stream purge events --keep 2 --yes");
+    us.wait_for_messages("events", 0).await;
+    assert_eq!(us.read("copy").await, []);
+    us.node.faults("space unlimited");
+    us.wait_for_messages("events", 2).await;
+    us.wait_for_messages("copy", 2).await;
+}

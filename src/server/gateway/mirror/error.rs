@@ -1,6 +1,6 @@
 //! Why mirroring a shard was interrupted. The messages appear in the mirror's status.
 
-use crate::broker::error::{ReadError, StreamError};
+use crate::broker::error::{PublishError, ReadError, StreamError};
 use crate::error::CallError;
 use crate::liveness::FeedError;
 use crate::machine::MirrorRejection;
@@ -23,6 +23,8 @@ pub(super) enum MirrorError {
     Unrelated(String),
     #[error("the data from the origin {0}")]
     Rejected(MirrorRejection),
+    #[error(transparent)]
+    DiskLow(PublishError),
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]

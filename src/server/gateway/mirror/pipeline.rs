@@ -11,6 +11,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::error::MirrorError;
 use super::store::{ShardWriter, next_entry};
+use crate::broker::error::PublishError;
 use crate::broker::mirror::PendingMirror;
 use crate::machine::MirrorOutcome;
 use crate::wire::internal as pb;
@@ -44,6 +45,12 @@ impl<'a> Pipeline<'a> {
     /// flight when this returns.
     pub async fn store(&mut self, mut frame: pb::FollowFrame) -> Result<(), MirrorError> {
         let (group, shared) = (self.writer.group, self.writer.shard);
+        if !frame.batches.is_empty()
+            && let Err(error @ PublishError::DiskLow { .. }) = self.writer.local.broker.publishes().admit(group.id)
+        {
+            self.store_only_trim(frame).await?;
+            return Err(MirrorError::DiskLow(error));
+        }
         let only_adds = !frame.batches.is_empty()
             && frame.deleted.is_empty()
             && frame.gathered.is_empty()
@@ -80,6 +87,29 @@ impl<'a> Pipeline<'a> {
             self.in_flight.push_back((proposed?, part, permit));
         }
         Ok(())
+    }
+
+    /// Applies the origin's floor without its new messages, so that a purge at the origin frees a full disk here.
+    async fn store_only_trim(&mut self, frame: pb::FollowFrame) -> Result<(), MirrorError> {
+        while !self.is_empty() {
+            self.finish_oldest().await?;
+        }
+        let tail = self.writer.shard.positions().tail.get();
+        let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
+        // Keep messages that the new ones may supersede, unless the origin has none of the local messages left.
+        let supersedes = stream.is_none_or(|stream| stream.spec.max_per_subject > 0 || stream.spec.allow_rollup);
+        if supersedes && frame.floor < tail {
+            return Ok(());
+        }
+        let trim = pb::FollowFrame {
+            floor: frame.floor.min(tail),
+            tail: frame.tail,
+            epochs: frame.epochs,
+            last_time_us: frame.last_time_us,
+            expired_marker: frame.expired_marker,
+            ..pb::FollowFrame::default()
+        };
+        self.writer.store(trim).await
     }
 
     /// Waits until the per-shard and per-node limits allow another Raft log entry to be proposed.

@@ -41,6 +41,7 @@ async fn submit(
             }),
         };
         let access = accesses.get(shard).ok_or(SourceError::StreamChanged)?;
+        broker.publishes().admit(access.place.group)?;
         let item = Item {
             batch,
             digest: None,
