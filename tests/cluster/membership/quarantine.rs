@@ -269,4 +269,37 @@ async fn undelete_does_not_replace_a_quarantined_shard() {
     })
     .await;
     publish(&client, "orders", &["new".to_owned()]).await;
+    let shard = &client.get_stream("orders").await.unwrap().shards[0];
+    assert!(
+        shard.floor > 1 && shard.messages == 1,
+        "sequence 1 was reused: {shard:?}"
+    );
+}
+
+/// The rescue loses the end of one stream's grace period.
+#[tokio::test(flavor = "multi_thread")]
+async fn undelete_fails_if_the_shard_was_deleted() {
+    let mut cluster = Cluster::found(Options::plain()).await;
+    let node = &mut cluster[0];
+    for name in ["deleted", "kept"] {
+        create(&client(node), spec(name, false)).await;
+        publish(&client(node), name, &["first".to_owned()]).await;
+    }
+    stop(node).await;
+    let earlier = with_store(node, catalog_records);
+    node.restart().await;
+    client(node).delete_stream("deleted", Some(0)).await.unwrap();
+    until("the shard is deleted", async || {
+        !run(node, "stream ls --removed --format json")
+            .unwrap()
+            .contains("\"deleted\"")
+    })
+    .await;
+    stop(node).await;
+    roll_back(node, &earlier, &[remove("deleted", 1), remove("kept", 1), rescued()]);
+    node.restart().await;
+    run(node, "stream undelete kept").unwrap();
+    assert!(run(node, "sub kept --jsonl").unwrap().contains("first"));
+    let refusal = run(node, "stream undelete deleted").unwrap_err();
+    assert!(refusal.contains("would reuse its sequences"), "{refusal}");
 }

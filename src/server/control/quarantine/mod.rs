@@ -6,6 +6,7 @@
 mod local;
 mod read;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use prost::Message as _;
 
 use self::read::{PageError, read_page};
 use super::local::LocalNode;
-use super::view::StreamView;
+use super::reconcile::create::first_sequence;
+use super::view::{ShardPlace, StreamView};
 use super::{AdminError, Control, Origin, StreamAdmin};
 use crate::base::blocking::run_blocking;
 use crate::base::reason::{self, Reason};
@@ -210,7 +212,54 @@ impl Control {
 }
 
 impl StreamAdmin {
-    /// Rejects the restore of a stream that has a shard which exists only in quarantine.
+    /// Fails if a shard of the removed stream is missing and may not be created again.
+    async fn check_not_deleted(&self, stream: &StreamView) -> Result<(), AdminError> {
+        let cluster = self.local.view.cluster().unwrap_or_default();
+        let mut needed = stream.shards.to_vec();
+        needed.retain(|place| first_sequence(&cluster, stream, place.shard).is_none());
+        let Some(place) = self.find_missing(&needed).await else {
+            return Ok(());
+        };
+        Err(AdminError::Refused(MetaRejection::BadChange {
+            why: format!(
+                "stream {:?} was not restored, because its shard {} no longer exists and an empty one would reuse its \
+                 sequences. Create a new stream, or restore a backup",
+                stream.spec.name, place.index
+            ),
+        }))
+    }
+
+    /// Returns a shard that the leader of its group does not have.
+    async fn find_missing(&self, places: &[ShardPlace]) -> Option<ShardPlace> {
+        let mut candidates = places.iter().copied();
+        let Some(peers) = &self.local.peers else {
+            return candidates.find(|place| self.local.groups.directory().get(place.shard).is_none());
+        };
+        let shards = places.iter().map(|place| pb::ShardPlacement {
+            shard_id: place.shard.get(),
+            group_id: place.group.get(),
+            ..pb::ShardPlacement::default()
+        });
+        let ping = pb::NodePing {
+            shards: shards.collect(),
+            ..pb::NodePing::default()
+        };
+        let groups = places.iter().filter_map(|place| self.local.view.group(place.group));
+        let mut nodes = BTreeSet::new();
+        groups.for_each(|group| nodes.extend(group.replicas.iter().map(|(_, node)| *node)));
+        let calls = nodes
+            .into_iter()
+            .map(|node| peers.call(node, PeerMethod::NodePing, ping.encode_to_vec().into(), LIST_TIMEOUT));
+        let responses = join_all(calls).await.into_iter().flatten();
+        let pongs: Vec<_> = responses.filter_map(|pong| pb::NodePong::decode(pong).ok()).collect();
+        candidates.find(|place| {
+            let mut groups = pongs.iter().flat_map(|pong| &pong.groups);
+            groups.any(|group| group.leads && group.group_id == place.group.get())
+                && !pongs.iter().any(|pong| pong.shards_here.contains(&place.shard.get()))
+        })
+    }
+
+    /// Rejects the restore of a stream that has a shard which was deleted or exists only in quarantine.
     ///
     /// This check only gives the caller a clear error. The reconciler never replaces such a shard, so a restore that
     /// the check misses stays in the state `creating`.
@@ -243,7 +292,9 @@ impl StreamAdmin {
             copy.cause() == v1::QuarantineCause::UnknownGroup
                 && stream.shards.iter().any(|place| place.shard.get() == copy.shard_id)
         });
-        let Some(copy) = found else { return Ok(()) };
+        let Some(copy) = found else {
+            return self.check_not_deleted(&stream).await;
+        };
         let (shard, node) = (copy.shard_id, &copy.node_name);
         Err(AdminError::Refused(MetaRejection::BadChange {
             why: format!(

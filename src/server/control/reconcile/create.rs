@@ -14,6 +14,8 @@ use crate::wire::{internal as pb, v1};
 
 /// Time before the nodes are asked again for quarantined copies of a stream's shards.
 const QUARANTINE_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Number of sequences that the replacement of a dropped shard skips for each rescue.
+const SEQUENCES_SKIPPED: u64 = 10_000_000_000_000;
 
 /// The state of the checks that precede the creation of a shard.
 #[derive(Default)]
@@ -85,6 +87,24 @@ impl CreationChecks {
     }
 }
 
+/// Returns the first sequence for a shard that is about to be created, or `None` if the shard must stay missing.
+///
+/// A rescue can lose the record that a shard was deleted or moved. If its stream is then undeleted, a new shard would
+/// reuse sequences. The shard is therefore replaced only if an administrator has dropped it, and then skips sequences.
+pub(crate) fn first_sequence(cluster: &pb::ClusterRecord, stream: &StreamView, shard: ShardId) -> Option<u64> {
+    let was_active = stream.publish_revision.get() > 0;
+    // A mirror copies its sequences from the origin.
+    let is_mirror = stream
+        .copy
+        .as_ref()
+        .is_some_and(|copy| copy.role() == pb::CopyRole::Mirror);
+    if !was_active || is_mirror || !cluster.is_shard_from_before_rescue(shard.get()) {
+        return Some(stream.spec.first_sequence);
+    }
+    let is_dropped = cluster.dropped_shards().any(|(dropped, _)| dropped == shard);
+    is_dropped.then(|| stream.spec.first_sequence + SEQUENCES_SKIPPED * cluster.skipped.len() as u64)
+}
+
 /// Creates the stream's shards in the groups that this node leads.
 pub(super) async fn create(
     control: &Control,
@@ -135,13 +155,28 @@ pub(super) async fn create(
         if now.is_none_or(|now| now.state != v1::StreamState::Creating) {
             return Ok(done);
         }
+        let cluster = control.local.view.cluster().unwrap_or_default();
+        let Some(first_sequence) = first_sequence(&cluster, stream, place.shard) else {
+            tracing::warn!(
+                stream = %stream.spec.name,
+                shard = %place.shard,
+                "cannot restore a stream whose shard was deleted; remove the stream with `mainstem stream rm --now`"
+            );
+            checks
+                .blocked_until
+                .insert(stream.id, Instant::now() + QUARANTINE_RETRY_DELAY);
+            return Ok(done);
+        };
         let created = control
             .local
             .propose_shard(
                 &group,
                 pb::group_command::Op::CreateShard(pb::CreateShard {
                     shard_id: place.shard.get(),
-                    config: Some(config_of(stream, place)),
+                    config: Some(pb::ShardConfig {
+                        first_sequence,
+                        ..config_of(stream, place)
+                    }),
                 }),
             )
             .await;

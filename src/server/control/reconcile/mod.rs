@@ -6,7 +6,7 @@
 //!
 //! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
 
-mod create;
+pub(crate) mod create;
 mod dropped;
 
 use std::collections::BTreeSet;

@@ -31,6 +31,7 @@ use v1::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
 use v1::read_service_server::{ReadService, ReadServiceServer};
 use v1::region_service_server::{RegionService, RegionServiceServer};
 use v1::server_service_server::{ServerService, ServerServiceServer};
+use v1::settings_service_server::{SettingsService, SettingsServiceServer};
 use v1::stream_service_server::{StreamService, StreamServiceServer};
 use v1::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
 

@@ -5,6 +5,7 @@ pub(super) mod disk_stall;
 mod failures;
 mod gauges;
 mod quarantine;
+mod space;
 pub(super) mod watcher;
 
 use std::collections::BTreeSet;
