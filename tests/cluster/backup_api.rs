@@ -18,7 +18,7 @@ async fn start(nodes: usize) -> (Cluster, Client) {
     let cluster = Cluster::start(nodes, Options::plain()).await;
     let client = Client::connect(&cluster[0].client_addr()).await.unwrap();
     until("the cluster supports backups", async || {
-        client.server_info().await.is_ok_and(|info| info.cluster_version >= 3)
+        client.server_info().await.is_ok_and(|info| info.cluster_version >= 4)
     })
     .await;
     (cluster, client)
@@ -169,61 +169,32 @@ async fn incremental_export_carries_deletions_and_message_ids() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn key_that_is_overwritten_during_the_export_keeps_a_value() {
-    let (_cluster, client) = start(1).await;
+async fn export_is_unaffected_by_overwrites_and_purges_through_any_node() {
+    let (cluster, client) = start(3).await;
     let stream = create(&client, |spec| spec.max_per_subject = 1).await;
-    for key in ["a", "b", "c", "d"] {
-        publish(&client, &format!("orders.{key}"), LARGE).await;
-    }
-    let mut backup = Backup::default();
-    let mut export = backup.begin(&client, &stream);
-    backup.advance(&mut export, 1).await;
-    publish(&client, "orders.d", 10).await;
-    backup.advance(&mut export, usize::MAX).await;
-    assert_eq!(
-        (backup.start.tail, backup.done.tail, backup.done.messages),
-        (5, 6, None)
-    );
-    backup.restore(&client, &stream, "copy").await;
-    assert_eq!(messages(&client, "copy").await, messages(&client, "orders").await);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn export_continues_after_retention_has_overtaken_it() {
-    let (_cluster, client) = start(1).await;
-    let stream = create(&client, |_| {}).await;
-    for _ in 0..8 {
-        publish(&client, "orders", LARGE).await;
-    }
-    let mut backup = Backup::default();
-    let mut export = backup.begin(&client, &stream);
-    backup.advance(&mut export, 1).await;
-    let purge = Purge {
-        keep: Some(2),
-        ..Purge::default()
+    let put_all = async || {
+        for key in ["d", "c", "b", "a"] {
+            publish(&client, &format!("orders.{key}"), LARGE).await;
+        }
     };
-    client.purge_stream("orders", purge).await.unwrap();
-    backup.advance(&mut export, usize::MAX).await;
-    assert!(backup.done.overtaken > 0);
-    backup.restore(&client, &stream, "overtaken").await;
-    assert_eq!(messages(&client, "overtaken").await, messages(&client, "orders").await);
-
-    // The shard becomes empty during the next run.
-    for _ in 0..4 {
-        publish(&client, "orders", LARGE).await;
+    let mut backup = Backup::default();
+    // The stream has one replica, so two of the nodes must forward.
+    for node in 0..3 {
+        let through = Client::connect(&cluster[node].client_addr()).await.unwrap();
+        put_all().await;
+        let expected = messages(&client, "orders").await;
+        let (mut export, pieces) = (backup.begin(&through, &stream), backup.messages.len());
+        backup.advance(&mut export, pieces + 1).await;
+        publish(&client, "orders.b", 10).await;
+        put_all().await;
+        backup.advance(&mut export, pieces + 3).await;
+        client.purge_stream("orders", Purge::default()).await.unwrap();
+        backup.advance(&mut export, usize::MAX).await;
+        assert_eq!(backup.done.messages, Some(4));
+        let copy = format!("copy{node}");
+        backup.restore(&client, &stream, &copy).await;
+        assert_eq!(messages(&client, &copy).await, expected);
     }
-    let (mut export, pieces) = (backup.begin(&client, &stream), backup.messages.len());
-    backup.advance(&mut export, pieces + 1).await;
-    client.purge_stream("orders", Purge::default()).await.unwrap();
-    backup.advance(&mut export, usize::MAX).await;
-    assert_eq!((backup.done.floor, backup.done.tail), (13, 13));
-    backup.restore(&client, &stream, "empty").await;
-    assert_eq!(messages(&client, "empty").await, []);
-
-    publish(&client, "orders", 10).await;
-    backup.run(&client, &stream).await;
-    backup.restore(&client, &stream, "refilled").await;
-    assert_eq!(messages(&client, "refilled").await, messages(&client, "orders").await);
 }
 
 /// Publishes a random batch, which may have duplicates, or deletes messages.

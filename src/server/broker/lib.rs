@@ -6,6 +6,7 @@
 mod admin;
 pub mod consume;
 pub mod error;
+pub mod export;
 pub mod metrics;
 pub mod mirror;
 pub mod publish;
@@ -107,6 +108,7 @@ pub struct Broker {
     replicas: Arc<Replicas>,
     lookups: Lookups,
     point_reads: PointReads,
+    exports: Arc<export::Exports>,
     consumers: Arc<Consumers>,
     mirroring: Mirroring,
     purger: Arc<Purger>,
@@ -146,6 +148,7 @@ impl Broker {
             },
             lookups: replicas.lookups(),
             point_reads: PointReads::new(replicas.clone()),
+            exports: export::Exports::new(node, router.clone(), replicas.clone(), tasks.clone()),
             consumers: Consumers::new(
                 router.clone(),
                 replicas.clone(),
@@ -217,6 +220,10 @@ impl Broker {
 
     pub fn point_reads(&self) -> &PointReads {
         &self.point_reads
+    }
+
+    pub fn exports(&self) -> &Arc<export::Exports> {
+        &self.exports
     }
 
     pub fn consumers(&self) -> &Consumers {

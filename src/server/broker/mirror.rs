@@ -110,7 +110,7 @@ pub fn stored_count(batch: &pb::MirroredBatch) -> u64 {
     u64::from(batch.record_count) - batch.rejected.len() as u64
 }
 
-fn mirrored(batch: StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
+pub(crate) fn mirrored(batch: StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
     pb::MirroredBatch {
         base: batch.base.get(),
         append_time_us: batch.append_time.get(),

@@ -81,6 +81,7 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
         | PeerMethod::NodeReport
         | PeerMethod::GroupAdmin
         | PeerMethod::Publish
+        | PeerMethod::Export
         | PeerMethod::Positions
         | PeerMethod::Fetch
         | PeerMethod::Barrier

@@ -55,4 +55,5 @@ pub use state::lookups::{Lookups, StoredRecord};
 pub use state::next_match::NextMatch;
 pub use state::read::BatchScan;
 pub use state::select::Selected;
+pub use state::shard_snapshot::ShardSnapshot;
 pub use store::{FIRST_NODE, Store};

@@ -1,7 +1,5 @@
 //! Counters, warnings and hints that concern backups.
 
-use std::time::Duration;
-
 use super::{Shell, start_node};
 use crate::harness::until;
 
@@ -22,25 +20,6 @@ async fn drained_work_queue_is_restored_without_skipped_messages() {
     assert_eq!(consumer["acknowledged"], 10, "{consumer}");
     let streams = shell.ok("stream ls");
     assert!(!streams.contains("1970-"), "{streams}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn jobs_completed_during_a_run_cause_no_warning() {
-    let node = start_node().await;
-    let shell = Shell::new(&node);
-    shell.ok("stream create jobs --retention work-queue");
-    shell.ok("consumer create jobs worker");
-    for _ in 0..3 {
-        shell.publish("jobs", 260);
-    }
-    let mut run = shell.spawn("log", &format!("{RUN} --rate 48KiB"));
-    until("the run starts", async || !shell.files("leases").is_empty()).await;
-    // The run gives no sign that it has read its first piece. If it is slower, it finds an empty queue.
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    shell.ok("consume jobs worker --ack --count 780");
-    run.succeeds().await;
-    let log = std::fs::read_to_string(shell.home.path().join("log")).unwrap();
-    assert!(!log.contains("retention removed"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,7 +22,7 @@ use pb::consumer_export_request::Scope;
 const CHANGES_BYTES: usize = 128 << 10;
 /// Size at which an export takes no further consumer. A consumer's parts always stay in one export, so that they
 /// describe the same state.
-const EXPORT_BYTES: usize = 1 << 20;
+pub(crate) const EXPORT_BYTES: usize = 1 << 20;
 /// Maximum number of consumers in one export.
 const EXPORT_CONSUMERS_MAX: usize = 4_096;
 
@@ -49,7 +49,7 @@ fn unexpected() -> ReadError {
 
 /// Appends a checkpoint part to the last element of `changes`, whose size is `bytes`, or to a new element if that one
 /// is full.
-fn pack(changes: &mut Vec<pb::ConsumerChanges>, bytes: &mut usize, part: pb::ConsumerCheckpoint) {
+pub(crate) fn pack(changes: &mut Vec<pb::ConsumerChanges>, bytes: &mut usize, part: pb::ConsumerCheckpoint) {
     let size = part.encoded_len();
     match changes.last_mut() {
         Some(last) if *bytes < CHANGES_BYTES && last.checkpoints.len() < IMPORT_PARTS_MAX => {

@@ -3,7 +3,7 @@
 
 mod backlog;
 mod changes;
-mod checkpoints;
+pub(crate) mod checkpoints;
 mod dead_letters;
 mod dispatcher;
 mod inactivity;

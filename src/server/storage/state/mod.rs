@@ -19,6 +19,7 @@ pub(super) mod next_match;
 pub(super) mod open;
 pub(super) mod read;
 pub(super) mod select;
+pub(super) mod shard_snapshot;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

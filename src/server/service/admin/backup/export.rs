@@ -1,6 +1,7 @@
-//! Exports a shard, one piece per call. The caller holds the cursor, so an export pins nothing on the server.
+//! Exports a shard from a pinned snapshot, one piece per call. The caller holds the cursor.
 //!
-//! The phases run in an order that keeps the pieces consistent with each other:
+//! Before cluster version 4, a node without a replica reads the live shard instead. The order of the phases then keeps the
+//! pieces consistent with each other, and the export fails if that is not enough:
 //!
 //! 1. Consumers. They come first, so that a message that was deleted by an acknowledgement is never left behind
 //!    without a consumer that would delete it.
@@ -17,9 +18,10 @@ use crate::access::Rate;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
-use crate::broker::mirror::{ChunkReader, stored_count};
+use crate::broker::export::Part;
+use crate::broker::mirror::stored_count;
 use crate::broker::read::reader::FILL_BYTES;
-use crate::broker::{Broker, Consistency, ShardAccess};
+use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::resolver::check_not_restoring;
@@ -28,11 +30,14 @@ use crate::wire::internal::shard_piece::Content;
 use crate::wire::{internal as pb, v1};
 use crate::{Permission, RequestContext, ServiceError, Subjects};
 
-/// Maximum number of batches whose deletions are in one piece.
-const DELETED_BATCHES_MAX: usize = 4_096;
-/// Maximum number of times that an export continues beyond its tail, so that it ends even if it is slower than the
-/// publishers.
-const EXTENSIONS_MAX: u32 = 16;
+const PIECE_BYTES_MIN: usize = 64 << 10;
+
+fn interrupted(why: &str) -> ServiceError {
+    ServiceError::new(
+        reason::BAD_CURSOR,
+        format!("the export cannot continue: {why}; run the backup again"),
+    )
+}
 
 fn end_of(batch: &pb::MirroredBatch) -> u64 {
     batch.base + stored_count(batch)
@@ -69,7 +74,7 @@ impl BackupHandler {
         check_not_restoring(&stream)?;
         let piece_bytes = match request.piece_bytes as usize {
             0 => FILL_BYTES,
-            bytes => bytes.min(FILL_BYTES),
+            bytes => bytes.clamp(PIECE_BYTES_MIN, FILL_BYTES),
         };
         let mut memory = self.admission.reserve_memory(piece_bytes)?;
         let mut export = Export {
@@ -96,7 +101,6 @@ impl Export<'_> {
     /// Advances until there is a piece to return or the export is done.
     async fn run(&mut self, request: &v1::ExportShardRequest) -> Result<v1::ExportShardResponse, ServiceError> {
         let mut response = v1::ExportShardResponse::default();
-        self.barrier().await?;
         if request.cursor.is_empty() {
             response.start = Some(self.start(&request.continuation).await?);
         } else {
@@ -107,29 +111,38 @@ impl Export<'_> {
                 ExportPhase::Consumers => self.consumers().await?,
                 ExportPhase::Deletions => self.deletions().await?,
                 ExportPhase::State => Some(self.state().await?),
-                ExportPhase::Messages => self.messages().await?,
+                ExportPhase::Messages => Some(self.messages().await?),
                 ExportPhase::Unspecified | ExportPhase::Done => return Err(bad_request("the cursor is invalid")),
             };
         }
         if self.cursor.phase() == ExportPhase::Done {
-            response.done = Some(self.result());
+            response.done = Some(self.finish().await?);
         } else {
-            self.cursor.position = Some(self.position.clone());
-            response.cursor = self.cursor.encode_to_vec().into();
+            self.position.cursor = Some(std::mem::take(&mut self.cursor));
+            response.cursor = self.position.encode_to_vec().into();
         }
         Ok(response)
     }
 
-    /// Ensures that this node's positions of the shard include everything that was committed before the call.
-    async fn barrier(&mut self) -> Result<(), ReadError> {
-        let ready = self.broker.replicas().ready(&self.access, Consistency::Linearizable);
-        self.access = ready.await?;
-        Ok(())
+    async fn read(&self, part: Option<Part>) -> Result<pb::ShardExcerpt, ServiceError> {
+        let Some(snapshot) = self.cursor.snapshot else {
+            return Ok(self.broker.live_excerpt(&self.access, part).await?);
+        };
+        match self
+            .broker
+            .exports()
+            .read(self.access.place.shard, snapshot, part)
+            .await
+        {
+            Err(ReadError::BadCursor(why)) => Err(interrupted(&why)),
+            result => Ok(result?),
+        }
     }
 
-    fn reader(&self, from: u64, bytes: usize) -> ChunkReader {
-        let reader = self.broker.mirroring().chunk_reader(&self.access, Sequence::new(from));
-        reader.with_chunk_bytes(bytes)
+    async fn read_batches(&self, from: u64, bytes: usize) -> Result<pb::ShardExcerpt, ServiceError> {
+        let bytes_max = bytes as u32;
+        self.read(Some(Part::Batches(pb::ExportBatches { from, bytes_max })))
+            .await
     }
 
     fn piece(&self, content: Content, range: Option<v1::BackupRange>) -> v1::BackupPiece {
@@ -142,65 +155,56 @@ impl Export<'_> {
     }
 
     /// Returns whether the messages before `position` are still a prefix of the shard, as far as it retains them.
-    async fn is_prefix(&self, position: &pb::ExportContinuation) -> Result<bool, ReadError> {
-        let at = self.access.positions();
-        if position.end > at.tail.get() || position.end == 0 {
+    async fn is_prefix(&self, position: &pb::ExportContinuation, at: &pb::ShardExcerpt) -> Result<bool, ServiceError> {
+        if position.end > at.tail || position.end == 0 {
             return Ok(false);
         }
-        if position.end <= at.floor.get() {
+        if position.end <= at.floor {
             return Ok(true);
         }
-        let chunk = self.reader(position.end - 1, 1).next().await?;
-        Ok(match chunk.batches.first() {
-            Some(last) if last.base < position.end => {
-                end_of(last) == position.end && last.append_time_us == position.last_time_us
-            }
-            // Retention has just removed the batch.
-            Some(_) | None => true,
-        })
+        let batches = self.read_batches(position.end - 1, 1).await?.batches;
+        Ok(batches
+            .first()
+            .is_some_and(|last| end_of(last) == position.end && last.append_time_us == position.last_time_us))
     }
 
     async fn start(&mut self, continuation: &[u8]) -> Result<v1::ExportStart, ServiceError> {
         let previous = pb::ExportContinuation::decode(continuation)
             .map_err(|_| ServiceError::new(reason::BAD_BACKUP, "the previous run's continuation is damaged"))?;
-        let at = self.access.positions();
-        self.cursor.incremental = self.is_of_this_shard(&previous) && self.is_prefix(&previous).await?;
-        if self.cursor.incremental {
-            self.position = previous;
+        self.cursor.snapshot = self.broker.exports().pin(&self.access).await?;
+        let at = self.read(None).await?;
+        let incremental = self.is_of_this_shard(&previous) && self.is_prefix(&previous, &at).await?;
+        if incremental {
+            (self.position.end, self.position.last_time_us) = (previous.end, previous.last_time_us);
         }
         self.cursor.shard_id = self.access.place.shard.get();
-        self.cursor.removed = at.removed_messages();
+        self.cursor.removed = at.tail.saturating_sub(Sequence::FIRST.get() + at.messages);
         self.cursor.deleted_from = Sequence::FIRST.get();
         self.cursor.set_phase(ExportPhase::Consumers);
         Ok(v1::ExportStart {
-            incremental: self.cursor.incremental,
-            from: self.position.end.max(at.floor.get()),
-            tail: at.tail.get(),
+            incremental,
+            from: self.position.end.max(at.floor),
+            tail: at.tail,
             messages: at.messages,
             bytes: at.bytes,
         })
     }
 
     fn resume(&mut self, cursor: &[u8]) -> Result<(), ServiceError> {
-        let invalid = || bad_request("the cursor is invalid, or belongs to another shard");
-        self.cursor = pb::ExportCursor::decode(cursor).map_err(|_| invalid())?;
-        let position = self.cursor.position.take();
+        let invalid = || interrupted("its cursor is invalid, or belongs to another shard or release");
+        let position = pb::ExportContinuation::decode(cursor).ok();
         self.position = position.filter(|at| self.is_of_this_shard(at)).ok_or_else(invalid)?;
+        self.cursor = self.position.cursor.take().ok_or_else(invalid)?;
         // A rejoin after a forced promotion replaces a stream's shards and keeps its ID.
-        let is_intact = self.cursor.shard_id == self.access.place.shard.get()
-            && self.cursor.until.max(self.position.end) <= self.access.positions().tail.get();
-        if is_intact {
-            return Ok(());
+        if self.cursor.shard_id != self.access.place.shard.get() {
+            return Err(interrupted("the shard's messages were replaced"));
         }
-        let message = "the shard's messages were replaced during the export; run the backup again";
-        Err(ServiceError::new(reason::BAD_CURSOR, message))
+        Ok(())
     }
 
-    async fn consumers(&mut self) -> Result<Option<v1::BackupPiece>, ReadError> {
-        let consumers = self.broker.consumers();
-        let page = consumers
-            .export_consumers(&self.access, self.cursor.last_consumer)
-            .await?;
+    async fn consumers(&mut self) -> Result<Option<v1::BackupPiece>, ServiceError> {
+        let part = Part::ConsumersAfter(self.cursor.last_consumer);
+        let page = self.read(Some(part)).await?.consumers.unwrap_or_default();
         let parts = page.changes.iter().flat_map(|changes| &changes.checkpoints);
         let count = parts.filter(|part| part.from == 0).count() as u32;
         self.cursor.consumers = self.cursor.consumers.saturating_add(count);
@@ -212,15 +216,14 @@ impl Export<'_> {
         Ok((count > 0).then(|| self.piece(content, None)))
     }
 
-    async fn deletions(&mut self) -> Result<Option<v1::BackupPiece>, ReadError> {
-        // The barrier makes the scan include the deletions that the exported acknowledgements have caused.
-        self.barrier().await?;
+    async fn deletions(&mut self) -> Result<Option<v1::BackupPiece>, ServiceError> {
         let mut deleted = Vec::new();
         if self.cursor.deleted_from < self.position.end {
-            let from = Sequence::new(self.cursor.deleted_from);
-            deleted = self.broker.mirroring().deleted(&self.access, from).await?;
+            deleted = self
+                .read(Some(Part::DeletedFrom(self.cursor.deleted_from)))
+                .await?
+                .deleted;
             deleted.retain(|records| records.base < self.position.end);
-            deleted.truncate(DELETED_BATCHES_MAX);
         }
         let Some(last) = deleted.last() else {
             self.cursor.set_phase(ExportPhase::State);
@@ -231,20 +234,12 @@ impl Export<'_> {
         Ok(Some(self.piece(content, None)))
     }
 
-    async fn state(&mut self) -> Result<v1::BackupPiece, ReadError> {
-        let mut reader = self.reader(self.access.positions().tail.get(), 1);
-        let expired_marker = reader.next().await?.expired_marker;
-        let (gathered, gathered_at) = reader.source_progress();
-        self.barrier().await?;
-        let at = self.access.positions();
-        let ids = if at.ids_purged > 0 {
-            Some(self.broker.mirroring().known_ids(&self.access).await?)
-        } else {
-            None
-        };
-        let (floor, tail) = (at.floor.get(), at.tail.get());
+    async fn state(&mut self) -> Result<v1::BackupPiece, ServiceError> {
+        let at = self.read(Some(Part::State(true))).await?;
+        let (floor, tail) = (at.floor, at.tail);
         if floor >= self.position.end {
-            self.skip_to(floor);
+            (self.position.end, self.position.last_time_us) = (floor, 0);
+            self.cursor.starts_shard = true;
         }
         (self.cursor.floor, self.cursor.until, self.cursor.messages) = (floor, tail, at.messages);
         self.cursor.set_phase(if self.position.end < tail {
@@ -255,58 +250,23 @@ impl Export<'_> {
         let state = pb::PieceState {
             floor,
             is_empty: floor == tail,
-            gathered: gathered.to_vec(),
-            gathered_at: gathered_at.get(),
-            ids,
-            expired_marker,
+            ..at.state.unwrap_or_default()
         };
         Ok(self.piece(Content::State(state), None))
     }
 
-    /// Continues at `floor`, because the shard has no earlier message.
-    fn skip_to(&mut self, floor: u64) {
-        (self.position.end, self.position.last_time_us) = (floor, 0);
-        (self.cursor.floor, self.cursor.starts_shard) = (floor, true);
-    }
-
-    async fn messages(&mut self) -> Result<Option<v1::BackupPiece>, ReadError> {
+    async fn messages(&mut self) -> Result<v1::BackupPiece, ServiceError> {
         let from = self.position.end;
-        let mut reader = self.reader(from, self.piece_bytes);
-        let chunk = reader.next().await?;
-        let mut batches = chunk.batches;
-        let floor = chunk.at.floor.get();
-        let first = match batches.first() {
-            Some(first) => first.base,
-            None => reader.positions().floor.get(),
-        };
-        if first > from {
-            // Retention has overtaken the export.
-            self.cursor.overtaken = self.cursor.overtaken.saturating_add(first - from);
-            self.cursor.saw_deletion = true;
-            self.skip_to(first.max(floor));
-        } else if batches.is_empty() {
-            return Err(ReadError::ReplicaUnavailable);
-        } else if self.cursor.extensions == 0 {
-            batches.retain(|batch| batch.base < self.cursor.until);
-        }
-        self.cursor.saw_deletion |= batches.iter().any(|batch| !batch.deleted.is_empty());
-        let piece = self.messages_piece(batches, chunk.at.has_schedules);
-        if self.position.end >= self.cursor.until {
-            self.finish_or_extend().await?;
-        }
-        Ok(Some(piece))
-    }
-
-    /// Builds the piece for consecutive batches, and advances past them. Without batches, the piece records that the
-    /// shard has become empty.
-    fn messages_piece(&mut self, batches: Vec<pb::MirroredBatch>, has_schedules: bool) -> v1::BackupPiece {
-        let (Some(first), Some(last)) = (batches.first(), batches.last()) else {
-            let state = pb::PieceState {
-                floor: self.cursor.floor,
-                is_empty: true,
-                ..pb::PieceState::default()
-            };
-            return self.piece(Content::State(state), None);
+        let pb::ShardExcerpt {
+            mut batches,
+            has_schedules,
+            ..
+        } = self.read_batches(from, self.piece_bytes).await?;
+        batches.retain(|batch| batch.base < self.cursor.until);
+        let is_dense = batches.windows(2).all(|pair| end_of(&pair[0]) == pair[1].base);
+        let (first, last) = match (batches.first(), batches.last()) {
+            (Some(first), Some(last)) if is_dense && first.base <= from => (first, last),
+            _ => return Err(interrupted("messages were removed before they were copied")),
         };
         let starts_shard = std::mem::take(&mut self.cursor.starts_shard);
         let retained = |batch: &pb::MirroredBatch| stored_count(batch).saturating_sub(batch.deleted.len() as u64);
@@ -325,36 +285,28 @@ impl Export<'_> {
             has_ttls: self.stream.spec.allow_ttl,
             has_schedules: has_schedules || self.stream.spec.allow_schedules,
         };
-        self.piece(Content::Messages(messages), Some(range))
-    }
-
-    /// Ends the export, unless a message that it found deleted may have been replaced by a message after its end. A
-    /// key that is overwritten during the export would then have no value in the backup.
-    async fn finish_or_extend(&mut self) -> Result<(), ReadError> {
-        self.barrier().await?;
-        let at = self.access.positions();
-        let may_miss_replacement = std::mem::take(&mut self.cursor.saw_deletion)
-            && replaces_messages(&self.stream.spec)
-            && at.removed_messages() != self.cursor.removed
-            && at.tail.get() > self.position.end;
-        if may_miss_replacement && self.cursor.extensions < EXTENSIONS_MAX {
-            self.cursor.extensions += 1;
-            self.cursor.until = at.tail.get();
-        } else {
+        if range.end >= self.cursor.until {
             self.cursor.set_phase(ExportPhase::Done);
         }
-        Ok(())
+        Ok(self.piece(Content::Messages(messages), Some(range)))
     }
 
-    fn result(&self) -> v1::ExportedShard {
-        let is_exact = self.access.positions().removed_messages() == self.cursor.removed;
-        v1::ExportedShard {
+    async fn finish(&self) -> Result<v1::ExportedShard, ServiceError> {
+        let released = self.read(Some(Part::Release(true))).await;
+        let is_exact = self.cursor.snapshot.is_some() || released?.last_deletion <= self.cursor.removed;
+        if !is_exact && replaces_messages(&self.stream.spec) {
+            // The message that replaced a deleted one may be after the exported tail.
+            return Err(interrupted(
+                "messages were replaced, and a snapshot on another node needs cluster version 4",
+            ));
+        }
+        Ok(v1::ExportedShard {
             floor: self.cursor.floor,
             tail: self.position.end,
             messages: is_exact.then_some(self.cursor.messages),
             continuation: self.position.encode_to_vec().into(),
             consumers: self.cursor.consumers,
-            overtaken: self.cursor.overtaken,
-        }
+            overtaken: 0,
+        })
     }
 }

@@ -1,0 +1,130 @@
+//! Reads the parts of a shard that a backup needs, from a snapshot or from the live shard.
+
+use prost::Message as _;
+
+use super::Part;
+use crate::consume::checkpoints::{EXPORT_BYTES, pack};
+use crate::error::ReadError;
+use crate::machine::consumer::ConsumerState;
+use crate::machine::shard::known_ids;
+use crate::mirror::mirrored;
+use crate::model::Sequence;
+use crate::read::reader::{FILL_BYTES, damaged, storage};
+use crate::storage::ShardSnapshot;
+use crate::wire::internal as pb;
+use crate::{Broker, Consistency, ShardAccess};
+
+/// Maximum number of batches and of records whose deletions are in one excerpt.
+const DELETED_BATCHES_MAX: usize = 4_096;
+const DELETED_RECORDS_MAX: usize = 100_000;
+
+pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
+    let record = snapshot
+        .record()
+        .map_err(storage)?
+        .ok_or(ReadError::ReplicaUnavailable)?;
+    let record = pb::ShardRecord::decode(record).map_err(damaged)?;
+    let mut excerpt = pb::ShardExcerpt {
+        floor: record.floor,
+        tail: record.tail,
+        messages: record.messages,
+        bytes: record.bytes,
+        has_schedules: record.next_delivery_us.is_some(),
+        ..pb::ShardExcerpt::default()
+    };
+    match part {
+        None | Some(Part::Release(_)) => {}
+        Some(Part::ConsumersAfter(after)) => excerpt.consumers = Some(consumers(snapshot, after)?),
+        Some(Part::DeletedFrom(from)) => {
+            let found = snapshot.deletions(Sequence::new(from), DELETED_BATCHES_MAX, DELETED_RECORDS_MAX);
+            for (base, offsets) in found.map_err(storage)? {
+                let base = base.get();
+                excerpt.deleted.push(pb::DeletedRecords { base, offsets });
+            }
+        }
+        Some(Part::State(_)) => {
+            let state = excerpt.state.insert(pb::PieceState::default());
+            if record.ids_purged > 0 {
+                let blocks = snapshot.id_blocks().map_err(storage)?;
+                state.ids = Some(known_ids(&blocks, Sequence::new(record.tail), record.ids_purged).map_err(damaged)?);
+            }
+            state.expired_marker = record.expired_marker;
+            (state.gathered, state.gathered_at) = (record.sources, record.tail);
+        }
+        Some(Part::Batches(range)) => {
+            let found = snapshot.batches(Sequence::new(range.from), FILL_BYTES.min(range.bytes_max as usize));
+            let found = found.map_err(storage)?.into_iter();
+            excerpt.batches = found.map(|(batch, deleted)| mirrored(batch, deleted)).collect();
+        }
+    }
+    Ok(excerpt)
+}
+
+fn consumers(snapshot: &ShardSnapshot<'_>, after: u64) -> Result<pb::ConsumerExport, ReadError> {
+    let mut page = pb::ConsumerExport {
+        last_id: after,
+        ..pb::ConsumerExport::default()
+    };
+    let (mut total_bytes, mut last_bytes) = (0, 0);
+    while !page.more
+        && let Some(id) = snapshot.consumer_after(page.last_id).map_err(storage)?
+    {
+        let records = snapshot.consumer(id).map_err(storage)?;
+        let records = records.iter().map(|(part, record)| (*part, record.as_ref()));
+        let state = ConsumerState::load(id, records).map_err(|e| ReadError::Storage(e.to_string()))?;
+        for part in state.checkpoint() {
+            total_bytes += part.encoded_len();
+            pack(&mut page.changes, &mut last_bytes, part);
+        }
+        (page.last_id, page.more) = (id, total_bytes >= EXPORT_BYTES);
+    }
+    Ok(page)
+}
+
+impl Broker {
+    /// Reads from a shard that cannot be pinned before cluster version 4. The shard can change between two calls. The
+    /// excerpt's positions are taken after its data.
+    pub async fn live_excerpt(&self, access: &ShardAccess, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
+        let access = self.replicas.ready(access, Consistency::Linearizable).await?;
+        let reader = |from, bytes| self.mirroring.chunk_reader(&access, from).with_chunk_bytes(bytes);
+        let mut excerpt = pb::ShardExcerpt::default();
+        match part {
+            None | Some(Part::Release(_)) => {}
+            Some(Part::ConsumersAfter(after)) => {
+                excerpt.consumers = Some(self.consumers.export_consumers(&access, after).await?);
+            }
+            Some(Part::DeletedFrom(from)) => {
+                excerpt.deleted = self.mirroring.deleted(&access, Sequence::new(from)).await?;
+                excerpt.deleted.truncate(DELETED_BATCHES_MAX);
+            }
+            Some(Part::State(_)) => {
+                let state = excerpt.state.insert(pb::PieceState::default());
+                let mut reader = reader(access.positions().tail, 1);
+                state.expired_marker = reader.next().await?.expired_marker;
+                let (gathered, gathered_at) = reader.source_progress();
+                (state.gathered, state.gathered_at) = (gathered.to_vec(), gathered_at.get());
+                if access.positions().ids_purged > 0 {
+                    state.ids = Some(self.mirroring.known_ids(&access).await?);
+                }
+            }
+            Some(Part::Batches(range)) => {
+                let mut reader = reader(Sequence::new(range.from), range.bytes_max as usize);
+                excerpt.batches = reader.next().await?.batches;
+            }
+        }
+        let at = self
+            .replicas
+            .ready(&access, Consistency::Linearizable)
+            .await?
+            .positions();
+        Ok(pb::ShardExcerpt {
+            floor: at.floor.get(),
+            tail: at.tail.get(),
+            messages: at.messages,
+            bytes: at.bytes,
+            has_schedules: at.has_schedules,
+            last_deletion: at.last_deletion,
+            ..excerpt
+        })
+    }
+}
