@@ -267,7 +267,9 @@ impl Bucket {
         let message = message.with_message_id(id.as_str());
         let written = match revision {
             // Boxed because this future is large and would otherwise be copied with every put.
-            Some(revision) => Box::pin(self.write_at(message, id, revision)).await,
+            Some(revision) => Box::pin(self.write_at(message, id, revision))
+                .await
+                .map(|(revision, _)| revision),
             None => {
                 let bytes = message.subject.len() + message.payload.len();
                 let (client, stream) = (self.client.clone(), self.stream.clone());
@@ -278,12 +280,28 @@ impl Bucket {
         written.map_err(|error| names::about_key(&self.name, key, error))
     }
 
-    /// Writes a message with the given ID if its key is at `revision`.
-    async fn write_at(&self, message: Message, id: String, revision: u64) -> Result<u64, ClientError> {
+    /// Like [`update`](Self::update) for a valid key, but also returns the bucket's epoch, unless the ack was lost.
+    pub(crate) async fn update_with_epoch(
+        &self,
+        key: &str,
+        value: Bytes,
+        revision: u64,
+    ) -> Result<(u64, Option<u64>), ClientError> {
+        let id = format!("{:032x}", rand::random::<u128>());
+        let message = self.value_message(key, value).with_message_id(id.as_str());
+        let written = Box::pin(self.write_at(message, id, revision)).await;
+        written.map_err(|error| names::about_key(&self.name, key, error))
+    }
+
+    /// Writes a message with the given ID if its key is at `revision`. Returns the new revision and the ack's epoch.
+    async fn write_at(&self, message: Message, id: String, revision: u64) -> Result<(u64, Option<u64>), ClientError> {
         let subject = message.subject.clone();
         let expect = Expect::subject_last_sequence(subject.as_str(), revision);
         let error = match self.client.publish(&self.stream, vec![message], Some(expect)).await {
-            Ok(acks) => return Ok(revision_of(acks.first())),
+            Ok(acks) => {
+                let ack = acks.first().filter(|ack| ack.sequence.is_some());
+                return Ok((revision_of(ack), ack.map(|ack| ack.epoch)));
+            }
             Err(error) => error,
         };
         if error.retry != RetryClass::MayHaveHappened {
@@ -291,7 +309,7 @@ impl Bucket {
         }
         // The outcome is unknown. If the key's last message has this ID, the write succeeded.
         match self.client.get_last_by_subject(&self.stream, &subject).await {
-            Ok(last) if last.message_id.as_ref() == Some(&id) => Ok(last.sequence),
+            Ok(last) if last.message_id.as_ref() == Some(&id) => Ok((last.sequence, None)),
             Ok(_) | Err(_) => Err(error),
         }
     }

@@ -17,6 +17,8 @@ const POLLS_PER_LEASE: u32 = 20;
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Number of renewals per lease period.
 const RENEWALS_PER_LEASE: u32 = 5;
+/// The position of the bucket's epoch in a fencing token.
+const EPOCH_SHIFT: u32 = 22;
 
 /// A distributed lock, held until it is released, dropped or [lost](Lock::lost).
 ///
@@ -93,11 +95,15 @@ impl Bucket {
             };
             if free_at.is_none_or(|free_at| free_at <= Instant::now()) {
                 let revision = entry.map_or(0, |entry| entry.revision);
-                match self.update(name, mine.clone(), revision).await {
+                match self.update_with_epoch(name, mine.clone(), revision).await {
                     // Write again: most of the lease has already elapsed, so another client may hold the lock now or
                     // soon.
                     Ok(_) if renewed.elapsed() >= lease * 2 / 3 => continue,
-                    Ok(revision) => return Ok(Some(self.hold((name, mine, revision), lease, renewed))),
+                    // Write again: the ack was lost, and the token depends on its epoch.
+                    Ok((_, None)) => continue,
+                    Ok((revision, Some(epoch))) => {
+                        return Ok(Some(self.hold((name, mine, revision), epoch, lease, renewed)));
+                    }
                     Err(error) if error.is_expectation_failed() => continue,
                     Err(error) => return Err(error),
                 }
@@ -111,7 +117,7 @@ impl Bucket {
         }
     }
 
-    fn hold(&self, (name, mine, revision): (&str, Bytes, u64), lease: Duration, renewed: Instant) -> Lock {
+    fn hold(&self, (name, mine, revision): (&str, Bytes, u64), epoch: u64, lease: Duration, renewed: Instant) -> Lock {
         let (lose, state) = watch::channel(LeaseState::Held);
         let (release, released) = oneshot::channel();
         let held = LeaseKeeper {
@@ -124,7 +130,7 @@ impl Bucket {
         };
         tokio::spawn(held.run(lose, released));
         Lock {
-            token: revision,
+            token: (epoch.saturating_sub(1) << EPOCH_SHIFT).saturating_add(revision),
             state,
             release: Some(release),
         }
@@ -198,7 +204,8 @@ impl LeaseKeeper {
 }
 
 impl Lock {
-    /// Returns the fencing token, which is higher than the token of every previous holder.
+    /// Returns the fencing token, which is higher than the token of every previous holder, even after a restore or a
+    /// forced promotion of the bucket. It needs up to 63 bits.
     pub fn token(&self) -> u64 {
         self.token
     }

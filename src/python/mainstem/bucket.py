@@ -15,7 +15,7 @@ from mainstem.admin import NewStreamSettings
 from mainstem.connection import Connection, Repeat, after_all
 from mainstem.errors import ExpectationFailed, MainstemError, Retry, Truncated, closed, invalid
 from mainstem.lock import Lock
-from mainstem.messages import Bytes, Rollup, Span, StartAt, StoredMessage, time_of
+from mainstem.messages import Ack, Bytes, Rollup, Span, StartAt, StoredMessage, time_of
 from mainstem.reader import Reader, Sequential
 from mainstem.v1 import read_pb2
 
@@ -177,9 +177,16 @@ class Bucket:
     async def _write(
         self, key: str, value: Bytes, revision: int | None, *, ttl: Span | None = None, operation: str = ""
     ) -> int:
+        ack = await self._publish(key, value, revision, ttl=ttl, operation=operation)
+        # A retried write has no sequence if it was already replaced. Any outdated revision is equivalent then.
+        return ack.sequence or 1
+
+    async def _publish(
+        self, key: str, value: Bytes, revision: int | None, *, ttl: Span | None = None, operation: str = ""
+    ) -> Ack:
         # Without the rollup, an older value would reappear when this one expires.
         rollup: Rollup | None = None if ttl is None else "subject"
-        ack = await self._client.publish(
+        return await self._client.publish(
             self._subject(key),
             value,
             stream=self.stream,
@@ -189,8 +196,6 @@ class Bucket:
             rollup=rollup,
             expect_last_subject_sequence=revision,
         )
-        # A retried write has no sequence if it was already replaced. Any outdated revision is equivalent then.
-        return ack.sequence or 1
 
     async def history(self, key: str) -> list[Entry]:
         """Returns the retained revisions of a key, oldest first, including deletions."""

@@ -67,8 +67,8 @@ async def call_publish(
 
 
 def acks_of(response: publish_pb2.PublishResponse) -> list[Ack]:
-    stream_id = response.stream_id
-    return [Ack(stream_id, ack.shard, ack.sequence or None, ack.duplicate, ack.append_time_us) for ack in response.acks]
+    stream_id, epoch = response.stream_id, response.epoch
+    return [Ack(stream_id, a.shard, a.sequence or None, a.duplicate, a.append_time_us, epoch) for a in response.acks]
 
 
 @dataclass

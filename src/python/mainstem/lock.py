@@ -25,6 +25,8 @@ _POLLS_PER_LEASE, _POLL_INTERVAL_MAX = 20, 1.0
 _RENEWALS_PER_LEASE = 5
 # The lock counts as lost after this fraction of the lease without a renewal. The rest is for stopping the work.
 _VALID = 2 / 3
+# The position of the bucket's epoch in a fencing token.
+_EPOCH_SHIFT = 22
 _RECORD = re.compile(rb"lease_ms=(\d+)( .*)?", re.DOTALL)
 
 
@@ -92,18 +94,19 @@ class Lock(Live):
                 await asyncio.sleep(min(self._lease / _POLLS_PER_LEASE, _POLL_INTERVAL_MAX, end - now, free_at - now))
                 continue
             try:
-                revision = await self._bucket.update(self.name, record, entry.revision if entry else 0)
+                ack = await self._bucket._publish(self.name, record, entry.revision if entry else 0)
             except ExpectationFailed:
                 continue
             # After a slow response, another client may already count the lease as over.
-            if time.monotonic() < begun + self._lease * _VALID:
-                self._hold(record, revision, begun)
+            if ack.sequence and time.monotonic() < begun + self._lease * _VALID:
+                self.token = (max(ack.epoch - 1, 0) << _EPOCH_SHIFT) + ack.sequence
+                self._hold(record, ack.sequence, begun)
                 return True
 
     def _hold(self, record: bytes, revision: int, since: float) -> None:
         if self._renewing:
             self._renewing.cancel()
-        self._record, self._revision, self.token = record, revision, revision
+        self._record, self._revision = record, revision
         self._valid_until = since + self._lease * _VALID
         self._releasing, self._denial = asyncio.Event(), None
         self._renewing = keep(asyncio.create_task(self._renew(since)))

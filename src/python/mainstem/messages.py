@@ -351,6 +351,8 @@ class Ack:
     duplicate: bool
     """Whether the message was skipped because its ID had already been stored."""
     append_time_us: int
+    epoch: int = 1
+    """For a write to a bucket, higher after each restore and forced promotion. Always 1 from a `Publisher`."""
 
     @property
     def append_time(self) -> datetime:

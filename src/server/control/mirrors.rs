@@ -51,7 +51,7 @@ impl StreamAdmin {
             let what = "mirrors need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()));
         }
-        let mut copy = copy;
+        let mut copy = super::failover::at_level(copy, self.local.view.feature_level());
         if self.local.view.feature_level() >= 3 {
             copy.first_origin = copy.cluster.clone();
         }
@@ -95,7 +95,7 @@ impl StreamAdmin {
                 return Err(AdminError::NotReady("the stream no longer exists".into()));
             };
             let copy = match decide(&now.copy.clone().unwrap_or_default()) {
-                Ok(Some(copy)) => copy,
+                Ok(Some(copy)) => super::failover::at_level(copy, self.local.view.feature_level()),
                 Ok(None) => return Ok(Ok(None)),
                 Err(refused) => return Ok(Err(refused)),
             };

@@ -44,7 +44,7 @@ impl Drop for Background {
 async fn wait_for_backup_support(node: &Node) {
     let api = node.api().await;
     until("the cluster supports backups", async || {
-        api.info().await.is_ok_and(|info| info.cluster_version >= 3)
+        api.info().await.is_ok_and(|info| info.cluster_version >= 4)
     })
     .await;
 }

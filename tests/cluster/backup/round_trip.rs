@@ -223,3 +223,25 @@ async fn restored_bucket_expires_keys_and_a_plain_copy_keeps_them() {
     assert_eq!(shell.ok("kv get leases owner").trim(), "permanent");
     assert_eq!(shell.ok("sub copy --raw"), "permanent\nfirst\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fencing_tokens_increase_across_restores() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    let token = || {
+        shell
+            .ok("lock job -- printenv MAINSTEM_LOCK_TOKEN")
+            .trim()
+            .parse::<i64>()
+            .unwrap()
+    };
+    let mut tokens = vec![token()];
+    shell.ok(RUN);
+    for _ in 0..2 {
+        tokens.push(token());
+        shell.ok("stream rm KV_locks --now --yes");
+        shell.ok("backup restore --all --from vault");
+        tokens.push(token());
+    }
+    assert!(tokens[0] == 1 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+}

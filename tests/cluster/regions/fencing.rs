@@ -67,6 +67,34 @@ async fn reads_in_a_fenced_region_go_to_the_writer() {
     until_healthy(&eu).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_tokens_outrank_the_old_region_after_a_forced_promotion_and_a_failback() {
+    const LOCKS: &str = "KV_locks";
+    let token = async |region: &Region| {
+        let bucket = region.client().bucket("locks");
+        let lock = bucket.lock("job", TIMEOUT).await.unwrap();
+        let token = lock.token();
+        lock.release().await.unwrap();
+        token
+    };
+    let (eu, us) = two_regions().await;
+    eu.says("kv create locks");
+    assert_eq!(token(&eu).await, 1);
+    create_mirror(&us.node, LOCKS, "eu").await;
+    super::catches_up(&us.node, &eu.node, LOCKS).await;
+    wait_for_output(&us.node, "mirror promote KV_locks --force --yes", "written here").await;
+    let forced = token(&us).await;
+    assert!(
+        forced > 1 << 31,
+        "{forced} leaves no room for the old region's revisions"
+    );
+
+    has_role(&eu.node, LOCKS, MirrorRole::Fenced).await;
+    super::rejoin(&eu.node, LOCKS).await;
+    wait_for_output(&eu.node, "mirror promote KV_locks", "written here").await;
+    assert_eq!(token(&eu).await, forced + 2);
+}
+
 async fn until_healthy(region: &Region) {
     let said = region.says("cluster health --nodes 1 --within 60s");
     assert!(said.lines().any(|line| line.starts_with("healthy")), "{said}");

@@ -11,6 +11,7 @@ fn granted(number: u64, mark: u64) -> Option<WriterEpoch> {
         number,
         granted: true,
         mark,
+        last_forced: 0,
     })
 }
 
@@ -92,7 +93,8 @@ fn promotion_request_waits_only_while_grant_is_possible() {
             &writer(Some(WriterEpoch {
                 number: 2,
                 granted: false,
-                mark: 1
+                mark: 1,
+                last_forced: 2,
             }))
         ),
         None

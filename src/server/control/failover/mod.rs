@@ -30,6 +30,7 @@ const FIRST_EPOCH: WriterEpoch = WriterEpoch {
     number: 1,
     granted: false,
     mark: 0,
+    last_forced: 0,
 };
 
 /// The reason why this cluster's role for a stream, such as writer or mirror, does not allow an operation.
@@ -91,6 +92,16 @@ fn announced_writer<'a>(cluster: &'a str, theirs: &'a CopyState) -> &'a str {
 /// Returns the given writer epoch or, for `None`, the epoch of a stream that has never failed over.
 pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
     epoch.unwrap_or(FIRST_EPOCH)
+}
+
+/// Clears the fields that some nodes cannot store at this feature level.
+pub(crate) fn at_level(mut copy: StreamCopy, level: u32) -> StreamCopy {
+    if level < 4 {
+        for epoch in copy.epoch.iter_mut().chain(&mut copy.granted) {
+            epoch.last_forced = 0;
+        }
+    }
+    copy
 }
 
 fn order(epoch: Option<WriterEpoch>) -> (u64, bool, u64) {
@@ -194,6 +205,7 @@ pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, Fai
                 cluster: cluster.to_owned(),
                 epoch: Some(WriterEpoch {
                     number: epoch_of(own.epoch).number,
+                    last_forced: epoch_of(own.epoch).last_forced,
                     ..FIRST_EPOCH
                 }),
                 ..own.clone()
@@ -213,6 +225,7 @@ pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, Failov
                 // Skip one number, because the next epoch may already have been granted to another cluster that has not
                 // received the grant yet.
                 number: epoch_of(own.epoch).number + 2,
+                last_forced: epoch_of(own.epoch).number + 2,
                 granted: false,
                 mark,
             }),
@@ -341,6 +354,7 @@ pub fn grant(own: &StreamCopy) -> (StreamCopy, WriterEpoch) {
         number: epoch_of(own.epoch).number + 1,
         granted: true,
         mark: own.hand_over,
+        last_forced: epoch_of(own.epoch).last_forced,
     };
     let copy = StreamCopy {
         role: CopyRole::Mirror.into(),

@@ -285,7 +285,10 @@ impl MirrorHandler {
         let decide = |own: &pb::StreamCopy| {
             if request.force {
                 failover::force_promotion(own, token).map(|mut copy| {
-                    copy.epoch.iter_mut().for_each(|epoch| epoch.number += skipped);
+                    if let Some(epoch) = &mut copy.epoch {
+                        epoch.number += skipped;
+                        epoch.last_forced = epoch.number;
+                    }
                     Some(copy)
                 })
             } else {

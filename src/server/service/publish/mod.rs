@@ -249,7 +249,7 @@ impl PublishHandler {
         Ok(v1::PublishResponse {
             leader: first.and_then(|place| self.topology.other_leader_of(place)),
             stream_id: stream.id.to_string(),
-            epoch: stream.epoch.get(),
+            epoch: crate::fencing_epoch::of(&stream),
             acks,
             durability: v1::Durability::QuorumSynced.into(),
         })

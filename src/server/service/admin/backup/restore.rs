@@ -22,7 +22,7 @@ use crate::control::view::StreamView;
 use crate::model::{Sequence, StreamId};
 use crate::raft::Positions;
 use crate::wire::{internal as pb, spec, v1};
-use crate::{Permission, RequestContext, ServiceError, Subjects};
+use crate::{Permission, RequestContext, ServiceError, Subjects, fencing_epoch};
 
 const RESTORE_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum size and number of the log entries that are proposed together. A larger entry is proposed alone.
@@ -168,6 +168,7 @@ impl BackupHandler {
             }
             None => {
                 let (id, origin) = (new_stream_id(&request.restore_key), context.origin(String::new()));
+                let id = fencing_epoch::mark_restored(id, self.broker.view().feature_level());
                 let created = self.control.streams().create_restoring(wanted, id, origin).await;
                 created.map_err(|error| redact(context, &namespace, error))?
             }
