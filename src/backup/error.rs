@@ -7,7 +7,7 @@ use mainstem_client::ClientError;
 use super::manifest::{FORMAT, NAME_LENGTH_MAX};
 use super::{Damage, Location, RunId};
 
-type Cause = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// A failed backup operation.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +27,8 @@ pub enum Error {
     Open(Location, #[source] Cause),
     #[error("{0} is not a directory")]
     NoDirectory(Location),
+    #[error("{name} {problem}")]
+    InvalidSetting { name: &'static str, problem: &'static str },
     #[error("the S3 endpoint does not use TLS")]
     InsecureEndpoint,
     #[error("cannot {action} {key} in {location}: {source}")]

@@ -18,7 +18,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 /// Other commands ignore a lease that has not been renewed for this long.
 const EXPIRY: Duration = Duration::from_secs(600);
 /// The holder stops relying on its lease after this long. The margin covers requests that are in flight.
-const VALIDITY: Duration = Duration::from_secs(300);
+const VALIDITY: Duration = Duration::from_secs(480);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -94,8 +94,12 @@ impl<'a> Lease<'a> {
             };
             self.store.delete(&self.key).await
         };
-        // A lease that cannot be deleted expires.
-        let _ = tokio::time::timeout(RELEASE_TIMEOUT, release).await;
+        let released = tokio::time::timeout(RELEASE_TIMEOUT, release).await;
+        if result.is_ok() && !matches!(released, Ok(Ok(()))) {
+            let (key, minutes) = (&self.key, EXPIRY.as_secs() / 60);
+            self.store
+                .warn(format!("cannot delete {key}; it expires within {minutes} minutes"));
+        }
         result
     }
 
@@ -122,6 +126,10 @@ impl<'a> Lease<'a> {
             let written = self.write().await?;
             *self.renewed.lock() = written;
             let Some(other) = self.conflicting_lease().await? else {
+                // An outage may have used up most of the lease.
+                if written.elapsed().unwrap_or_default() > EXPIRY - VALIDITY {
+                    continue;
+                }
                 return Ok(());
             };
             if self.purpose == Purpose::Prune {
@@ -147,7 +155,8 @@ impl<'a> Lease<'a> {
         };
         let excluded = format!("{PREFIX}/{}-", self.purpose.excluded().name());
         let own_kind = format!("{PREFIX}/{}-", self.purpose.name());
-        for lease in &leases {
+        // Longer keys belong to a nested backup.
+        for lease in leases.iter().filter(|lease| lease.key.matches('/').count() == 1) {
             let age_ms = u64::try_from(own.modified_ms.saturating_sub(lease.modified_ms)).unwrap_or(0);
             let is_expired = Duration::from_millis(age_ms) > EXPIRY;
             let is_excluded = lease.key.starts_with(&excluded);
@@ -162,14 +171,17 @@ impl<'a> Lease<'a> {
     }
 
     async fn renew_until_lost(&self) -> Error {
+        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            tokio::time::sleep(RENEWAL_INTERVAL).await;
-            let written = self.write().await;
+            ticks.tick().await;
+            // Without the timeout, an outage would keep the lapse undetected while the holder retries its requests.
+            let written = tokio::time::timeout(RENEWAL_INTERVAL, self.write()).await;
             // A write that completes after the lease has lapsed does not revive it.
             if let Err(error) = self.check() {
                 return error;
             }
-            if let Ok(written) = written {
+            if let Ok(Ok(written)) = written {
                 *self.renewed.lock() = written;
             }
         }

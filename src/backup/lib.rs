@@ -3,6 +3,7 @@
 //! Every operation works on a [`Store`]: [`Backup`] writes a run, [`verify()`] checks runs, [`Prune`] deletes them, and
 //! [`Restorer`] restores the streams that a [`Source`] has planned. [`Store::on_event`] receives progress and warnings.
 
+mod directory;
 mod error;
 mod export;
 mod lease;
@@ -13,6 +14,7 @@ mod progress;
 mod prune;
 mod restore;
 mod run;
+mod s3;
 mod store;
 mod summary;
 mod upload;

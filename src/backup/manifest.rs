@@ -11,7 +11,7 @@ use super::Error;
 use super::object::{Damage, ObjectRef, sha256};
 use super::store::Store;
 
-const PREFIX: &str = "runs";
+pub(super) const PREFIX: &str = "runs";
 /// The version of the manifest and object formats. Adding a field that older releases can ignore does not change it.
 pub(super) const FORMAT: u32 = 1;
 pub(super) const NAME_LENGTH_MAX: usize = 64;
@@ -143,17 +143,20 @@ impl RunId {
         format!("{}/{}.json", self.directory(), self.run)
     }
 
+    /// Returns `None` unless `key` has exactly the layout of a manifest's key.
+    pub(super) fn parse(key: &str) -> Option<RunId> {
+        let (name, file) = key.strip_prefix(PREFIX)?.strip_prefix('/')?.split_once('/')?;
+        let run = file.strip_suffix(".json")?;
+        (run.ends_with('Z') && !run.contains('/')).then(|| RunId {
+            name: name.to_owned(),
+            run: run.to_owned(),
+        })
+    }
+
     /// Lists all runs, by backup name and then from oldest to newest.
     pub async fn list(store: &Store) -> Result<Vec<RunId>, Error> {
-        let parse = |key: &str| {
-            let (name, file) = key.strip_prefix(PREFIX)?.strip_prefix('/')?.split_once('/')?;
-            Some(RunId {
-                name: name.to_owned(),
-                run: file.strip_suffix(".json")?.to_owned(),
-            })
-        };
         let entries = store.list(PREFIX).await?;
-        let mut runs: Vec<_> = entries.iter().filter_map(|entry| parse(&entry.key)).collect();
+        let mut runs: Vec<_> = entries.iter().filter_map(|entry| Self::parse(&entry.key)).collect();
         runs.sort();
         Ok(runs)
     }

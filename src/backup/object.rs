@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::Error;
+use super::directory::unfinished_key;
 use super::store::Store;
 
 /// The prefix of all data objects.
@@ -142,16 +143,32 @@ impl ObjectRef {
     }
 }
 
-/// The keys and sizes of the data objects in a store.
+fn is_object_key(key: &str) -> bool {
+    let is_hex = |text: &str, length: usize| text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_number = |text: &str| text.parse::<u64>().is_ok();
+    let (stem, digest) = key.rsplit_once('-').unwrap_or_default();
+    let has_layout = match Vec::from_iter(stem.split('/'))[..] {
+        [PREFIX, "access", "users"] => true,
+        [PREFIX, stream, shard, name] => {
+            let is_segment = name
+                .split_once('-')
+                .is_some_and(|(first, end)| is_number(first) && is_number(end));
+            is_hex(stream, 32) && is_number(shard) && (is_segment || name == "state")
+        }
+        _ => false,
+    };
+    has_layout && is_hex(digest, 64)
+}
+
+/// The keys and sizes of data objects in a store.
 #[derive(Debug)]
 pub(super) struct Inventory(pub(super) BTreeMap<String, u64>);
 
 impl Inventory {
-    /// Ignores files whose names do not end in a digest, because no backup wrote them.
+    /// Lists all data objects and their temporary files. Ignores other files, such as those of a nested backup.
     pub(super) async fn list(store: &Store) -> Result<Self, Error> {
-        let is_digest = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let entries = store.list(PREFIX).await?.into_iter();
-        let objects = entries.filter(|entry| entry.key.rsplit('-').next().is_some_and(is_digest));
+        let objects = entries.filter(|entry| is_object_key(unfinished_key(&entry.key).unwrap_or(&entry.key)));
         Ok(Inventory(objects.map(|entry| (entry.key, entry.bytes)).collect()))
     }
 

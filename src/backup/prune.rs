@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime};
 use futures_util::{TryStreamExt as _, stream};
 
 use super::Error;
+use super::directory::unfinished_key;
 use super::lease::{Lease, Purpose};
-use super::manifest::RunId;
+use super::manifest::{self, RunId};
 use super::object::Inventory;
 use super::store::Store;
 
@@ -90,6 +91,11 @@ impl Prune {
 /// Returns the objects that no run needs, apart from the runs in `expired`.
 async fn unused_objects(store: &Store, expired: &[RunId]) -> Result<Inventory, Error> {
     let mut unused = Inventory::list(store).await?;
+    for entry in store.list(manifest::PREFIX).await? {
+        if unfinished_key(&entry.key).and_then(RunId::parse).is_some() {
+            unused.0.insert(entry.key, entry.bytes);
+        }
+    }
     for id in RunId::list(store).await?.iter().filter(|id| !expired.contains(id)) {
         let manifest = id
             .inspect(store)

@@ -3,25 +3,20 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _};
 
-use super::Error;
-use super::Event;
+use super::error::Cause;
+use super::s3::{self, Bucket, Objects};
+use super::{Error, Event, directory};
 
-/// Timeout of one S3 request. The library's default of 30 s is too short for several full objects on a slow link.
-const S3_REQUEST_TIMEOUT: &str = "5m";
-/// A failed S3 request is retried at most this many times.
-const S3_RETRIES_MAX: usize = 6;
-/// No retry starts later than this after the first attempt.
-const S3_RETRY_TIMEOUT: Duration = Duration::from_secs(180);
+/// A request that fails with a transient error is retried for this long.
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(450);
+pub(super) const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Where backups are stored.
 #[derive(Debug, Clone)]
@@ -85,43 +80,56 @@ pub(super) struct Entry {
     pub(super) modified_ms: i64,
 }
 
+impl Entry {
+    fn of(object: ObjectMeta) -> Self {
+        Entry {
+            key: object.location.to_string(),
+            bytes: object.size,
+            modified_ms: object.last_modified.timestamp_millis(),
+        }
+    }
+}
+
+#[derive(Clone)]
+enum Backend {
+    Directory(PathBuf),
+    S3(Arc<Bucket>),
+}
+
 /// An open backup location. Writes are atomic, and durable when they return.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Store {
     listener: Arc<dyn Fn(Event) + Send + Sync>,
-    objects: Arc<dyn ObjectStore>,
+    backend: Backend,
     pub location: Location,
 }
 
 impl Store {
-    /// Opens a location, and creates it if it is a directory that does not exist.
+    /// Opens a location for a run, and creates it if it is a directory that does not exist.
     pub fn create(location: &Location) -> Result<Self, Error> {
         if let Location::Directory(path) = location {
-            create_directory(path).map_err(|e| Error::Create(location.clone(), e))?;
+            directory::create(path).map_err(|e| Error::Create(location.clone(), e))?;
         }
-        Self::open(location)
+        Self::new(location, true)
     }
 
-    /// Opens an existing location.
+    /// Opens an existing location. Unlike with [`create`](Self::create), an outage of S3 fails the first request.
     pub fn open(location: &Location) -> Result<Self, Error> {
-        let invalid = |e: object_store::Error| Error::Open(location.clone(), e.into());
-        let objects: Arc<dyn ObjectStore> = match location {
-            Location::Directory(path) if !path.is_dir() => {
-                return Err(Error::NoDirectory(location.clone()));
-            }
-            Location::Directory(path) => {
-                let directory = LocalFileSystem::new_with_prefix(path).map_err(invalid)?;
-                Arc::new(directory.with_fsync(true))
-            }
+        Self::new(location, false)
+    }
+
+    fn new(location: &Location, waits_for_outages: bool) -> Result<Self, Error> {
+        let backend = match location {
+            Location::Directory(path) if !path.is_dir() => return Err(Error::NoDirectory(location.clone())),
+            Location::Directory(path) => Backend::Directory(std::path::absolute(path)?),
             Location::S3 { bucket, prefix } => {
-                let bucket = s3_builder(bucket)?.build().map_err(invalid)?;
-                Arc::new(PrefixStore::new(bucket, prefix.clone()))
+                Backend::S3(Arc::new(Bucket::open(location, bucket, prefix, waits_for_outages)?))
             }
         };
         Ok(Store {
             listener: Arc::new(drop),
-            objects,
+            backend,
             location: location.clone(),
         })
     }
@@ -140,36 +148,83 @@ impl Store {
         self.notify(Event::Warning(warning));
     }
 
-    fn error(&self, action: &'static str, key: &str, source: object_store::Error) -> Error {
-        Error::Store {
+    /// Performs an idempotent operation on `key`, and retries it during an outage. `in_directory` receives the location's
+    /// directory and the validated key.
+    async fn request<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        key: &str,
+        in_directory: impl FnOnce(PathBuf, &str) -> std::io::Result<T> + Clone + Send + 'static,
+        in_s3: impl AsyncFn(&Objects, &Path) -> object_store::Result<T>,
+    ) -> Result<T, Error> {
+        let path = path(key)?;
+        let error = |source: Cause| Error::Store {
             action,
             key: key.to_owned(),
             location: self.location.clone(),
-            source: source.into(),
+            source,
+        };
+        let report = |source: Cause| {
+            self.warn(format!(
+                "{}; retrying for up to {} s",
+                error(source),
+                OUTAGE_TIMEOUT.as_secs()
+            ))
+        };
+        let root = match &self.backend {
+            Backend::Directory(root) => root,
+            Backend::S3(bucket) => {
+                let request = bucket.request(async |objects| in_s3(objects, &path).await, |e| report(e.into()));
+                return Box::pin(request).await.map_err(|e| error(e.into()));
+            }
+        };
+        let (started, mut is_reported) = (Instant::now(), false);
+        loop {
+            let (call, root, key) = (in_directory.clone(), root.clone(), path.to_string());
+            let result = tokio::task::spawn_blocking(move || call(root, &key)).await;
+            match result.map_err(std::io::Error::other)? {
+                Err(e) if directory::is_transient(&e) && started.elapsed() < OUTAGE_TIMEOUT => {
+                    if !std::mem::replace(&mut is_reported, true) {
+                        report(e.into());
+                    }
+                    tokio::time::sleep(OUTAGE_RETRY_INTERVAL).await;
+                }
+                result => return result.map_err(|e| error(e.into())),
+            }
         }
     }
 
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<(), Error> {
-        let written = self.objects.put(&path(key)?, bytes.into()).await;
-        written.map(drop).map_err(|e| self.error("write", key, e))
+        let content = bytes.clone();
+        self.request(
+            "write",
+            key,
+            move |root, key| directory::write(&root.join(key), &content),
+            async |objects, path| objects.put(path, bytes.clone().into()).await.map(drop),
+        )
+        .await
     }
 
     /// Reads an object. Returns `None` if it does not exist.
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
-        let path = path(key)?;
-        match async { self.objects.get(&path).await?.bytes().await }.await {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(e) => Err(self.error("read", key, e)),
-        }
+        self.request(
+            "read",
+            key,
+            |root, key| directory::if_found(std::fs::read(root.join(key)).map(Bytes::from)),
+            async |objects, path| s3::if_found(async { objects.get(path).await?.bytes().await }.await),
+        )
+        .await
     }
 
     /// Deletes an object if it exists.
     pub(super) async fn delete(&self, key: &str) -> Result<(), Error> {
-        match self.objects.delete(&path(key)?).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(e) => Err(self.error("delete", key, e)),
-        }
+        self.request(
+            "delete",
+            key,
+            |root, key| directory::if_found(std::fs::remove_file(root.join(key))).map(drop),
+            async |objects, path| s3::if_found(objects.delete(path).await).map(drop),
+        )
+        .await
     }
 
     /// Makes the deletions in a directory durable. S3 needs no such step.
@@ -180,55 +235,25 @@ impl Store {
         Ok(())
     }
 
-    /// Lists all objects below a prefix, sorted by key.
+    /// Lists all objects below a prefix, including the temporary files of a directory.
     pub(super) async fn list(&self, prefix: &str) -> Result<Vec<Entry>, Error> {
-        let entries = self.objects.list(Some(&path(prefix)?)).map_ok(|meta| Entry {
-            key: meta.location.to_string(),
-            bytes: meta.size,
-            modified_ms: meta.last_modified.timestamp_millis(),
-        });
-        let listed = entries.try_collect::<Vec<_>>().await;
-        let mut entries = listed.map_err(|e| self.error("list", prefix, e))?;
-        entries.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(entries)
+        self.request(
+            "list",
+            prefix,
+            |root, prefix| directory::entries(&root, directory::keys(&root.join(prefix), prefix)?),
+            async |objects, prefix| {
+                objects
+                    .list(Some(prefix))
+                    .map_ok(Entry::of)
+                    .try_collect::<Vec<_>>()
+                    .await
+            },
+        )
+        .await
     }
 }
 
 /// Parses a key. `..` is rejected, so a key from a manifest cannot lead out of the location.
 fn path(key: &str) -> Result<Path, Error> {
     Path::parse(key).map_err(|e| Error::InvalidKey(e.into()))
-}
-
-/// Creates a directory and its missing parents durably. Only the owner can read them, because they hold messages.
-fn create_directory(path: &std::path::Path) -> std::io::Result<()> {
-    use std::os::unix::fs::DirBuilderExt as _;
-
-    let path = std::path::absolute(path)?;
-    let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
-    for parent in path.ancestors().skip(1).take(missing) {
-        std::fs::File::open(parent)?.sync_all()?;
-    }
-    Ok(())
-}
-
-fn s3_builder(bucket: &str) -> Result<AmazonS3Builder, Error> {
-    let is_unset = |name| std::env::var(name).unwrap_or_default().is_empty();
-    // This fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder = AmazonS3Builder::from_env()
-        .with_bucket_name(bucket)
-        .with_retry(RetryConfig {
-            max_retries: S3_RETRIES_MAX,
-            retry_timeout: S3_RETRY_TIMEOUT,
-            ..RetryConfig::default()
-        });
-    if is_unset("AWS_TIMEOUT") {
-        builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), S3_REQUEST_TIMEOUT);
-    }
-    let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
-    if endpoint.is_some_and(|url| url.starts_with("http://")) && is_unset("AWS_ALLOW_HTTP") {
-        return Err(Error::InsecureEndpoint);
-    }
-    Ok(builder)
 }

@@ -6,6 +6,8 @@ Every command gets static credentials and the loopback endpoint, so none contact
 from __future__ import annotations
 
 import contextlib
+import http.client
+import http.server
 import json
 import os
 import random
@@ -13,15 +15,17 @@ import re
 import shlex
 import subprocess
 import sys
+import threading
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-TIMEOUT_SECONDS = 90
+OUTAGE_SECONDS = int(os.environ.get("MAINSTEM_TEST_OUTAGE_SECONDS", "6"))
+TIMEOUT_SECONDS = 90 + OUTAGE_SECONDS
 PROGRAM = str(Path(os.environ["MAINSTEM_PROGRAM"]).resolve())
 
 
@@ -134,3 +138,63 @@ def test_wrong_settings_give_clear_errors(site: Site) -> None:
     assert "no complete backup run" in site.cli("backup verify --from s3://empty", code=3)
     assert "check that the bucket exists" in site.cli("backup run nightly --to s3://absent/prod", code=1)
     assert "AWS_ALLOW_HTTP" in site.cli("backup ls --from s3://empty", code=2, AWS_ALLOW_HTTP="")
+    for name, value in [
+        ("AWS_ACCESS_KEY_ID", "test\n"),
+        ("AWS_REGION", "us-east-1\n"),
+        ("AWS_ENDPOINT_URL", site.endpoint.removeprefix("http://")),
+    ]:
+        assert name in site.cli("backup ls --from s3://empty", "", 2, **{name: value})
+
+
+@contextlib.contextmanager
+def proxy(site: Site, fault: Callable[[http.server.BaseHTTPRequestHandler], int | None]) -> Iterator[str]:
+    """Yields an endpoint that forwards each request to the S3 server, unless `fault` returns a status for it."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def forward(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
+            if status := fault(self):
+                self.send_error(status)
+                return
+            with contextlib.closing(http.client.HTTPConnection(site.endpoint.removeprefix("http://"))) as upstream:
+                upstream.request(self.command, self.path, body, dict(self.headers.items()))
+                response = upstream.getresponse()
+                self.send_response_only(response.status)
+                for name, value in response.getheaders():
+                    self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(response.read())
+
+        do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listener:
+        threading.Thread(target=listener.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{listener.server_port}"
+        finally:
+            listener.shutdown()
+
+
+def test_encrypted_run_survives_an_outage_of_a_store_without_bulk_deletes(site: Site) -> None:
+    site.s3("PUT", "flaky")
+    site.cli("stream create events")
+    site.cli("pub events first")
+    outage_end = 0.0
+    encryption: set[str | None] = set()
+
+    def fault(request: http.server.BaseHTTPRequestHandler) -> int | None:
+        nonlocal outage_end
+        if request.command == "PUT":
+            encryption.add(request.headers.get("x-amz-server-side-encryption"))
+            if "/data/" in request.path and not outage_end:
+                outage_end = time.monotonic() + OUTAGE_SECONDS
+        if request.command == "POST":
+            return 405
+        return 503 if time.monotonic() < outage_end else None
+
+    with proxy(site, fault) as endpoint:
+        line = "backup run flaky --stream events --to s3://flaky"
+        site.cli(line, AWS_ENDPOINT_URL=endpoint, AWS_SERVER_SIDE_ENCRYPTION="AES256")
+    assert encryption == {"AES256"}
+    assert not [key for key in site.keys("flaky") if key.startswith("leases/")]
+    site.cli("backup verify --from s3://flaky")

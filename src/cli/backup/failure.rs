@@ -38,7 +38,9 @@ impl From<Error> for Failure {
                 "`mainstem backup verify --all` shows which runs are intact; select one with --run. `mainstem backup \
                  run --full` makes a new, independent copy",
             ),
-            Error::InvalidName | Error::InvalidLocation(_) | Error::Open(..) => failure(Exit::Usage),
+            Error::InvalidName | Error::InvalidLocation(_) | Error::InvalidSetting { .. } | Error::Open(..) => {
+                failure(Exit::Usage)
+            }
             Error::InsecureEndpoint => failure(Exit::Usage)
                 .hint("use an https:// endpoint, or set AWS_ALLOW_HTTP=true if you trust the network"),
             Error::NoDirectory(_) => failure(Exit::NotFound),

@@ -1,6 +1,7 @@
 //! Damage, interruptions and pruning.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 
 use super::{Shell, start_node};
 use crate::harness::{node, until};
@@ -145,4 +146,26 @@ async fn prune_waits_for_a_running_backup() {
     stale.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
     shell.ok("backup prune --from vault --keep-last 1");
     assert!(shell.files("leases").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prune_deletes_temporary_files_and_spares_nested_backups() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders");
+    shell.publish("orders", 1);
+    fs::create_dir(shell.home.path().join("vault")).unwrap();
+    shell.ok(&format!("{RUN} --users"));
+    let own = shell.files("");
+    for nested in ["data", "runs"] {
+        shell.ok(&format!("{RUN}/{nested} --users"));
+    }
+    let before = shell.files("");
+    for file in &own {
+        fs::copy(file, format!("{}#1", file.display())).unwrap();
+    }
+    shell.ok("backup prune --from vault --keep 30days");
+    assert_eq!(shell.files(""), before);
+    assert_eq!(shell.json("backup ls --from vault").as_array().unwrap().len(), 1);
+    assert!(own.iter().all(|file| file.metadata().unwrap().mode() & 0o777 == 0o600));
 }
