@@ -61,6 +61,12 @@ pub enum Error {
     NoUsers,
     #[error("the server ended the export before it was complete")]
     ExportEnded,
+    #[error(
+        "messages were replaced during every export, and the server does not support snapshots; upgrade the cluster"
+    )]
+    Inconsistent,
+    #[error("the settings of {0} kept changing during the run")]
+    SettingsChanged(String),
     #[error("{shard}: {source}")]
     Export { shard: String, source: Box<Error> },
     /// A restore failed after it had created the stream. Repeating the restore resumes it.

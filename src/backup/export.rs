@@ -2,33 +2,28 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use mainstem_client::proto::{BackupPiece, BackupRange, ExportStart, ExportedShard, Stream};
+use mainstem_client::proto::{ExportStart, ExportedShard, Stream, StreamSpec};
 use mainstem_client::{Client, ShardExport};
 
-use super::Error;
-use super::manifest::{Segment, ShardBackup};
+use super::checkpoint::Checkpoint;
+use super::manifest::ShardBackup;
 use super::object::ObjectBuffer;
 use super::progress::Progress;
-use super::retrying;
+use super::segment::{PendingSegment, merge_small};
 use super::store::Store;
+use super::{Error, RETRY_INTERVAL, retrying};
 
 /// With a rate limit, small pieces spread the load on the nodes evenly over time.
 const THROTTLED_PIECE_BYTES: u32 = 256 << 10;
-
-/// A segment that has not been written yet.
-#[derive(Debug)]
-struct PendingSegment {
-    first: u64,
-    end: u64,
-    first_time_us: Option<u64>,
-    /// The earlier segments are obsolete.
-    starts_shard: bool,
-    buffer: ObjectBuffer,
-}
+/// Maximum number of exports for one copy of a shard. Each export continues after the messages of the previous one.
+const EXPORTS_MAX: u32 = 16;
+/// A shard is not copied again for fewer bytes of deleted messages than this.
+const GARBAGE_BYTES_MIN: u64 = 256 << 10;
 
 #[derive(Debug)]
 enum PendingObject {
-    Segment(PendingSegment),
+    /// A segment, and the continuation at its end.
+    Segment(PendingSegment, String),
     State(ObjectBuffer),
 }
 
@@ -38,56 +33,64 @@ struct Collector<'a> {
     store: &'a Store,
     progress: &'a Progress,
     start: Option<ExportStart>,
-    done: Option<ExportedShard>,
+    /// Set when the export has ended. The messages before a failure are still written.
+    outcome: Option<Result<ExportedShard, Error>>,
     segment: Option<PendingSegment>,
+    continuation: String,
     state: ObjectBuffer,
 }
 
 impl Collector<'_> {
     /// Returns the next object to write, or `None` after the last one.
-    async fn next(&mut self) -> Result<Option<PendingObject>, Error> {
+    async fn next(&mut self) -> Option<PendingObject> {
         loop {
-            let is_done = self.done.is_some();
-            if let Some(segment) = self.segment.take_if(|segment| is_done || segment.buffer.is_full()) {
-                return Ok(Some(PendingObject::Segment(segment)));
+            let has_ended = self.outcome.is_some();
+            if let Some(segment) = self.segment.take_if(|segment| has_ended || segment.is_full()) {
+                return Some(PendingObject::Segment(segment, self.continuation.clone()));
             }
-            if self.state.is_full() || (is_done && !self.state.is_empty()) {
-                return Ok(Some(PendingObject::State(std::mem::take(&mut self.state))));
+            if self.state.is_full() || (matches!(self.outcome, Some(Ok(_))) && !self.state.is_empty()) {
+                return Some(PendingObject::State(std::mem::take(&mut self.state)));
             }
-            if is_done {
-                return Ok(None);
+            if has_ended {
+                return None;
             }
-            let response = retrying(self.store, async || self.export.next().await).await?;
-            let response = response.ok_or(Error::ExportEnded)?;
-            self.start = self.start.take().or(response.start);
-            self.done = response.done;
-            if let Some(piece) = response.piece {
-                match &piece.range {
-                    Some(range) => self.push_messages(&piece, range),
-                    None => self.state.push(&piece),
-                }
-                self.progress.advance(piece.data.len()).await;
-            }
+            self.outcome = self.receive().await.transpose();
         }
     }
 
-    fn push_messages(&mut self, piece: &BackupPiece, range: &BackupRange) {
-        if range.starts_shard {
-            self.segment = None;
+    /// Receives one response. Returns the export's result if it is the last one.
+    async fn receive(&mut self) -> Result<Option<ExportedShard>, Error> {
+        let response = retrying(self.store, async || self.export.next().await).await?;
+        let response = response.ok_or(Error::ExportEnded)?;
+        self.start = self.start.take().or(response.start);
+        if let Some(piece) = &response.piece {
+            if let Some(range) = &piece.range {
+                PendingSegment::push(&mut self.segment, piece, range);
+                self.continuation = BASE64.encode(
+                    response
+                        .done
+                        .as_ref()
+                        .map_or(&response.cursor, |done| &done.continuation),
+                );
+            } else {
+                self.state.push(piece);
+            }
+            self.progress.advance(piece.data.len()).await;
         }
-        let segment = self.segment.get_or_insert_with(|| PendingSegment {
-            first: range.first,
-            end: range.end,
-            first_time_us: None,
-            starts_shard: range.starts_shard,
-            buffer: ObjectBuffer::default(),
-        });
-        segment.end = range.end;
-        if range.first_time_us != 0 {
-            segment.first_time_us.get_or_insert(range.first_time_us);
-        }
-        segment.buffer.push(piece);
+        Ok(response.done)
     }
+}
+
+/// Returns whether a new message can cause the deletion of an earlier one that it replaces.
+fn replaces_messages(spec: &StreamSpec) -> bool {
+    spec.max_per_subject > 0 || spec.allow_rollup || spec.allow_schedules || spec.delete_marker_ttl_us.is_some()
+}
+
+/// Returns whether individually deleted messages, such as overwritten values, take up a third of the segments.
+fn has_much_garbage(shard: &ShardBackup) -> bool {
+    let needed = shard.message_bytes + shard.overhead_bytes;
+    shard.messages_at_start < shard.tail.saturating_sub(shard.floor)
+        && shard.raw_bytes() > needed + GARBAGE_BYTES_MIN.max(needed / 2)
 }
 
 /// The settings that all shards of a run share.
@@ -95,23 +98,81 @@ pub(super) struct Exporter<'a> {
     pub(super) client: &'a Client,
     pub(super) store: &'a Store,
     pub(super) progress: &'a Progress,
-    pub(super) is_throttled: bool,
+    pub(super) checkpoint: &'a Checkpoint<'a>,
 }
 
 impl Exporter<'_> {
-    /// Exports the messages that `base` does not have, and the shard's state. Also returns the number of sequences that
-    /// retention removed before they could be copied.
+    /// Exports the shard's state, and the messages that neither the checkpoint nor `base` has. Also returns the number of
+    /// sequences that retention removed before a server without snapshots could export them.
     pub(super) async fn shard(
         &self,
         stream: &Stream,
         index: u32,
         base: Option<&ShardBackup>,
     ) -> Result<(ShardBackup, u64), Error> {
-        let continuation = base.and_then(|base| BASE64.decode(&base.continuation).ok());
-        let mut export = self
-            .client
-            .export_shard(stream, index, continuation.unwrap_or_default().into());
-        if self.is_throttled {
+        let directory = format!("{}/{index}", stream.stream_id);
+        let (mut shard, overtaken) = self.copy(stream, index, &directory, base).await?;
+        if !has_much_garbage(&shard) {
+            match merge_small(self.store, &directory, &mut shard).await {
+                Err(Error::Damaged(damage)) => self.store.warn(format!("copying a shard again, because {damage}")),
+                merged => return merged.map(|()| (shard, overtaken)),
+            }
+        }
+        self.checkpoint.shard(&directory, |shard| shard.continuation.clear());
+        let (mut full, overtaken) = self.copy(stream, index, &directory, None).await?;
+        // The first copy has established whether the shard continues the previous run.
+        full.lineage = shard.lineage;
+        Ok((full, overtaken))
+    }
+
+    /// Repeats the export until it yields a consistent copy.
+    async fn copy(
+        &self,
+        stream: &Stream,
+        index: u32,
+        directory: &str,
+        base: Option<&ShardBackup>,
+    ) -> Result<(ShardBackup, u64), Error> {
+        let mut failure = Error::Inconsistent;
+        for _ in 0..EXPORTS_MAX {
+            let continuation = self.checkpoint.shard(directory, |shard| {
+                if shard.continuation.is_empty()
+                    && let Some(base) = base
+                {
+                    *shard = ShardBackup {
+                        new_bytes: shard.new_bytes,
+                        ..base.clone()
+                    };
+                }
+                BASE64.decode(&shard.continuation).unwrap_or_default()
+            });
+            let export = self.client.export_shard(stream, index, continuation.into());
+            failure = match self.store_export(export, directory).await {
+                // A server without snapshots may have skipped both the old and the new value of a key.
+                Ok((shard, _)) if shard.messages.is_none() && stream.spec.as_ref().is_none_or(replaces_messages) => {
+                    Error::Inconsistent
+                }
+                // Such a server does not accept its own cursors as continuations.
+                Err(Error::Client(e)) if e.reason == "BAD_BACKUP" => {
+                    self.checkpoint.shard(directory, |shard| shard.continuation.clear());
+                    e.into()
+                }
+                // It rejects the cursor of a newer node with `BAD_REQUEST`.
+                Err(Error::Client(e)) if matches!(e.reason.as_str(), "BAD_CURSOR" | "BAD_REQUEST") => {
+                    let name = stream.spec.as_ref().map_or("", |spec| &spec.name);
+                    self.store
+                        .warn(format!("shard {index} of {name}: {e}; continuing with a new export"));
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    e.into()
+                }
+                result => return result,
+            };
+        }
+        Err(failure)
+    }
+
+    async fn store_export(&self, mut export: ShardExport, directory: &str) -> Result<(ShardBackup, u64), Error> {
+        if self.progress.is_rate_limited() {
             export = export.piece_bytes(THROTTLED_PIECE_BYTES);
         }
         let mut collector = Collector {
@@ -119,61 +180,69 @@ impl Exporter<'_> {
             store: self.store,
             progress: self.progress,
             start: None,
-            done: None,
+            outcome: None,
             segment: None,
+            continuation: String::new(),
             state: ObjectBuffer::default(),
         };
-        let mut pending = collector.next().await?;
+        collector.outcome = collector.receive().await?.map(Ok);
         let start = collector.start.ok_or(Error::ExportEnded)?;
-        let mut shard = ShardBackup {
-            lineage: format!("{:016x}", rand::random::<u64>()),
-            messages_at_start: start.messages,
-            ..ShardBackup::default()
-        };
-        if start.incremental
-            && let Some(base) = base
-        {
-            shard.lineage.clone_from(&base.lineage);
-            shard.segments.clone_from(&base.segments);
-        }
-        let directory = format!("{}/{index}", stream.stream_id);
+        self.checkpoint.shard(directory, |shard| {
+            shard.state.clear();
+            if !start.incremental {
+                *shard = ShardBackup {
+                    lineage: format!("{:016x}", rand::random::<u64>()),
+                    new_bytes: shard.new_bytes,
+                    ..ShardBackup::default()
+                };
+            }
+        });
+        let mut pending = collector.next().await;
         while let Some(object) = pending {
-            (pending, ()) = tokio::try_join!(collector.next(), self.write(&directory, object, &mut shard))?;
+            let next = async { Ok::<_, Error>(collector.next().await) };
+            (pending, ()) = tokio::try_join!(next, self.write(directory, object))?;
         }
-        let done = collector.done.ok_or(Error::ExportEnded)?;
-        shard
-            .segments
-            .retain(|segment| segment.end > done.floor || segment.first == done.floor);
-        shard.floor = done.floor;
-        shard.tail = done.tail;
-        shard.messages = done.messages;
-        shard.consumers = done.consumers;
-        shard.continuation = BASE64.encode(&done.continuation);
-        Ok((shard, done.overtaken))
+        let done = collector.outcome.ok_or(Error::ExportEnded)??;
+        Ok(self.checkpoint.shard(directory, |shard| {
+            shard
+                .segments
+                .retain(|segment| segment.end > done.floor || segment.first == done.floor);
+            // No segment is left from an earlier, complete export.
+            if shard.tail <= done.floor {
+                shard.overhead_bytes = shard.raw_bytes().saturating_sub(start.bytes);
+            }
+            (shard.floor, shard.tail) = (done.floor, done.tail);
+            (shard.messages, shard.consumers) = (done.messages, done.consumers);
+            (shard.messages_at_start, shard.message_bytes) = (start.messages, start.bytes);
+            shard.continuation = BASE64.encode(&done.continuation);
+            (shard.clone(), done.overtaken)
+        }))
     }
 
-    async fn write(&self, directory: &str, pending: PendingObject, shard: &mut ShardBackup) -> Result<(), Error> {
+    async fn write(&self, directory: &str, pending: PendingObject) -> Result<(), Error> {
         match pending {
             PendingObject::State(buffer) => {
                 let object = buffer.write(self.store, &format!("{directory}/state")).await?;
-                shard.new_bytes += object.bytes;
-                shard.state.push(object);
-            }
-            PendingObject::Segment(segment) => {
-                let stem = format!("{directory}/{}-{}", segment.first, segment.end);
-                let object = segment.buffer.write(self.store, &stem).await?;
-                if segment.starts_shard {
-                    shard.segments.clear();
-                }
-                shard.new_bytes += object.bytes;
-                shard.segments.push(Segment {
-                    first: segment.first,
-                    end: segment.end,
-                    first_time_us: segment.first_time_us,
-                    object,
+                self.checkpoint.shard(directory, |shard| {
+                    shard.new_bytes += object.bytes;
+                    shard.state.push(object);
                 });
+                Ok(())
+            }
+            PendingObject::Segment(segment, continuation) => {
+                let starts_shard = segment.starts_shard;
+                let segment = segment.write(self.store, directory).await?;
+                let raw_bytes = segment.object.raw_bytes as u64;
+                self.checkpoint.shard(directory, |shard| {
+                    if starts_shard {
+                        shard.segments.clear();
+                    }
+                    shard.new_bytes += segment.object.bytes;
+                    shard.segments.push(segment);
+                    shard.continuation = continuation;
+                });
+                self.checkpoint.advance(raw_bytes).await
             }
         }
-        Ok(())
     }
 }

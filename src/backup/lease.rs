@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::store::Store;
 use super::{Error, Event};
 
-const PREFIX: &str = "leases";
+pub(super) const PREFIX: &str = "leases";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 /// Other commands ignore a lease that has not been renewed for this long.
 const EXPIRY: Duration = Duration::from_secs(600);

@@ -3,6 +3,7 @@
 //! Every operation works on a [`Store`]: [`Backup`] writes a run, [`verify()`] checks runs, [`Prune`] deletes them, and
 //! [`Restorer`] restores the streams that a [`Source`] has planned. [`Store::on_event`] receives progress and warnings.
 
+mod checkpoint;
 mod directory;
 mod error;
 mod export;
@@ -15,6 +16,7 @@ mod prune;
 mod restore;
 mod run;
 mod s3;
+mod segment;
 mod store;
 mod summary;
 mod upload;
@@ -38,6 +40,8 @@ pub use verify::{RunReport, verify};
 
 /// Maximum number of shards or objects that an operation transfers at a time. Each needs memory for about three objects.
 const CONCURRENCY: usize = 4;
+/// Maximum number of small requests to the store at a time.
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// A transfer survives an outage of this length, such as a leader election or a node restart.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use mainstem_client::proto::StreamSpec;
 use prost::Message as _;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -64,9 +65,15 @@ pub(super) struct ShardBackup {
     pub(super) lineage: String,
     pub(super) floor: u64,
     pub(super) tail: u64,
-    /// The exact number of messages. Absent if messages were deleted during the export.
+    /// The exact number of messages. Absent if messages were deleted during an export without a snapshot.
     pub(super) messages: Option<u64>,
     pub(super) messages_at_start: u64,
+    /// The size of the shard's messages.
+    #[serde(default)]
+    pub(super) message_bytes: u64,
+    /// By how much the uncompressed segments exceeded `message_bytes` after the last full copy.
+    #[serde(default)]
+    pub(super) overhead_bytes: u64,
     pub(super) consumers: u32,
     /// The server's token for the next incremental export, in base64.
     pub(super) continuation: String,
@@ -115,6 +122,14 @@ impl StreamBackup {
 }
 
 impl ShardBackup {
+    /// Returns the uncompressed size of the segments.
+    pub(super) fn raw_bytes(&self) -> u64 {
+        self.segments
+            .iter()
+            .map(|segment| segment.object.raw_bytes as u64)
+            .sum()
+    }
+
     pub(super) fn objects(&self) -> impl Iterator<Item = &ObjectRef> {
         self.segments.iter().map(|segment| &segment.object).chain(&self.state)
     }
@@ -155,21 +170,33 @@ impl RunId {
 
     /// Lists all runs, by backup name and then from oldest to newest.
     pub async fn list(store: &Store) -> Result<Vec<RunId>, Error> {
-        let entries = store.list(PREFIX).await?;
-        let mut runs: Vec<_> = entries.iter().filter_map(|entry| Self::parse(&entry.key)).collect();
+        let keys = store.keys(PREFIX, None).await?;
+        let mut runs: Vec<_> = keys.iter().filter_map(|key| Self::parse(key)).collect();
         runs.sort();
         Ok(runs)
     }
 
+    /// Returns the newest run of a backup. The ID of a `recent` run shortens the listing, and need not exist.
+    pub(super) async fn newest(store: &Store, name: &str, recent: Option<&str>) -> Result<Option<RunId>, Error> {
+        let directory = format!("{PREFIX}/{name}");
+        let mut after = recent.map(|run| format!("{directory}/{run}"));
+        loop {
+            let keys = store.keys(&directory, after.as_deref()).await?;
+            let newest = keys.iter().filter_map(|key| Self::parse(key)).max();
+            if newest.is_some() || after.take().is_none() {
+                return Ok(newest);
+            }
+        }
+    }
+
+    /// Formats a time as the ID of a run.
+    pub(super) fn format_time(us: u64) -> String {
+        let time = humantime::format_rfc3339_millis(super::system_time(us));
+        time.to_string().replace(['-', ':'], "")
+    }
+
     pub(super) async fn write(&self, store: &Store, manifest: &Manifest) -> Result<(), Error> {
-        let run = serde_json::value::to_raw_value(manifest).expect("a manifest serializes to JSON");
-        let envelope = Envelope {
-            format: FORMAT,
-            sha256: sha256(run.get().as_bytes()),
-            run,
-        };
-        let text = serde_json::to_vec(&envelope).expect("a manifest serializes to JSON");
-        store.put(&self.key(), text.into()).await
+        store.put(&self.key(), encode(manifest).into()).await
     }
 
     /// Reads and checks the manifest. The outer error is a failure of the store, or an unsupported format.
@@ -197,7 +224,18 @@ impl RunId {
     }
 }
 
-fn decode(key: &str, text: &[u8]) -> Result<Manifest, Damage> {
+/// Encodes a manifest or a checkpoint with its digest.
+pub(super) fn encode(run: &impl Serialize) -> Vec<u8> {
+    let run = serde_json::value::to_raw_value(run).expect("a run serializes to JSON");
+    let envelope = Envelope {
+        format: FORMAT,
+        sha256: sha256(run.get().as_bytes()),
+        run,
+    };
+    serde_json::to_vec(&envelope).expect("a run serializes to JSON")
+}
+
+pub(super) fn decode<T: DeserializeOwned>(key: &str, text: &[u8]) -> Result<T, Damage> {
     let envelope: Envelope = serde_json::from_slice(text).map_err(|e| Damage::encoding(key, e))?;
     if sha256(envelope.run.get().as_bytes()) != envelope.sha256 {
         return Err(Damage::Digest(key.to_owned()));

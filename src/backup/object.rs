@@ -15,7 +15,7 @@ use super::store::Store;
 /// The prefix of all data objects.
 const PREFIX: &str = "data";
 /// An object is closed when its uncompressed size reaches this value.
-const TARGET_BYTES: usize = 8 << 20;
+pub(super) const TARGET_BYTES: usize = 8 << 20;
 /// Limits the allocation that a manifest can cause.
 const RAW_BYTES_MAX: usize = 256 << 20;
 /// The fastest regular zstd level.
@@ -170,6 +170,16 @@ impl Inventory {
         let entries = store.list(PREFIX).await?.into_iter();
         let objects = entries.filter(|entry| is_object_key(unfinished_key(&entry.key).unwrap_or(&entry.key)));
         Ok(Inventory(objects.map(|entry| (entry.key, entry.bytes)).collect()))
+    }
+
+    /// Looks up only the given objects.
+    pub(super) async fn of<'a>(store: &Store, objects: impl Iterator<Item = &'a ObjectRef>) -> Result<Self, Error> {
+        let found = store
+            .find(PREFIX, objects.map(|object| object.key.as_str()).collect())
+            .await?;
+        Ok(Inventory(
+            found.into_iter().map(|entry| (entry.key, entry.bytes)).collect(),
+        ))
     }
 
     /// Checks that an object exists and has the right size.

@@ -207,7 +207,10 @@ impl Source {
     /// Selects from `ids`, which are the runs of one backup from oldest to newest.
     pub async fn select(store: &Store, ids: &[RunId], at_us: Option<u64>) -> Result<Self, Error> {
         let (mut earlier, mut later) = (None, None);
-        for id in ids.iter().rev() {
+        // An ID is the run's start time, unless the clock was set back. One more run is read for that case.
+        let time = RunId::format_time(at_us.unwrap_or(u64::MAX));
+        let relevant = ids.partition_point(|id| id.run <= time) + 2;
+        for id in ids.iter().take(relevant).rev() {
             let (id, manifest) = (id.clone(), id.read(store).await?);
             let Some(at_us) = at_us.filter(|at_us| manifest.finished_us > *at_us) else {
                 earlier = Some(Run { id, manifest });

@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use futures_util::{TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::Error;
+use super::checkpoint::{self, PartialRun};
 use super::directory::unfinished_key;
-use super::lease::{Lease, Purpose};
+use super::lease::{self, Lease, Purpose};
 use super::manifest::{self, RunId};
 use super::object::Inventory;
 use super::store::Store;
+use super::{CONCURRENCY, CONCURRENT_REQUESTS_MAX, Error};
 
-const CONCURRENT_DELETIONS_MAX: usize = 16;
+/// The objects of an interrupted run are kept for this long, so that the next run can continue it.
+const CHECKPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// A set of runs to delete, together with the objects that no remaining run needs.
 #[derive(Debug)]
@@ -63,7 +65,7 @@ impl Prune {
                         .await?
                         .map_err(|e| Error::PruneBlocked(id.clone(), e))?;
                     if now.saturating_sub(Duration::from_micros(manifest.finished_us)) <= keep {
-                        continue;
+                        break;
                     }
                 }
                 expired.push(id.clone());
@@ -91,21 +93,50 @@ impl Prune {
 /// Returns the objects that no run needs, apart from the runs in `expired`.
 async fn unused_objects(store: &Store, expired: &[RunId]) -> Result<Inventory, Error> {
     let mut unused = Inventory::list(store).await?;
+    let (expired, mut remaining) = (BTreeSet::from_iter(expired), BTreeSet::new());
     for entry in store.list(manifest::PREFIX).await? {
+        remaining.extend(RunId::parse(&entry.key).filter(|id| !expired.contains(id)));
         if unfinished_key(&entry.key).and_then(RunId::parse).is_some() {
             unused.0.insert(entry.key, entry.bytes);
         }
     }
-    for id in RunId::list(store).await?.iter().filter(|id| !expired.contains(id)) {
-        let manifest = id
-            .inspect(store)
-            .await?
-            .map_err(|e| Error::PruneBlocked(id.clone(), e))?;
+    let manifests = stream::iter(&remaining)
+        .map(|id| async move { id.inspect(store).await?.map_err(|e| Error::PruneBlocked(id.clone(), e)) });
+    let mut manifests = manifests.buffered(CONCURRENCY);
+    while let Some(manifest) = manifests.try_next().await? {
         for object in manifest.objects() {
             unused.0.remove(&object.key);
         }
     }
+    keep_resumable(store, &remaining, &mut unused).await?;
     Ok(unused)
+}
+
+/// Removes the objects of resumable runs from `unused`, and adds the obsolete checkpoints.
+async fn keep_resumable(store: &Store, runs: &BTreeSet<RunId>, unused: &mut Inventory) -> Result<(), Error> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    for entry in store.list(lease::PREFIX).await? {
+        let Some(name) = entry
+            .key
+            .strip_prefix(checkpoint::KEY_PREFIX)
+            .filter(|name| !name.contains('/'))
+        else {
+            continue;
+        };
+        let age = now.saturating_sub(Duration::from_millis(entry.modified_ms.try_into().unwrap_or(0)));
+        let text = store.get(&entry.key).await?.unwrap_or_default();
+        match PartialRun::decode(&text, runs.iter().rfind(|id| id.name == name)) {
+            Some(run) if age < CHECKPOINT_LIFETIME && unfinished_key(name).is_none() => {
+                for segment in run.shards.values().flat_map(|shard| &shard.segments) {
+                    unused.0.remove(&segment.object.key);
+                }
+            }
+            Some(_) | None => {
+                unused.0.insert(entry.key, entry.bytes);
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn delete_manifests(store: &Store, runs: &[RunId]) -> Result<(), Error> {
@@ -131,7 +162,7 @@ async fn delete(store: &Store, lease: &Lease<'_>, expired: &[RunId], is_named: b
         delete_manifests(store, expired).await?;
     }
     stream::iter(unused.0.keys().map(Ok::<_, Error>))
-        .try_for_each_concurrent(CONCURRENT_DELETIONS_MAX, |key| async move {
+        .try_for_each_concurrent(CONCURRENT_REQUESTS_MAX, |key| async move {
             lease.check()?;
             store.delete(key).await
         })

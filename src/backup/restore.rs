@@ -72,7 +72,6 @@ pub struct Restorer<'a> {
     options: RestoreOptions,
     client: &'a Client,
     store: &'a Store,
-    inventory: Inventory,
     progress: Progress,
     /// Limits the shards in progress across all streams.
     transfers: Semaphore,
@@ -83,7 +82,6 @@ impl<'a> Restorer<'a> {
         Ok(Restorer {
             client,
             store,
-            inventory: Inventory::list(store).await?,
             progress: Progress::new(store, "restored", options.rate),
             transfers: Semaphore::new(CONCURRENCY),
             options,
@@ -100,7 +98,8 @@ impl<'a> Restorer<'a> {
     }
 
     async fn stream(&self, plan: &StreamPlan) -> Result<RestoredStream, Error> {
-        plan.objects().try_for_each(|object| self.inventory.check(object))?;
+        let inventory = Inventory::of(self.store, plan.objects()).await?;
+        plan.objects().try_for_each(|object| inventory.check(object))?;
         let spec = self.options.target_spec(plan);
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
         let request = BeginRestoreRequest {

@@ -1,6 +1,7 @@
 //! Writes one run of a backup.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -11,6 +12,7 @@ use mainstem_client::proto::{DiscardPolicy, RetentionPolicy, Stream, StreamSpec,
 use prost::Message as _;
 
 use super::Error;
+use super::checkpoint::{Checkpoint, PartialRun};
 use super::export::Exporter;
 use super::lease::{Lease, Purpose};
 use super::manifest::{Manifest, RunId, ShardBackup, StreamBackup, backup_name};
@@ -18,7 +20,12 @@ use super::object::{Inventory, ObjectBuffer};
 use super::progress::Progress;
 use super::store::Store;
 use super::summary::RunSummary;
-use super::{CONCURRENCY, qualified, system_time};
+use super::{CONCURRENCY, qualified, retrying};
+
+/// Time for writing or deleting the checkpoint at the end of a run.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of times that a run copies a stream whose settings keep changing.
+const COPIES_MAX: u32 = 4;
 
 /// The settings of a backup run.
 #[derive(Debug)]
@@ -36,6 +43,8 @@ pub struct Backup {
     pub full: bool,
     /// Maximum number of bytes per second to read from the cluster.
     pub rate: Option<u64>,
+    /// The ID of a recent run, which saves listing the runs before it.
+    pub recent_run: Option<String>,
 }
 
 fn name_of(stream: &Stream) -> String {
@@ -63,12 +72,13 @@ impl Backup {
             users: false,
             full: false,
             rate: None,
+            recent_run: None,
         })
     }
 
     /// Writes a run. `client` must use the backup's namespace. Fails with [`Error::Stopped`] if `stop` completes.
     ///
-    /// A failed run does not affect earlier runs. To have the cluster monitor the backup, call
+    /// A failed run does not affect earlier runs, and the next run continues it. To have the cluster monitor the backup, call
     /// [`Client::record_backup`] afterwards.
     pub async fn run(
         &self,
@@ -77,31 +87,72 @@ impl Backup {
         stop: impl Future<Output = ()>,
     ) -> Result<RunSummary, Error> {
         let lease = Lease::new(store, Purpose::Run);
-        lease.hold(self.copy(client, store, &lease), stop).await
+        let checkpoint = Checkpoint::new(store, &self.name);
+        let result = lease
+            .hold(Box::pin(self.copy(client, store, &lease, &checkpoint)), stop)
+            .await;
+        // Neither step is essential: an obsolete checkpoint is ignored, and an older one is still valid.
+        if result.is_ok() {
+            let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, checkpoint.delete()).await;
+        } else {
+            let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, checkpoint.flush()).await;
+        }
+        result
     }
 
     /// Writes the objects of a run, and then its manifest.
-    async fn copy(&self, client: &Client, store: &Store, lease: &Lease<'_>) -> Result<RunSummary, Error> {
+    async fn copy(
+        &self,
+        client: &Client,
+        store: &Store,
+        lease: &Lease<'_>,
+        checkpoint: &Checkpoint<'_>,
+    ) -> Result<RunSummary, Error> {
         let info = client.server_info().await?;
         let streams = self.select_streams(client, store).await?;
-        let previous = self.previous_run(store).await?;
+        let newest = RunId::newest(store, &self.name, self.recent_run.as_deref()).await?;
+        let previous = previous_run(store, newest.as_ref()).await?;
+        let mut partial = match checkpoint.load(newest.as_ref()).await? {
+            // A full run reuses nothing, because it is the way to erase deleted messages from a backup.
+            Some(interrupted) if !self.full => interrupted,
+            Some(_) | None => PartialRun {
+                previous: newest.map(|id| id.run),
+                full: self.full,
+                shards: BTreeMap::new(),
+            },
+        };
+        let base = if partial.full { None } else { previous.as_ref() };
+        let shards = base
+            .into_iter()
+            .flat_map(|base| &base.streams)
+            .flat_map(|stream| &stream.shards);
+        let segments = shards.chain(partial.shards.values()).flat_map(|shard| &shard.segments);
+        let inventory = Inventory::of(store, segments.map(|segment| &segment.object)).await?;
+        partial
+            .shards
+            .retain(|_, shard| shard.segments.iter().all(|s| inventory.check(&s.object).is_ok()));
+        checkpoint.start(partial).await?;
         let mut access = None;
         if self.users {
             let mut buffer = ObjectBuffer::default();
             buffer.push(&client.export_access().await?);
             access = Some(buffer.write(store, "access/users").await?);
         }
-        let base = previous.as_ref().filter(|_| !self.full);
-        let streams = self.copy_streams(client, store, &streams, base).await?;
+        let progress = Progress::new(store, "read", self.rate);
+        let exporter = Exporter {
+            client,
+            store,
+            progress: &progress,
+            checkpoint,
+        };
+        let streams = self.copy_with_settings(&exporter, streams, base, &inventory).await?;
 
         // The ID must sort after the previous one, even if the clock was set back.
         let earliest_us = previous.map_or(0, |previous| previous.finished_us.saturating_add(1_000));
         let id_us = info.time_us.max(earliest_us);
         let id = RunId {
             name: self.name.clone(),
-            run: humantime::format_rfc3339_millis(system_time(id_us))
-                .to_string()
-                .replace(['-', ':'], ""),
+            run: RunId::format_time(id_us),
         };
         let manifest = Manifest {
             cluster: info.cluster,
@@ -116,11 +167,16 @@ impl Backup {
         Ok(RunSummary::new(&id, &manifest))
     }
 
-    async fn select_streams(&self, client: &Client, store: &Store) -> Result<Vec<Stream>, Error> {
-        let mut streams = client.list_streams("").await?;
-        for other in &self.other_namespaces {
-            streams.extend(other.list_streams("").await?);
+    async fn list_streams(&self, client: &Client, store: &Store) -> Result<Vec<Stream>, Error> {
+        let mut streams = Vec::new();
+        for client in std::iter::once(client).chain(&self.other_namespaces) {
+            streams.extend(retrying(store, async || client.list_streams("").await).await?);
         }
+        Ok(streams)
+    }
+
+    async fn select_streams(&self, client: &Client, store: &Store) -> Result<Vec<Stream>, Error> {
+        let mut streams = self.list_streams(client, store).await?;
         let matches = |pattern: &NamePattern, stream: &Stream| {
             let name = stream.spec.as_ref().map_or("", |spec| &spec.name);
             pattern.matches(name) || name.strip_prefix("KV_").is_some_and(|bucket| pattern.matches(bucket))
@@ -141,39 +197,41 @@ impl Backup {
         }
     }
 
-    async fn previous_run(&self, store: &Store) -> Result<Option<Manifest>, Error> {
-        let runs = RunId::list(store).await?;
-        let Some(id) = runs.iter().rfind(|id| id.name == self.name) else {
-            return Ok(None);
-        };
-        let manifest = id.inspect(store).await?;
-        if let Err(damage) = &manifest {
-            store.warn(format!(
-                "copying all messages, because the previous run is damaged: {damage}"
-            ));
+    /// Copies the streams, and repeats that for those whose settings have changed meanwhile. A restore with outdated limits
+    /// would delete messages.
+    async fn copy_with_settings(
+        &self,
+        exporter: &Exporter<'_>,
+        mut streams: Vec<Stream>,
+        previous: Option<&Manifest>,
+        inventory: &Inventory,
+    ) -> Result<Vec<StreamBackup>, Error> {
+        let mut backups = Vec::new();
+        for _ in 0..COPIES_MAX {
+            backups.extend(Self::copy_streams(exporter, &streams, previous, inventory).await?);
+            let copied: BTreeMap<_, _> = streams.into_iter().map(|s| (s.stream_id, s.spec)).collect();
+            streams = self.list_streams(exporter.client, exporter.store).await?;
+            streams.retain(|now| copied.get(&now.stream_id).is_some_and(|spec| *spec != now.spec));
+            if streams.is_empty() {
+                return Ok(backups);
+            }
+            backups.retain(|backup| streams.iter().all(|changed| changed.stream_id != backup.stream_id));
         }
-        Ok(manifest.ok())
+        Err(Error::SettingsChanged(
+            Vec::from_iter(streams.iter().map(name_of)).join(", "),
+        ))
     }
 
     async fn copy_streams(
-        &self,
-        client: &Client,
-        store: &Store,
+        exporter: &Exporter<'_>,
         streams: &[Stream],
         previous: Option<&Manifest>,
+        inventory: &Inventory,
     ) -> Result<Vec<StreamBackup>, Error> {
-        let inventory = Inventory::list(store).await?;
-        let progress = Progress::new(store, "read", self.rate);
-        let exporter = Exporter {
-            client,
-            store,
-            progress: &progress,
-            is_throttled: self.rate.is_some(),
-        };
+        let store = exporter.store;
         let shard_count = |stream: &Stream| stream.spec.as_ref().map_or(0, |spec| spec.shards);
         let jobs = streams.iter().enumerate();
         let jobs = jobs.flat_map(|(position, stream)| (0..shard_count(stream)).map(move |i| (position, stream, i)));
-        let (exporter, inventory) = (&exporter, &inventory);
         let mut copied: Vec<_> = stream::iter(jobs)
             .map(|(position, stream, index)| async move {
                 let base = previous.and_then(|previous| usable_base(store, previous, inventory, stream, index));
@@ -205,6 +263,17 @@ impl Backup {
         }
         Ok(backups)
     }
+}
+
+async fn previous_run(store: &Store, id: Option<&RunId>) -> Result<Option<Manifest>, Error> {
+    let Some(id) = id else { return Ok(None) };
+    let manifest = id.inspect(store).await?;
+    if let Err(damage) = &manifest {
+        store.warn(format!(
+            "copying all messages, because the previous run is damaged: {damage}"
+        ));
+    }
+    Ok(manifest.ok())
 }
 
 /// Returns the previous run's copy of a shard, unless one of its segments is missing or truncated.

@@ -1,22 +1,25 @@
 //! The directory or S3 prefix that holds backups.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _};
 
 use super::error::Cause;
 use super::s3::{self, Bucket, Objects};
-use super::{Error, Event, directory};
+use super::{CONCURRENT_REQUESTS_MAX, Error, Event, directory};
 
 /// A request that fails with a transient error is retried for this long.
 pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(450);
 pub(super) const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of entries in an S3 listing that cost about as much as looking up one object.
+const ENTRIES_PER_LOOKUP: usize = 32;
 
 /// Where backups are stored.
 #[derive(Debug, Clone)]
@@ -233,6 +236,65 @@ impl Store {
             std::fs::File::open(root.join(directory))?.sync_all()?;
         }
         Ok(())
+    }
+
+    /// Lists the keys below a prefix. The keys that sort before `after` may be left out.
+    pub(super) async fn keys(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>, Error> {
+        let after = after.map(Path::from);
+        let in_s3 = async |objects: &Objects, prefix: &Path| {
+            let listing = match &after {
+                Some(after) => objects.list_with_offset(Some(prefix), after),
+                None => objects.list(Some(prefix)),
+            };
+            listing
+                .map_ok(|object| object.location.to_string())
+                .try_collect::<Vec<_>>()
+                .await
+        };
+        self.request(
+            "list",
+            prefix,
+            |root, prefix| directory::keys(&root.join(prefix), prefix),
+            in_s3,
+        )
+        .await
+    }
+
+    /// Describes the objects that exist among `keys`, which are below `prefix`. The cost is bounded by the number of keys,
+    /// however many objects the store has.
+    pub(super) async fn find(&self, prefix: &str, mut keys: BTreeSet<&str>) -> Result<Vec<Entry>, Error> {
+        let mut found = Vec::new();
+        if keys.len() > ENTRIES_PER_LOOKUP {
+            let limit = keys.len() * ENTRIES_PER_LOOKUP;
+            let in_s3 = async |objects: &Objects, prefix: &Path| {
+                objects
+                    .list(Some(prefix))
+                    .take(limit)
+                    .map_ok(Entry::of)
+                    .try_collect::<Vec<_>>()
+                    .await
+            };
+            // In a directory, a listing is no cheaper than the lookups.
+            found = self.request("list", prefix, |_, _| Ok(Vec::new()), in_s3).await?;
+            found.retain(|entry| keys.remove(entry.key.as_str()));
+        }
+        let mut lookups = stream::iter(keys)
+            .map(|key| self.entry(key))
+            .buffer_unordered(CONCURRENT_REQUESTS_MAX);
+        while let Some(entry) = lookups.try_next().await? {
+            found.extend(entry);
+        }
+        Ok(found)
+    }
+
+    async fn entry(&self, key: &str) -> Result<Option<Entry>, Error> {
+        self.request(
+            "read",
+            key,
+            |root, key| Ok(directory::entries(&root, vec![key.to_owned()])?.pop()),
+            async |objects, path| s3::if_found(objects.head(path).await.map(Entry::of)),
+        )
+        .await
     }
 
     /// Lists all objects below a prefix, including the temporary files of a directory.

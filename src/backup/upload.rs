@@ -66,13 +66,15 @@ impl<'a> ShardUpload<'a> {
     }
 
     async fn send(&mut self, pipeline: &mut Pipeline<'a>, mut pieces: Vec<BackupPiece>) -> Result<(), Error> {
-        pieces.retain(|piece| piece.range.is_none_or(|range| range.end > self.tail));
+        // The segments of two runs can overlap.
+        let sent = self.tail.max(pipeline.end.unwrap_or(0));
+        pieces.retain(|piece| piece.range.is_none_or(|range| range.end > sent));
         let until_us = self.until_us.unwrap_or(u64::MAX);
         let is_too_late = |piece: &BackupPiece| piece.range.is_some_and(|range| range.first_time_us > until_us);
         let cut = pieces.iter().position(is_too_late);
         let mut rest = &pieces[..cut.unwrap_or(pieces.len())];
         for range in rest.iter().filter_map(|piece| piece.range) {
-            if range.first >= self.later_from {
+            if range.end > self.later_from {
                 self.deleted += range.end.saturating_sub(range.first).saturating_sub(range.messages);
             }
         }

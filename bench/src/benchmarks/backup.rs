@@ -99,6 +99,77 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
+/// Backs up the same batches in `runs` runs. Returns the mean time of a further run and of a restore, in milliseconds.
+async fn times_after(lab: &Lab, runs: u64) -> Result<(f64, f64)> {
+    const BATCHES: u64 = 1_000;
+    const BATCH_MESSAGES: u64 = 16;
+    // Enough runs to include merges of segments.
+    const TIMED_RUNS: u64 = 20;
+    const TIMED_RESTORES: u64 = 3;
+
+    let (server, folder) = (Server::with_stream(lab, 1).await?, lab.dir()?);
+    for batch in 1..=BATCHES {
+        fill(&server, BATCH_MESSAGES, batch).await?;
+        if batch.is_multiple_of(BATCHES / runs) {
+            back_up(lab, &server, folder.path(), &[]).await?;
+        }
+    }
+    settle(lab.scratch()).await?;
+    let (mut run, mut restore) = (Duration::ZERO, Duration::ZERO);
+    for copy in 0..TIMED_RESTORES {
+        let (begin, from, name) = (Instant::now(), folder.path().to_string_lossy(), format!("copy{copy}"));
+        server
+            .command(lab, &["backup", "restore", STREAM, "--from", &from, "--as", &name])
+            .await?;
+        restore += begin.elapsed();
+        let restored = server.stored(&name).await?.messages;
+        ensure!(
+            restored == BATCHES * BATCH_MESSAGES,
+            "{restored} messages were restored"
+        );
+    }
+    settle(lab.scratch()).await?;
+    for batch in 1..=TIMED_RUNS {
+        fill(&server, BATCH_MESSAGES, BATCHES + batch).await?;
+        let begin = Instant::now();
+        back_up(lab, &server, folder.path(), &[]).await?;
+        run += begin.elapsed();
+    }
+    let mean_ms = |total: Duration, count: u64| total.as_secs_f64() * 1e3 / count as f64;
+    Ok((mean_ms(run, TIMED_RUNS), mean_ms(restore, TIMED_RESTORES)))
+}
+
+/// Compares a run and a restore after 1,000 runs with those after 10 runs.
+pub async fn many_runs(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let runs = if lab.quick { 100 } else { 1_000 };
+    let (mut few, mut many) = (
+        (Vec::<f64>::new(), Vec::<f64>::new()),
+        (Vec::<f64>::new(), Vec::<f64>::new()),
+    );
+    for _ in 0..lab.rounds.min(3) {
+        few.extend([times_after(lab, 10).await?]);
+        many.extend([times_after(lab, runs).await?]);
+    }
+    let mut rows = Rows::new(name, lab.run, lab.conditions());
+    rows.condition("runs", runs);
+    rows.condition("target", "a folder on the node's disk");
+    for (row, many, few) in [("run", &many.0, &few.0), ("restore", &many.1, &few.1)] {
+        let against = Baseline {
+            name: "after 10 runs",
+            rounds: few,
+        };
+        rows.push(
+            &format!("{name}/{row}"),
+            "ms",
+            many,
+            Some(against),
+            Some(Goal::RatioAtMost(2.0)),
+            None,
+        );
+    }
+    Ok(rows.done())
+}
+
 /// Publishes 10,000 messages a second while `work` runs. Returns the p99 time from a message's planned publish time to
 /// its ack, in milliseconds.
 async fn latency_during(server: &Server, work: impl Future<Output = Result<()>>) -> Result<f64> {

@@ -192,6 +192,12 @@ pub const ALL: &[Benchmark] = &[
         measure: |lab, name| Box::pin(backup::throughput(lab, name)),
     },
     Benchmark {
+        name: "backup-runs",
+        about: "a run and a restore after 1,000 runs. Target: at most 2 x the time after 10 runs, for the same data",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(backup::many_runs(lab, name)),
+    },
+    Benchmark {
         name: "backup-latency",
         about: "publish latency during a backup at 20 MiB/s. Target: p99 at most 2 x that without a backup",
         timeout: TIMEOUT,

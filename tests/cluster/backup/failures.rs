@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
 use super::{Shell, start_node};
-use crate::harness::{node, until};
+use crate::harness::{Node, Options, node, until};
 
 const RUN: &str = "backup run nightly --to vault";
 const VERIFY: &str = "backup verify --from vault";
@@ -168,4 +168,49 @@ async fn prune_deletes_temporary_files_and_spares_nested_backups() {
     assert_eq!(shell.files(""), before);
     assert_eq!(shell.json("backup ls --from vault").as_array().unwrap().len(), 1);
     assert!(own.iter().all(|file| file.metadata().unwrap().mode() & 0o777 == 0o600));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn run_continues_after_a_lost_snapshot_and_after_it_was_killed() {
+    let mut node = Node::new("single", Options::plain());
+    let address = node.reserve_address();
+    node.set_client_listen(&address);
+    node.restart().await;
+    super::wait_for_backup_support(&node).await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders");
+    shell.ok(RUN);
+    shell.publish("orders", 14_000);
+    let run = shell.spawn("run.log", &format!("{RUN} --rate 2MiB"));
+    let checkpoint = shell.home.path().join("vault/leases/checkpoint-nightly");
+    until("the run has stored a segment", async || checkpoint.exists()).await;
+    drop(run);
+    for lease in shell.files("leases").iter().filter(|file| **file != checkpoint) {
+        fs::remove_file(lease).unwrap();
+    }
+    shell.ok("backup prune --from vault --keep-last 1");
+
+    let mut run = shell.spawn("run.log", &format!("{RUN} --rate 700KiB"));
+    let log = shell.home.path().join("run.log");
+    until("the run reports progress", async || {
+        fs::read_to_string(&log).unwrap().contains("read ")
+    })
+    .await;
+    node::signal(run.0.id(), libc::SIGSTOP);
+    node.kill9().await;
+    node.restart().await;
+    shell.ok("stream purge orders --keep 13000 --yes");
+    shell.ok("stream edit orders --description changed");
+    node::signal(run.0.id(), libc::SIGCONT);
+    run.succeeds().await;
+
+    let last = &shell.json("backup ls --from vault")[1];
+    assert!(
+        last["new_bytes"].as_u64().unwrap() * 2 < last["bytes"].as_u64().unwrap(),
+        "{last}"
+    );
+    assert!(shell.files("leases").is_empty());
+    shell.ok(RESTORE);
+    assert!(shell.ok("sub copy --raw") == shell.ok("sub orders --raw"));
+    assert!(shell.ok("stream info copy").contains("changed"));
 }

@@ -2,6 +2,7 @@
 
 mod failures;
 mod golden;
+mod many_runs;
 mod point_in_time;
 mod reporting;
 mod round_trip;

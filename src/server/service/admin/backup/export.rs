@@ -33,10 +33,7 @@ use crate::{Permission, RequestContext, ServiceError, Subjects};
 const PIECE_BYTES_MIN: usize = 64 << 10;
 
 fn interrupted(why: &str) -> ServiceError {
-    ServiceError::new(
-        reason::BAD_CURSOR,
-        format!("the export cannot continue: {why}; run the backup again"),
-    )
+    ServiceError::new(reason::BAD_CURSOR, format!("the export cannot continue: {why}"))
 }
 
 fn end_of(batch: &pb::MirroredBatch) -> u64 {

@@ -132,6 +132,8 @@ pub(super) struct Planner<'a> {
     until_us: u64,
     /// The shard's tail after the steps so far.
     tail: u64,
+    /// The size of the batches in the last entry that has any.
+    entry_bytes: usize,
     pub steps: Vec<Step>,
     /// A batch was left out because it was appended after `until_us`.
     pub reached_until: bool,
@@ -144,6 +146,7 @@ impl<'a> Planner<'a> {
             shard,
             until_us: until_us.unwrap_or(u64::MAX),
             tail,
+            entry_bytes: 0,
             steps: Vec::new(),
             reached_until: false,
         }
@@ -196,7 +199,7 @@ impl<'a> Planner<'a> {
                 batch.deleted = (0..below).chain(others).collect();
             }
             if !batches.is_empty() && bytes + body_bytes > ENTRY_BYTES {
-                self.add_batches(std::mem::take(&mut batches), std::mem::take(&mut floor))?;
+                self.add_batches(std::mem::take(&mut batches), std::mem::take(&mut floor), bytes)?;
                 bytes = 0;
             }
             // The timers are indexed even if the stream disables them, so that they work once they are enabled.
@@ -205,11 +208,11 @@ impl<'a> Planner<'a> {
             bytes += body_bytes;
             batches.push(batch);
         }
-        self.add_batches(batches, floor)
+        self.add_batches(batches, floor, bytes)
     }
 
     /// Adds the entry for valid batches. The shard rejects the entry if it would leave a gap above `floor`.
-    fn add_batches(&mut self, batches: Vec<pb::MirroredBatch>, floor: u64) -> Result<(), PieceError> {
+    fn add_batches(&mut self, batches: Vec<pb::MirroredBatch>, floor: u64, bytes: usize) -> Result<(), PieceError> {
         let end_of = |batch: &pb::MirroredBatch| batch.base + stored_count(batch);
         if let Some(pair) = batches.windows(2).find(|pair| end_of(&pair[0]) != pair[1].base) {
             return Err(PieceError::Metadata(pair[1].base));
@@ -222,6 +225,19 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         self.tail = self.tail.max(end);
+        // Frequent runs produce many small pieces, which share an entry.
+        let bytes = bytes.max(batches.iter().map(Message::encoded_len).sum());
+        if let Some(Step::Entry(entry)) = self.steps.last_mut()
+            && entry.batches.last().map(end_of) == Some(batches[0].base)
+            && floor == 0
+            && self.entry_bytes + bytes <= ENTRY_BYTES
+        {
+            self.entry_bytes += bytes;
+            entry.clock_us = clock_us;
+            entry.batches.extend(batches);
+            return Ok(());
+        }
+        self.entry_bytes = bytes;
         self.push(pb::Mirror {
             clock_us,
             floor: floor.min(end),
