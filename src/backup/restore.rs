@@ -47,6 +47,26 @@ impl RestoreOptions {
     }
 }
 
+/// Returns whether the stream's settings are known to neither delete nor add messages soon after `now_us`.
+fn has_harmless_settings(plan: &StreamPlan, now_us: u64) -> bool {
+    /// The oldest message must have this long to live, or half of the maximum age if that is shorter.
+    const MARGIN_US: u64 = 3_600_000_000;
+
+    let spec = &plan.spec;
+    let segments = plan.shards.iter().flat_map(|shard| &shard.segments);
+    let keeps_messages = segments
+        .filter_map(|segment| segment.first_time_us)
+        .min()
+        .is_none_or(|oldest_us| {
+            let age_us = now_us.saturating_sub(oldest_us);
+            let max_age_us = spec.limits.and_then(|limits| limits.max_age_us);
+            !spec.allow_ttl
+                && !spec.allow_schedules
+                && max_age_us.is_none_or(|max| age_us < max - MARGIN_US.min(max / 2))
+        });
+    keeps_messages && spec.sources.is_empty()
+}
+
 /// The result of restoring one stream.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
@@ -73,6 +93,8 @@ pub struct Restorer<'a> {
     client: &'a Client,
     store: &'a Store,
     progress: Progress,
+    /// The cluster's time when the restore started.
+    started_us: u64,
     /// Limits the shards in progress across all streams.
     transfers: Semaphore,
 }
@@ -83,6 +105,7 @@ impl<'a> Restorer<'a> {
             client,
             store,
             progress: Progress::new(store, "restored", options.rate),
+            started_us: client.server_info().await?.time_us,
             transfers: Semaphore::new(CONCURRENCY),
             options,
         })
@@ -105,7 +128,7 @@ impl<'a> Restorer<'a> {
         let request = BeginRestoreRequest {
             spec: Some(spec),
             restore_key: plan.restore_key.clone(),
-            keep_settings: self.options.keep_settings,
+            keep_settings: self.options.keep_settings || has_harmless_settings(plan, self.started_us),
         };
         let begun = self.client.begin_restore(request).await?;
         let mut stream = begun.stream.unwrap_or_default();

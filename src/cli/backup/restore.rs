@@ -44,7 +44,7 @@ pub(super) struct RestoreArgs {
     /// Drop the placement constraints, for a cluster with other zones or tags
     #[arg(long)]
     no_placement: bool,
-    /// Keep the maximum age, TTLs, schedules and sources. By default they are disabled, because they would delete or add
+    /// Keep the maximum age, TTLs, schedules and sources. By default they are disabled if they could delete or add
     /// messages as soon as the restore finishes. A bucket always keeps its maximum age and TTLs
     #[arg(long)]
     keep_settings: bool,
@@ -240,7 +240,8 @@ fn describe(plan: &StreamPlan, restored: &RestoredStream, warnings: &[String]) {
     });
     if !restored.disabled_settings.is_empty() {
         output::warning(format_args!(
-            "{name}: settings that would delete or add messages at once are disabled; to enable them, run `mainstem \
+            "{name}: settings that could delete or add messages at once are disabled. Applications that declare the \
+             stream with them fail with STREAM_DIFFERS until you run `mainstem \
              stream edit {} {} --namespace {}`",
             restored.stream,
             Vec::from_iter(flags).join(" "),

@@ -13,7 +13,7 @@ async fn incremental_backup_restores_streams_buckets_and_consumers_in_another_cl
     let mut shell = Shell::new(&origin);
     shell.ok("stream create orders --shards 2 --max-age 30days");
     shell.ok("stream create idle");
-    shell.ok("stream create logs --namespace team --max-age 7days");
+    shell.ok("stream create logs --namespace team --max-age 7days --allow-ttl");
     shell.ok("pub logs entry --namespace team");
     shell.publish("orders --subject orders.{n}", 1_000);
     shell.ok("consumer create orders billing");
@@ -44,9 +44,14 @@ async fn incremental_backup_restores_streams_buckets_and_consumers_in_another_cl
     shell.servers = target.client_addr();
     shell.ok("backup verify --from vault --all");
     let (_, notes) = shell.exits(0, "backup restore --all-namespaces --from vault");
-    assert!(notes.contains("stream edit orders --max-age 30days"), "{notes}");
+    // Nothing is about to expire, so an application can declare the stream again.
+    shell.ok("stream create orders --shards 2 --max-age 30days");
     assert!(
-        notes.contains("stream edit logs --max-age 7days --namespace team"),
+        !notes.contains("stream edit orders") && notes.contains("STREAM_DIFFERS"),
+        "{notes}"
+    );
+    assert!(
+        notes.contains("stream edit logs --max-age 7days --allow-ttl --namespace team"),
         "{notes}"
     );
     assert!(shell.messages("orders") == orders);

@@ -144,11 +144,10 @@ impl BackupHandler {
         // Clients receive the default limit as an explicit value, which an older cluster could not mirror.
         let default_ids_max = spec::ids_max(&v1::StreamSpec::default());
         wanted.duplicate_ids_max.take_if(|max| *max == default_ids_max);
-        let disabled_settings = if request.keep_settings {
-            Vec::new()
-        } else {
-            disable_settings(&mut wanted)
-        };
+        let mut disabled_settings = disable_settings(&mut wanted.clone());
+        if !request.keep_settings {
+            disable_settings(&mut wanted);
+        }
         let wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
         self.streams.require_create(context, &wanted)?;
         self.require_version().await?;
@@ -175,6 +174,9 @@ impl BackupHandler {
         };
         let stream = self.settled(&stream).await?;
         let positions = self.positions(&stream).await?;
+        // A resumed restore has the settings of its first attempt.
+        let enabled = disable_settings(&mut stream.spec.clone());
+        disabled_settings.retain(|path| !enabled.contains(path));
         Ok(v1::BeginRestoreResponse {
             stream: self.streams.describe_all(&[&stream]).await.pop(),
             tails: positions.iter().map(|at| at.tail.get()).collect(),
