@@ -44,6 +44,8 @@ pub enum Error {
     InconsistentListing(Location),
     #[error("the lease in {0} could not be renewed in time")]
     LeaseLost(Location),
+    #[error("another backup run holds {0}")]
+    Busy(String),
     #[error("the operation was stopped")]
     Stopped,
     #[error("{key} has backup format {format}, and this release supports format {FORMAT}")]

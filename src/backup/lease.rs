@@ -48,6 +48,8 @@ pub(super) struct Lease<'a> {
     store: &'a Store,
     purpose: Purpose,
     key: String,
+    /// Whether to wait for a conflicting lease, instead of failing with [`Error::Busy`].
+    pub(super) waits: bool,
     /// Start of the last successful write. This is wall-clock time, which also advances while the host is suspended.
     renewed: Mutex<SystemTime>,
     /// Held during each write of the lease.
@@ -60,6 +62,7 @@ impl<'a> Lease<'a> {
             store,
             purpose,
             key: format!("{PREFIX}/{}-{:016x}", purpose.name(), rand::random::<u64>()),
+            waits: true,
             renewed: Mutex::new(SystemTime::UNIX_EPOCH),
             writing: tokio::sync::Mutex::new(()),
         }
@@ -132,6 +135,9 @@ impl<'a> Lease<'a> {
                 }
                 return Ok(());
             };
+            if !self.waits {
+                return Err(Error::Busy(other));
+            }
             if self.purpose == Purpose::Prune {
                 self.store.delete(&self.key).await?;
             }

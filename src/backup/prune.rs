@@ -21,6 +21,8 @@ const CHECKPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 #[non_exhaustive]
 pub struct Prune {
     pub runs: Vec<RunId>,
+    /// Whether to wait for running backups, which is the default, instead of failing with [`Error::Busy`].
+    pub waits: bool,
     is_named: bool,
 }
 
@@ -44,7 +46,11 @@ impl Pruned {
 impl Prune {
     /// Selects exactly these runs. They are deleted even if another run is damaged.
     pub fn named(runs: Vec<RunId>) -> Self {
-        Prune { runs, is_named: true }
+        Prune {
+            runs,
+            waits: true,
+            is_named: true,
+        }
     }
 
     /// Selects the runs that are older than `keep`, except for the `keep_last` newest ones of each backup. `selected` must
@@ -73,6 +79,7 @@ impl Prune {
         }
         Ok(Prune {
             runs: expired,
+            waits: true,
             is_named: false,
         })
     }
@@ -84,7 +91,8 @@ impl Prune {
 
     /// Waits for running backups, and deletes the runs and objects. Fails with [`Error::Stopped`] if `stop` completes.
     pub async fn run(&self, store: &Store, stop: impl Future<Output = ()>) -> Result<Pruned, Error> {
-        let lease = Lease::new(store, Purpose::Prune);
+        let mut lease = Lease::new(store, Purpose::Prune);
+        lease.waits = self.waits;
         let work = delete(store, &lease, &self.runs, self.is_named);
         lease.hold(work, stop).await.map(Pruned::new)
     }

@@ -115,9 +115,10 @@ fn print_event(event: Event) {
 
 /// Runs an operation that holds a lease. A signal stops it, but lets it release the lease first.
 async fn until_signal<T>(
+    signals: &mut Signals,
     operation: impl AsyncFnOnce(LocalBoxFuture<'_, ()>) -> Result<T, Error>,
 ) -> Result<T, Failure> {
-    let (mut signals, mut received) = (Signals::watch()?, None);
+    let mut received = None;
     let result = operation(Box::pin(async { received = Some(signals.next().await) })).await;
     result.map_err(|error| match received {
         Some(StopSignal::Interrupt) => Failure::new(Exit::Interrupted, "interrupted"),

@@ -11,6 +11,7 @@ use super::until_signal;
 use crate::confirm::confirm;
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
+use crate::signals::Signals;
 use crate::units::{self, show_quantity, show_size};
 
 #[derive(Debug, Args)]
@@ -60,7 +61,7 @@ impl PruneArgs {
                     &format!("Permanently delete {count} from {}?", store.location),
                 )?;
             }
-            until_signal(async |stop| prune.run(&store, stop).await).await?
+            until_signal(&mut Signals::watch()?, async |stop| prune.run(&store, stop).await).await?
         };
         let report = Report {
             dry_run: self.dry_run,

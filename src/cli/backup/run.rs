@@ -1,18 +1,23 @@
 //! `mainstem backup run`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use mainstem_backup::{Backup, Location, Store, backup_name, location, other_namespaces};
+use mainstem_backup::{Backup, Error, Location, Prune, RunId, Store, backup_name, location, other_namespaces};
 
 use super::list::stream_table;
 use super::{print_event, rate, until_signal};
+use crate::client::Client;
 use crate::client::model::access::NamePattern;
 use crate::client::proto::BackupRecord;
 use crate::connect::{Connect, Globals};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
+use crate::signals::Signals;
 use crate::units::{self, show_quantity, show_size};
+
+/// A prune reads every manifest. Pruning only this often per `--keep` period keeps its cost per run constant.
+const PRUNES_PER_KEEP: u32 = 10;
 
 #[derive(Debug, Args)]
 pub(super) struct RunArgs {
@@ -37,10 +42,13 @@ pub(super) struct RunArgs {
     /// Read at most this many bytes per second from the cluster, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
-    /// Expected time between runs, after which the cluster reports the backup as overdue; 0 disables the report. This
-    /// does not schedule runs [default: as in the previous run]
+    /// Expected time between runs, after which the cluster reports the backup as overdue; 0 disables the report. With
+    /// --keep, the command keeps running and starts a run at this interval [default: as in the previous run]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     every: Option<Duration>,
+    /// After a successful run, delete the runs of this backup that are older than this, such as 7days
+    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+    keep: Option<Duration>,
     #[command(flatten)]
     format: FormatArg,
 }
@@ -48,13 +56,92 @@ pub(super) struct RunArgs {
 impl RunArgs {
     pub(super) async fn run(self, connect: &Connect, globals: &Globals) -> Result<(), Failure> {
         let client = connect.client(globals)?;
+        let mut signals = Signals::watch()?;
+        let (Some(every), Some(keep)) = (self.every.filter(|every| !every.is_zero()), self.keep) else {
+            let store = self.run_once(&client, connect, globals, &mut signals).await?;
+            if let Some(keep) = self.keep {
+                self.prune(&store, keep, &mut signals).await?;
+            }
+            return Ok(());
+        };
+        let (mut has_succeeded, mut pruned) = (false, None::<Instant>);
+        loop {
+            let started = Instant::now();
+            let round = async {
+                let store = self.run_once(&client, connect, globals, &mut signals).await?;
+                has_succeeded = true;
+                let is_due = pruned.is_none_or(|at| at.elapsed() >= keep / PRUNES_PER_KEEP);
+                if is_due && self.prune(&store, keep, &mut signals).await? {
+                    pruned = Some(started);
+                }
+                Ok::<_, Failure>(())
+            };
+            match Box::pin(round).await {
+                Ok(()) => {}
+                Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::Terminated) => return Ok(()),
+                // The cause is probably a wrong flag, credential or location.
+                Err(failure) if !has_succeeded && failure.exit != Exit::Unavailable => return Err(failure),
+                Err(failure) => {
+                    failure.report();
+                }
+            }
+            tokio::select! {
+                biased;
+                _ = signals.next() => return Ok(()),
+                () = tokio::time::sleep(every.saturating_sub(started.elapsed())) => {}
+            }
+        }
+    }
+
+    /// Deletes this backup's expired runs. Returns `false` if another run is in progress, because waiting for that run would
+    /// delay the next one of this backup.
+    async fn prune(&self, store: &Store, keep: Duration, signals: &mut Signals) -> Result<bool, Failure> {
+        let pruned = until_signal(signals, async |mut stop| {
+            let select = async {
+                let mut runs = RunId::list(store).await?;
+                runs.retain(|id| id.name == self.name);
+                Prune::expired(store, &runs, Some(keep), 1).await
+            };
+            let mut prune = tokio::select! {
+                prune = select => prune?,
+                () = &mut stop => return Err(Error::Stopped),
+            };
+            if prune.runs.is_empty() {
+                return Ok(true);
+            }
+            prune.waits = false;
+            let runs = show_quantity(prune.runs.len() as u64, "expired run");
+            match prune.run(store, stop).await {
+                Ok(pruned) => output::status(format_args!("deleted {runs}, {}", show_size(pruned.bytes))),
+                Err(busy @ Error::Busy(_)) => {
+                    output::warning(format_args!("keeping {runs} for now, because {busy}"));
+                    return Ok(false);
+                }
+                Err(error) => return Err(error),
+            }
+            Ok(true)
+        });
+        pruned
+            .await
+            .map_err(|failure| failure.context("the run is complete, but pruning failed"))
+    }
+
+    /// Writes, records and prints one run.
+    async fn run_once(
+        &self,
+        client: &Client,
+        connect: &Connect,
+        globals: &Globals,
+        signals: &mut Signals,
+    ) -> Result<Store, Failure> {
         // This call also detects a cluster that does not support backups before anything is written.
         let recorded = match client.backups().await {
             Ok(response) => response.backups,
             Err(e) if e.is_access_denied() && self.every.is_some() => Vec::new(),
             Err(e) => return Err(e.into()),
         };
-        let recorded_us = recorded.iter().find(|r| r.name == self.name).map(|r| r.interval_us);
+        let recorded = recorded.into_iter().find(|r| r.name == self.name);
+        let recorded_us = recorded.as_ref().map(|r| r.interval_us);
         let every_us = self
             .every
             .map(|every| u64::try_from(every.as_micros()).unwrap_or(u64::MAX));
@@ -62,12 +149,12 @@ impl RunArgs {
         let current = connect.namespace(globals)?;
         let mut backup = Backup::new(&self.name, &current)?;
         if self.all_namespaces {
-            for namespace in other_namespaces(&client, &current).await? {
+            for namespace in other_namespaces(client, &current).await? {
                 backup.other_namespaces.push(connect.client_in(globals, &namespace)?);
             }
         } else if self.stream.is_empty()
             && !connect.has_namespace_flag()
-            && let Ok(others) = other_namespaces(&client, &current).await
+            && let Ok(others) = other_namespaces(client, &current).await
             && !others.is_empty()
         {
             output::warning(format_args!(
@@ -75,15 +162,17 @@ impl RunArgs {
                 Vec::from_iter(others).join(", ")
             ));
         }
-        backup.patterns = self.stream;
+        backup.patterns.clone_from(&self.stream);
+        backup.recent_run = recorded.map(|r| r.run);
         backup.users = self.users;
         backup.full = self.full;
         backup.rate = self.rate;
 
         let store = Store::create(&self.to)?.on_event(print_event);
-        let copied = until_signal(async |stop| backup.run(&client, &store, stop).await).await;
+        let copied = until_signal(signals, async |stop| backup.run(client, &store, stop).await).await;
         let summary = copied.map_err(|mut failure| {
-            failure.outcome = "this run is incomplete; earlier runs are not affected".into();
+            failure.outcome =
+                "this run is incomplete, and the next run continues it; earlier runs are not affected".into();
             failure
         })?;
 
@@ -103,7 +192,7 @@ impl RunArgs {
             failure
         })?;
         if self.format.format == Format::Json {
-            return output::json(&summary);
+            return output::json(&summary).map(|()| store);
         }
         if !summary.streams.is_empty() {
             output::line(stream_table(&summary))?;
@@ -114,6 +203,7 @@ impl RunArgs {
             if summary.users { " and the users" } else { "" },
             show_size(summary.bytes),
             show_size(summary.new_bytes),
-        ))
+        ))?;
+        Ok(store)
     }
 }

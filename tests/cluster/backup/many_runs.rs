@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use super::{Shell, start_node};
+use crate::harness::{node, until};
 
 const RUN: &str = "backup run often --to vault";
 
@@ -37,4 +38,37 @@ async fn small_segments_are_merged_and_overwritten_values_are_dropped() {
         shell.ok(&format!("backup restore {stream} --from vault --as {stream}-copy"));
         assert!(shell.messages(&format!("{stream}-copy")) == shell.messages(stream));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduled_runs_continue_after_a_failure_and_prune_only_their_own_backup() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    let line = format!("{RUN} --every 300ms --keep 1s");
+    shell.fails(3, &line, "no streams");
+    shell.ok("stream create orders");
+    for _ in 0..2 {
+        shell.ok("backup run other --to vault");
+    }
+    let mut schedule = shell.spawn("log", &line);
+    let count = |text: &str| {
+        std::fs::read_to_string(shell.home.path().join("log"))
+            .unwrap()
+            .matches(text)
+            .count()
+    };
+    until("a run expires", async || count("deleted") > 0).await;
+    shell.ok("stream rm orders --now --yes");
+    until("a run fails", async || count("no streams") > 0).await;
+    shell.ok("stream create later");
+    shell.ok("pub later x");
+    let prunes = count("deleted");
+    until("the runs continue", async || count("deleted") >= prunes + 2).await;
+    node::signal(schedule.0.id(), libc::SIGTERM);
+    schedule.succeeds().await;
+
+    assert_eq!(shell.files("runs/other").len(), 2);
+    shell.ok("backup verify --from vault --all");
+    shell.ok("backup restore later --from vault --name often --as copy");
+    assert_eq!(shell.ok("sub copy --raw"), "x\n");
 }
