@@ -110,8 +110,27 @@ groups:
           description: Alarm {{ $labels.alarm }} is on. /v1/status gives the details.
           runbook_url: docs/operate/alerts.md#mainstemdatadamaged
 
+      - alert: MainstemMessagesDamaged
+        expr: mainstem_storage_damaged_batches > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.instance }} has damaged messages that it cannot repair
+          description: '`mainstem cluster verify --status` lists the sequences.'
+          runbook_url: docs/operate/alerts.md#mainstemmessagesdamaged
+
+      - alert: MainstemMessagesRepaired
+        expr: increase(mainstem_storage_repaired_batches_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} has repaired damaged messages
+          description: No message was lost, but the disk may be failing.
+          runbook_url: docs/operate/alerts.md#mainstemmessagesrepaired
+
       - alert: MainstemAlarm
-        expr: mainstem_node_alarm_state{alarm!~"clock_jump|clock_off|damaged|disk_low|poisoned|replicas_differ"} > 0
+        expr: mainstem_node_alarm_state{alarm!~"clock_jump|clock_off|damaged.*|disk_low|poisoned|replicas_differ"} > 0
         for: 1m
         labels:
           severity: warning

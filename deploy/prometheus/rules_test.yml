@@ -202,6 +202,42 @@ tests:
           - labels: '{cluster="a",instance="n1",alarm="damaged",severity="critical"}'
             value: 1
 
+  - name: MainstemMessagesDamaged
+    interval: 1m
+    input_series:
+      - series: mainstem_storage_damaged_batches{cluster="a",instance="n1"}
+        values: 0 0 1 1 1
+      - series: mainstem_storage_damaged_batches{cluster="a",instance="n2"}
+        values: 0x4
+    alert_rule_test:
+      - alertname: MainstemMessagesDamaged
+        eval_time: 1m
+        exp_alerts: []
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate) (ALERTS{alertname="MainstemMessagesDamaged",alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - labels: '{cluster="a",instance="n1",severity="critical"}'
+            value: 1
+
+  - name: MainstemMessagesRepaired
+    interval: 1m
+    input_series:
+      - series: mainstem_storage_repaired_batches_total{cluster="a",instance="n1"}
+        values: 0 0 1 1 1
+      - series: mainstem_storage_repaired_batches_total{cluster="a",instance="n2"}
+        values: 0x4
+    alert_rule_test:
+      - alertname: MainstemMessagesRepaired
+        eval_time: 1m
+        exp_alerts: []
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate) (ALERTS{alertname="MainstemMessagesRepaired",alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - labels: '{cluster="a",instance="n1",severity="warning"}'
+            value: 1
+
   - name: MainstemAlarm
     interval: 1m
     input_series:

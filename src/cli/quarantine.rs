@@ -54,7 +54,7 @@ enum QuarantineCommand {
 }
 
 /// Parses a shard ID. Alarms and logs write it with the prefix `s`.
-fn shard_id(text: &str) -> Result<u64, String> {
+pub(super) fn shard_id(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix('s').unwrap_or(text);
     digits
         .parse()

@@ -39,6 +39,7 @@ mod error;
 mod error_details;
 mod get;
 mod idempotency;
+mod integrity;
 mod kv;
 mod links;
 mod lock;

@@ -69,7 +69,7 @@ async fn execute(group: &Group, groups: &Groups, request: Request) -> Response {
             Err(e) => {
                 let leader = match &e {
                     ProposeError::NotLeader { leader, .. } => *leader,
-                    ProposeError::Stopped { .. } | ProposeError::Unknown { .. } => None,
+                    ProposeError::Stopped { .. } | ProposeError::Unknown { .. } | ProposeError::Damaged(_) => None,
                 };
                 Response::Failed(e.retry_class(), leader, e.to_string())
             }

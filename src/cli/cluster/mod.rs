@@ -9,6 +9,7 @@ mod report;
 mod settings;
 mod show;
 mod upgrade;
+mod verify;
 
 use clap::{Args, Subcommand};
 
@@ -59,6 +60,8 @@ enum ClusterCommand {
     /// Change cluster-wide settings
     Set(settings::SetArgs),
     Upgrade(upgrade::UpgradeArgs),
+    Verify(verify::VerifyArgs),
+    AcceptLoss(verify::AcceptLossArgs),
 }
 
 /// Returns whether a failed request may succeed later or on another server. Commands that watch the cluster retry after
@@ -95,6 +98,8 @@ impl ClusterArgs {
             }
             ClusterCommand::Settings(args) => args.run(&client).await,
             ClusterCommand::Set(args) => args.run(&client).await,
+            ClusterCommand::Verify(args) => args.run(&client).await,
+            ClusterCommand::AcceptLoss(args) => args.run(&client).await,
             ClusterCommand::Upgrade(args) => args.run(&client).await,
         }
     }

@@ -21,6 +21,8 @@ pub enum AlarmKind {
     ClockOff,
     /// Stored data is corrupt. The corrupt data is not served.
     Damaged,
+    /// Some batches cannot be read and have not been repaired yet. All other data is served.
+    DamagedMessages,
     /// A write or fsync failed. The contents of the disk are unknown until the node restarts.
     Poisoned,
     /// The node found local data that the catalog does not list, and quarantined it.
@@ -37,7 +39,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All alarm kinds.
-    pub const ALL: [AlarmKind; 10] = [
+    pub const ALL: &[AlarmKind] = &[
         AlarmKind::DiskLow,
         AlarmKind::ClockJump,
         AlarmKind::ClockOff,
@@ -48,6 +50,7 @@ impl AlarmKind {
         AlarmKind::ReplicasDiffer,
         AlarmKind::Certificate,
         AlarmKind::Removed,
+        AlarmKind::DamagedMessages,
     ];
 
     /// Returns the name used in metrics, reports and the API.
@@ -57,6 +60,7 @@ impl AlarmKind {
             AlarmKind::ClockJump => "clock_jump",
             AlarmKind::ClockOff => "clock_off",
             AlarmKind::Damaged => "damaged",
+            AlarmKind::DamagedMessages => "damaged_messages",
             AlarmKind::Poisoned => "poisoned",
             AlarmKind::Quarantine => "quarantine",
             AlarmKind::TaskFailed => "task_failed",
@@ -73,6 +77,7 @@ impl AlarmKind {
             AlarmKind::DiskLow
             | AlarmKind::ClockJump
             | AlarmKind::ClockOff
+            | AlarmKind::DamagedMessages
             | AlarmKind::Quarantine
             | AlarmKind::ReplicasDiffer
             | AlarmKind::Certificate
@@ -115,7 +120,7 @@ struct Inner {
 impl Alarms {
     /// Creates a set with no active alarms.
     pub fn new(clock: Clock) -> Self {
-        for kind in AlarmKind::ALL {
+        for &kind in AlarmKind::ALL {
             metrics::gauge!(names::NODE_ALARM_STATE, "alarm" => kind.as_str()).set(0.0);
         }
         Self {

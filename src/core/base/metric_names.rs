@@ -226,6 +226,14 @@ metric_table! {
         "Garbage collection passes over the blob or payload files.";
     STORAGE_DAMAGE_FOUND_TOTAL = "storage_damage_found_total", Counter, "records", ["area"],
         "Corrupt records detected, by database: `log` or `state`.";
+    STORAGE_DAMAGED_BATCHES = "storage_damaged_batches", Gauge, "batches", [],
+        "Batches that this node cannot read and has not repaired yet. Alert if it stays above 0.";
+    STORAGE_REPAIRED_BATCHES_TOTAL = "storage_repaired_batches_total", Counter, "batches", [],
+        "Unreadable batches that were replaced with another replica's copy.";
+    STORAGE_SCRUBBED_BYTES_TOTAL = "storage_scrubbed_bytes_total", Counter, "bytes", [],
+        "Bytes that the scrubber and `mainstem cluster verify` have verified.";
+    STORAGE_SCRUB_PASSES_TOTAL = "storage_scrub_passes_total", Counter, "passes", [],
+        "Completed verifications of all batches and indexes on this node.";
     STORAGE_POISONED = "storage_poisoned", Gauge, "state", [],
         "1 after a failed write or fsync has stopped the store, otherwise 0.";
     BASE_BUDGET_USED_BYTES = "base_budget_used_bytes", Gauge, "bytes", ["budget"],

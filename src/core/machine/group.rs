@@ -225,6 +225,10 @@ impl GroupMachine {
                 },
                 Err(outcome) => outcome,
             },
+            Op::DropLostBatch(lost) => match self.open_shard(lost.shard_id) {
+                Ok(shard) => GroupOutcome::Purged(Ok(shard.apply_drop_lost(view, sink, lost)?)),
+                Err(outcome) => outcome,
+            },
             Op::SealShard(seal) => self.seal(sink, seal),
             Op::UnsealShard(unseal) => self.unseal(sink, unseal),
             Op::AdoptShard(adopt) => self.adopt(view, sink, adopt)?,

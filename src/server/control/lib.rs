@@ -20,6 +20,7 @@ mod executor;
 mod existing_mirror;
 pub mod failover;
 mod hints;
+pub mod integrity;
 mod leader_log;
 mod local;
 pub mod membership;

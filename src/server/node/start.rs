@@ -297,6 +297,8 @@ impl RunningEngine {
             // Without an upgrade delay, a standalone node serves its first request at the new version.
             upgrades.check().await;
         }
+        let integrity = control.integrity().clone();
+        work.spawn_vital("integrity", integrity.run(config.storage.scrub_rate.0, work.token()));
         work.spawn_vital("upgrades", upgrades.clone().run(work.token()));
         if let Some(key) = recovered_key {
             access::recover_admin(key, control.clone(), &work).await;

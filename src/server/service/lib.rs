@@ -62,6 +62,7 @@ pub use self::admin::access::AccessHandler;
 pub use self::admin::backup::BackupHandler;
 pub use self::admin::backup::import::{Imported, ImportedConsumer};
 pub use self::admin::cluster::ClusterHandler;
+pub use self::admin::integrity::IntegrityHandler;
 pub use self::admin::mirrors::MirrorHandler;
 pub use self::admin::quarantine::QuarantineHandler;
 pub use self::admin::remotes::LinkHandler;
@@ -109,6 +110,7 @@ pub struct Service {
     pub access: Arc<AccessHandler>,
     pub backups: Arc<BackupHandler>,
     pub upgrades: Arc<UpgradeHandler>,
+    pub integrity: Arc<IntegrityHandler>,
     pub quarantine: Arc<QuarantineHandler>,
     pub overview: Arc<OverviewHandler>,
     pub stream_metrics: Arc<StreamMetricsHandler>,
@@ -233,6 +235,11 @@ impl Service {
                 directory: directory.clone(),
             }),
             access: AccessHandler::new(control.clone(), admission.clone(), namespace_quota.clone(), &denials),
+            integrity: Arc::new(IntegrityHandler {
+                control: control.clone(),
+                admission: admission.clone(),
+                audit: audit.clone(),
+            }),
             quarantine: Arc::new(QuarantineHandler {
                 control: control.clone(),
                 admission: admission.clone(),

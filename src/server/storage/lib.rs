@@ -8,6 +8,7 @@
 //! See `docs/internals/storage.md` for the design and the layout of a data directory.
 
 mod background;
+mod damage;
 mod datadir;
 mod engine;
 mod error;
@@ -28,6 +29,9 @@ mod store;
 use mainstem_client::model;
 use mainstem_core::{base, machine};
 
+pub use damage::BatchId;
+pub use damage::copies::BatchCopy;
+pub use damage::scrub::Scrubbed;
 pub use datadir::clock_file::{ClockFile, last_time_us};
 pub use datadir::clock_past::{load_past, store_past};
 pub use datadir::cluster_file::{ClusterHints, HintsError, PeerHint, SeenStore};

@@ -354,7 +354,8 @@ impl Reclaim {
         }
         let limits = self.garbage_limits(quiet);
         let count = files_to_collect(&files, limits.ratio_max, limits.bytes_min, limits.moved_bytes_max);
-        if count == 0 {
+        // A compaction that reads a damaged blob would stop the store.
+        if count == 0 || self.state.has_damaged_blob() {
             return Ok(());
         }
         let inner = &*self.state.0;

@@ -1,5 +1,6 @@
 //! State shared by all parts of an open store: the fatal error (if any), detected corruption, and write accounting.
 
+use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Instant, SystemTime};
@@ -7,6 +8,8 @@ use std::time::{Instant, SystemTime};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::damage::copies::PreviousVersions;
+use super::damage::{self, BatchId};
 use super::error::{Area, Poison, StorageError};
 use super::fault::{self, Fault};
 use super::metric_names;
@@ -29,6 +32,9 @@ pub(super) struct Shared {
     damage: Mutex<Vec<DamageReport>>,
     damage_found: AtomicU64,
     last_damage: Mutex<Option<Instant>>,
+    /// Unreadable batches. They do not count as corruption of the store.
+    pub damaged_batches: watch::Sender<BTreeSet<BatchId>>,
+    pub previous_versions: Mutex<PreviousVersions>,
     /// Bytes written to either database since free space was last measured.
     pub accepted_bytes: AtomicU64,
     /// Requests a flush of the log's write buffer, because too many range tombstones have accumulated in it. The
@@ -45,6 +51,8 @@ impl Shared {
             damage: Mutex::new(Vec::new()),
             damage_found: AtomicU64::new(0),
             last_damage: Mutex::new(None),
+            damaged_batches: watch::Sender::default(),
+            previous_versions: Mutex::default(),
             accepted_bytes: AtomicU64::new(0),
             flush_log: AtomicBool::new(false),
         }
@@ -100,6 +108,7 @@ impl Shared {
 
     pub fn record_error(&self, error: &StorageError) {
         let area = match error {
+            StorageError::Corrupt { kind: damage::KIND, .. } => return,
             StorageError::Corrupt { area, .. } => *area,
             StorageError::Hole { .. } => Area::Log,
             StorageError::Purged { .. }

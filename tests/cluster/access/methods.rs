@@ -93,6 +93,8 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
         "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => ("operate", Vec::new()),
         "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "UpdateSettings" | "SetRemote"
         | "RemoveRemote" | "UpdateUpgrade" => ("operate", Vec::new()),
+        "VerifyData" => ("operate", Vec::new()),
+        "AcceptLoss" => ("", Vec::new()),
         "ListQuarantined" | "ReadQuarantined" | "DropQuarantined" => ("", Vec::new()),
         "ExportUsers" => ("", Vec::new()),
         "RecordBackup" | "ListBackups" | "ForgetBackup" => ("operate", Vec::new()),

@@ -1,6 +1,7 @@
 //! Wiped, rolled-back and corrupt disks. Such a node must not rejoin under its old identity, and the cluster must lose
 //! no data.
 
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use rand::SeedableRng;
@@ -9,8 +10,8 @@ use rand::rngs::StdRng;
 use super::random::{name_of, streams};
 use super::replace::{Victims, replace, wait_for_recovery};
 use super::verify;
-use crate::harness::damage::{Part, flip_bit, flip_blob_bit};
-use crate::harness::{Cluster, Crowd, History, Options, copy_dir, seed, until};
+use crate::harness::damage::{Part, flip_bit};
+use crate::harness::{Cluster, Crowd, History, Options, copy_dir, files, seed, until};
 
 /// A three-node cluster under publish load.
 struct LoadedCluster {
@@ -48,17 +49,17 @@ impl LoadedCluster {
         self.history.wait_acked(self.history.acked_batches() + batches).await;
     }
 
-    /// Flips bits in a stopped node's blob files, which are read only by readers and not at startup.
-    fn corrupt_blobs(&mut self, victim: usize) {
-        let data = self.cluster[victim].data().to_path_buf();
-        for _ in 0..8 {
-            println!("{:?}", flip_blob_bit(&data, &mut self.rng));
-        }
-    }
-
-    async fn read_all_at(&self, node: usize) {
-        for name in &self.names {
-            verify::read_all(&self.cluster, node, name).await;
+    /// Overwrites parts of a running node's state tables, which no repair of a batch can restore.
+    fn corrupt_tables(&self, victim: usize) {
+        let mut tables = files(&self.cluster[victim].data().join("state"));
+        tables.retain(|file| file.extension().is_some_and(|end| end == "sst"));
+        for table in tables
+            .iter()
+            .flat_map(|table| std::fs::File::options().write(true).open(table))
+        {
+            for at in (0..table.metadata().unwrap().len()).step_by(1_000) {
+                table.write_all_at(b"damage", at).unwrap();
+            }
         }
     }
 
@@ -227,23 +228,22 @@ async fn corrupt_hints_file_exits_with_the_corruption_code() {
     assert_eq!(node.wait_exit().await.code(), Some(6), "{}", node.log());
 }
 
-/// Readers find corruption that startup does not. Another node serves them, and the corrupt node is rebuilt
-/// automatically.
+/// A corrupt table is not confined to one batch, so the node is rebuilt automatically.
 #[tokio::test(flavor = "multi_thread")]
-async fn corruption_found_by_readers_triggers_a_rebuild() {
+async fn corrupt_table_found_at_run_time_triggers_a_rebuild() {
     const VICTIM: usize = 1;
-    let seed = seed("corruption_found_by_readers_triggers_a_rebuild");
+    let seed = seed("corrupt_table_found_at_run_time_triggers_a_rebuild");
     let mut busy = LoadedCluster::start(seed).await;
     busy.wait_for_progress(300).await;
     let found = ["damaged data found"];
     for attempt in 0.. {
-        assert!(attempt < 20, "SEED={seed}: no reader detected the corruption");
+        assert!(attempt < 20, "SEED={seed}: no verification detected the corruption");
         // Shut down cleanly, so that all data is flushed to files.
         busy.cluster[VICTIM].term();
         busy.cluster[VICTIM].wait_exit().await;
-        busy.corrupt_blobs(VICTIM);
         busy.cluster[VICTIM].restart().await;
-        busy.read_all_at(VICTIM).await;
+        busy.corrupt_tables(VICTIM);
+        println!("{}", busy.cluster[VICTIM].cli_output("cluster verify"));
         if busy.cluster[VICTIM].has_logged(&found) {
             break;
         }
@@ -272,29 +272,18 @@ async fn corrupt_node_keeps_running_while_needed_for_quorum() {
     const OFFLINE: usize = 2;
     let seed = seed("corrupt_node_keeps_running_while_needed_for_quorum");
     let mut busy = LoadedCluster::start(seed).await;
-    for attempt in 0.. {
-        assert!(attempt < 20, "SEED={seed}: no reader detected the corruption");
-        busy.wait_for_progress(300).await;
-        for i in [VICTIM, OFFLINE] {
-            busy.cluster[i].term();
-            busy.cluster[i].wait_exit().await;
-        }
-        busy.corrupt_blobs(VICTIM);
-        busy.cluster[VICTIM].restart().await;
-        busy.read_all_at(VICTIM).await;
-        if busy.cluster[VICTIM].has_logged(&["damaged data found"]) {
-            break;
-        }
-        busy.cluster[OFFLINE].restart().await;
+    busy.wait_for_progress(300).await;
+    for i in [VICTIM, OFFLINE] {
+        busy.cluster[i].term();
+        busy.cluster[i].wait_exit().await;
     }
+    mainstem::storage::record_damage(busy.cluster[VICTIM].data(), "a corrupt index record").unwrap();
+    busy.cluster[VICTIM].restart().await;
     let refused = ["previous identity cannot be removed yet"];
     until("the cluster rejects the rebuild", async || {
         busy.cluster[VICTIM].has_logged(&refused)
     })
     .await;
-    busy.wait_for_progress(200).await;
-    busy.cluster.kill(VICTIM).await;
-    busy.cluster[VICTIM].restart().await;
     assert!(busy.cluster[VICTIM].has_logged(&["starting with damaged data"]));
     busy.wait_for_progress(200).await;
     let aside = ["the damaged data was quarantined"];

@@ -7,6 +7,7 @@ mod disks;
 mod namespaces;
 mod quorum;
 mod random;
+mod repair;
 mod replace;
 mod schedule;
 mod slow_disks;

@@ -288,7 +288,10 @@ pub async fn run(seed: u64) {
                 verify::read_all(&cluster, i, stream).await;
             }
         }
-        // Wait for the repair of any corruption that these reads have just found.
+        // Readers avoid a replica after its first damaged batch, so they may not find all of them.
+        let awake = cluster.awake()[0];
+        println!("{}", cluster[awake].cli_output("cluster verify"));
+        // Wait for the repair of any corruption that has just been found.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let well = wait_for_recovery(&mut cluster, &victims).await;
         well.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong}"));

@@ -99,7 +99,7 @@ fn damage(file: &Path, how: Damage) {
     }
 }
 
-/// A standalone node has no replica to recover from, so it reports the corruption and rejects new publishes.
+/// A standalone node has no replica to recover from, so it reports the corruption and serves everything else.
 #[tokio::test(flavor = "multi_thread")]
 async fn standalone_node_withholds_corrupt_data() {
     const SIZE: usize = 20_000;
@@ -132,12 +132,9 @@ async fn standalone_node_withholds_corrupt_data() {
     if rejected == 1 {
         let failure = api.read_all("s").await.unwrap_err();
         assert_eq!((failure.code, failure.reason.as_str()), (Code::DataLoss, "DAMAGED"));
-        let failure = publish(&api, COUNT + 1, SIZE).await.unwrap_err();
-        assert_eq!(
-            (failure.reason.as_str(), failure.retry.as_str()),
-            ("DAMAGED", "cannot_work")
-        );
-        assert!(has_alarm(&api.info().await.unwrap(), "damaged"));
+        publish(&api, COUNT + 1, SIZE).await.unwrap();
+        let is_reported = async || has_alarm(&api.info().await.unwrap(), "damaged_messages");
+        until("the alarm is on", is_reported).await;
     }
     assert!(node.is_running());
 }

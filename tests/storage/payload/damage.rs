@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use mainstem::model::batch::erased_batch;
+use mainstem::storage::BatchId;
+
 use super::*;
 
 pub(super) fn flip(file: &Path, at: usize) {
@@ -32,7 +35,7 @@ fn damage_is_found_at_startup_or_by_the_reader() {
                 "truncate" => fs::write(&files[0], &fs::read(&files[0]).unwrap()[..4 * BATCH_BYTES]).unwrap(),
                 _ => fs::remove_file(&files[0]).unwrap(),
             }
-            let is_found_at_startup = !is_purged || ["truncate", "remove"].contains(&fault);
+            let is_found_at_startup = !is_purged;
             let message = match Replica::with(options(dir.path())) {
                 Err(error) => {
                     assert!(
@@ -43,13 +46,17 @@ fn damage_is_found_at_startup_or_by_the_reader() {
                 }
                 Ok(replica) => {
                     assert!(!is_found_at_startup, "{fault}");
-                    assert!(matches!(replica.read(1), Err(StorageError::Corrupt { .. })), "{fault}");
-                    assert!(replica.0.state().export_group(g(1), |_| true).is_err());
+                    // The truncation affects only the last batch in the file.
+                    let (shard, other) = if fault == "truncate" { (2, 1) } else { (1, 2) };
+                    let error = replica.read(shard).unwrap_err();
+                    assert!(matches!(error, StorageError::Corrupt { .. }), "{fault}");
+                    assert!(replica.0.state().export_group(g(shard), |_| true).is_err());
                     // The damaged file is kept, and does not prevent other files from being reclaimed.
-                    replica.trim(2, 5).unwrap();
+                    replica.trim(other, 5).unwrap();
                     replica.reclaim().unwrap();
-                    assert_eq!(super::files(dir.path()), files[..1]);
-                    replica.0.first_damage().unwrap().what
+                    assert_eq!(super::files(dir.path()), files[..usize::from(fault != "remove")]);
+                    assert!(replica.0.state().has_damaged_batch(s(shard)) && replica.0.first_damage().is_none());
+                    error.to_string()
                 }
             };
             assert!(
@@ -58,6 +65,31 @@ fn damage_is_found_at_startup_or_by_the_reader() {
             );
         }
     }
+}
+
+#[test]
+fn repair_accepts_only_the_local_version_of_a_batch() {
+    let dirs = [closed_store(true), closed_store(true)];
+    flip(&files(dirs[0].path())[0], 100);
+    let (damaged, intact) = (Replica::open(dirs[0].path()), Replica::open(dirs[1].path()));
+    let (state, source) = (damaged.0.state(), intact.0.state());
+    state.scrub_batches(s(1), q(1)..q(5)).unwrap();
+    let id = *state.damaged_batches().borrow().first().unwrap();
+    let original = source.copy_of(id, 0).unwrap();
+    let mut writes = source.batch();
+    let stub = StoredBatch {
+        batch: erased_batch(1).unwrap(),
+        ..batch(1, 1)
+    };
+    writes.replace_batch(s(1), &stub);
+    writes.put_holes(s(1), q(1), &[0]);
+    source.write(writes).unwrap();
+    for wrong in [id, BatchId { base: q(2), ..id }] {
+        assert!(!state.repair_batch(id, &source.copy_of(wrong, 0).unwrap()).unwrap());
+    }
+    assert!(!source.repair_batch(id, &original).unwrap(), "an older version");
+    assert!(state.repair_batch(id, &original).unwrap() && !state.has_damaged_batch(s(1)));
+    damaged.assert_has(1, 1..=4);
 }
 
 #[test]

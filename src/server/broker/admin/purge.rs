@@ -75,6 +75,8 @@ impl Purger {
                     let purged = tokio::time::timeout(ENTRY_TIMEOUT, self.purge_local(&replica, purge.clone()));
                     match purged.await.map_err(|_| unknown())? {
                         Ok(reply) => Some(reply),
+                        // The only permanent failure of a proposal is damaged data.
+                        Err(e) if e.retry == RetryClass::CannotWork => return Err(PublishError::Damaged(e.message)),
                         Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
                         Err(_) => None,
                     }
@@ -93,6 +95,9 @@ impl Purger {
                                 self.router.learn_leader(group, node, elsewhere);
                             }
                             Some(reply.ok_or_else(unknown)?)
+                        }
+                        Err(e) if e.rejected && e.retry == RetryClass::CannotWork => {
+                            return Err(PublishError::Damaged(e.message));
                         }
                         // Do not retry: a second purge would also remove the messages published in between.
                         Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),

@@ -77,7 +77,10 @@ fn scan_backwards(
         if started.elapsed() >= timeout {
             return Ok(Sequence::new(at.get().saturating_sub(left)));
         }
-        let batch = state.batch_at_or_before(shard, Sequence::new(at.get() - 1))?;
+        let Ok(batch) = state.batch_at_or_before(shard, Sequence::new(at.get() - 1)) else {
+            // The reader fetches the unreadable batch from another replica, or reports the damage.
+            return Ok(Sequence::new(at.get().saturating_sub(left)));
+        };
         let Some(batch) = batch else { return Ok(Sequence::FIRST) };
         let Some(deleted) = state.deleted_offsets(shard, batch.base)? else {
             // This batch and all earlier ones are being trimmed.

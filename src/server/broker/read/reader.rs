@@ -375,7 +375,9 @@ impl ShardReader {
             if self.next >= at.tail {
                 return Ok(Step::Skipped);
             }
-            self.fill().await?;
+            if let Err(error) = self.fill().await {
+                return Box::pin(self.read_elsewhere(error)).await.map(|()| Step::Skipped);
+            }
             let found = self.examine_next(&at, messages.max(1), bytes)?;
             if self.needs_other_replica() {
                 // Discard the result, because other replicas may have data that this replica is missing.
@@ -500,6 +502,10 @@ impl ShardReader {
         let source = replicas
             .current_source(self.source.shard())
             .ok_or_else(replica_unavailable)?;
+        self.switch_to(&replicas, source).await
+    }
+
+    async fn switch_to(&mut self, replicas: &Replicas, source: ShardSource) -> Result<(), ReadError> {
         // Ensure that the new replica has all the messages that the previous replica had, and fetch its tail before the
         // reader reports it.
         let source = replicas.ready_at(source, self.consistency).await?;

@@ -342,8 +342,11 @@ impl Replicas {
             return e;
         };
         tracing::error!(%shard, what, "stored data is damaged");
-        self.alarms.raise(AlarmKind::Damaged, what.clone());
-        self.damaged.lock().insert(shard);
+        // A damaged batch is tracked by the store until it is repaired, and does not affect the node.
+        if self.groups.damage_found() > 0 {
+            self.alarms.raise(AlarmKind::Damaged, what.clone());
+            self.damaged.lock().insert(shard);
+        }
         let owner = self.view.owner_of(shard);
         if owner.is_some_and(|owner| self.is_read_elsewhere(shard, owner)) {
             ReadError::Unreachable(format!(
@@ -357,8 +360,14 @@ impl Replicas {
     /// Returns `true` if the local replica of a shard is corrupt and another node can serve its reads.
     fn is_read_elsewhere(&self, shard: ShardId, owner: GroupId) -> bool {
         // Called for each access, so the common case must be cheap.
-        self.groups.damage_found() > 0
-            && self.damaged.lock().contains(&shard)
-            && !self.router.other_nodes(owner).is_empty()
+        let is_damaged = self.groups.state().has_damaged_batch(shard)
+            || (self.groups.damage_found() > 0 && self.damaged.lock().contains(&shard));
+        is_damaged && !self.router.other_nodes(owner).is_empty()
+    }
+
+    /// Returns a source that reads each batch from any replica that can, or `None` if there is no other replica.
+    pub(super) fn any_replica(&self, shard: ShardId) -> Option<ShardSource> {
+        let owner = self.view.owner_of(shard)?;
+        (!self.router.other_nodes(owner).is_empty()).then(|| ShardSource::Remote(self.remote(shard, owner)))
     }
 }

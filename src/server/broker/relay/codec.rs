@@ -162,7 +162,7 @@ fn failure_to_pb(e: &PublishError) -> pb::RelayFailed {
             failed.needed = *needed;
             W::DiskLow
         }
-        PublishError::Damaged(what) => {
+        PublishError::Damaged(what) | PublishError::Propose(ProposeError::Damaged(what)) => {
             failed.text.clone_from(what);
             W::Damaged
         }

@@ -239,7 +239,7 @@ fn next_catalog_task(
 fn to_change_error(group: GroupId, error: &ProposeError) -> ChangeError {
     match error {
         ProposeError::NotLeader { leader, .. } => ChangeError::NotLeader { group, leader: *leader },
-        ProposeError::Stopped { reason, .. } => ChangeError::Stopped {
+        ProposeError::Stopped { reason, .. } | ProposeError::Damaged(reason) => ChangeError::Stopped {
             group,
             reason: reason.clone(),
         },

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::GroupTasks;
 use crate::catalog::{Catalog, QUORUM_TIMEOUT};
+use crate::integrity::Integrity;
 use crate::local::LocalNode;
 use crate::model::{GroupId, ReplicaId, ShardId, Term};
 use crate::wire::{internal as pb, v1};
@@ -26,6 +27,7 @@ const RECENT_CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
 /// Responds to pings from other nodes.
 pub(crate) struct PingHandler {
+    pub integrity: Arc<Integrity>,
     local: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     tasks: Arc<GroupTasks>,
@@ -38,6 +40,7 @@ pub(crate) struct PingHandler {
 impl PingHandler {
     pub fn new(local: Arc<LocalNode>, catalog: Arc<Catalog>, tasks: Arc<GroupTasks>) -> Self {
         Self {
+            integrity: Integrity::new(local.clone()),
             local,
             catalog,
             tasks,
@@ -56,6 +59,12 @@ impl PingHandler {
         if let Some(call) = &ping.quarantine {
             return pb::NodePong {
                 quarantine: Some(self.local.handle_quarantine_call(call).await),
+                ..pb::NodePong::default()
+            };
+        }
+        if let Some(call) = &ping.integrity {
+            return pb::NodePong {
+                integrity: Some(self.integrity.handle(call).await),
                 ..pb::NodePong::default()
             };
         }

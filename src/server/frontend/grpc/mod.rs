@@ -26,6 +26,7 @@ use v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use v1::consumer_service_server::{ConsumerService, ConsumerServiceServer};
 use v1::delivery_service_server::{DeliveryService, DeliveryServiceServer};
 use v1::gateway_service_server::{GatewayService, GatewayServiceServer};
+use v1::integrity_service_server::{IntegrityService, IntegrityServiceServer};
 use v1::publish_service_server::{PublishService, PublishServiceServer};
 use v1::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
 use v1::read_service_server::{ReadService, ReadServiceServer};
@@ -198,6 +199,11 @@ grpc!(AccessService {
     access.list_namespace_quotas: ListNamespaceQuotasRequest -> ListNamespaceQuotasResponse;
 });
 
+grpc!(IntegrityService {
+    integrity.verify_data: VerifyDataRequest -> VerifyDataResponse;
+    integrity.accept_loss: AcceptLossRequest -> AcceptLossResponse;
+});
+
 grpc!(QuarantineService {
     quarantine.list_quarantined: ListQuarantinedRequest -> ListQuarantinedResponse;
     quarantine.read_quarantined: ReadQuarantinedRequest -> ReadQuarantinedResponse;
@@ -360,6 +366,7 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
         .add_service(served!(SettingsServiceServer, grpc))
         .add_service(served!(RegionServiceServer, grpc))
         .add_service(served!(ServerServiceServer, grpc))
+        .add_service(served!(IntegrityServiceServer, grpc))
         .add_service(served!(QuarantineServiceServer, grpc))
         .add_service(served!(AccessServiceServer, grpc, ACCESS_REQUEST_BYTES_MAX))
         .add_service(served!(BackupServiceServer, grpc))

@@ -303,6 +303,9 @@ settings! {
     storage.payload_min: ByteSize, "storage-payload-min", "MAINSTEM_STORAGE_PAYLOAD_MIN", Some(("0", "1GiB")),
         "A group commit of at least this size is written once, to a payload file, at the cost of a second fsync. \
          The threshold rises in proportion if the disk's fastest fsync takes more than 0.2 ms.";
+    storage.scrub_rate: ByteSize, "storage-scrub-rate", "MAINSTEM_STORAGE_SCRUB_RATE", Some(("0", "16GiB")),
+        "Bytes per second at which stored data is verified in the background. 0 disables the scrubber, but not repairs \
+         or `mainstem cluster verify`.";
     storage.space_interval: Duration, "storage-space-interval", "MAINSTEM_STORAGE_SPACE_INTERVAL", Some(("10ms", "1m")),
         "Interval between checks of free disk space.";
     storage.reclaim_interval: Duration, "storage-reclaim-interval", "MAINSTEM_STORAGE_RECLAIM_INTERVAL", Some(("100ms", "1h")),

@@ -28,6 +28,7 @@ use super::registry::GroupsOptions;
 use super::state_machine::GroupStateMachine;
 use super::transport::{BarrierCounter, PeerNetwork, Peers};
 use super::types::{Applied, Mainstem, Proposal, RaftInstant};
+use crate::Containment;
 use crate::base::RetryClass;
 use crate::base::metric_names as names;
 use crate::base::reason::{self, Reason};
@@ -52,6 +53,9 @@ pub enum ProposeError {
     /// The group stopped, or leadership was lost, while the proposal was in flight.
     #[error("{group} stopped while the proposal was in flight")]
     Unknown { group: GroupId },
+    /// The proposal needs a batch that the group's only replica cannot read. It had no effect.
+    #[error("nothing was changed, because stored data is damaged: {0}; run `mainstem cluster verify`")]
+    Damaged(String),
 }
 
 /// Formats the known leader as a suffix for a "not the leader" error.
@@ -68,6 +72,7 @@ impl ProposeError {
             ProposeError::NotLeader { .. } => reason::NOT_LEADER,
             ProposeError::Stopped { .. } => reason::GROUP_STOPPED,
             ProposeError::Unknown { .. } => reason::OUTCOME_UNKNOWN,
+            ProposeError::Damaged(_) => reason::DAMAGED,
         }
     }
 
@@ -92,6 +97,7 @@ type Receiver = openraft::alias::OneshotReceiverOf<Mainstem, ClientWriteResult<M
 
 /// A proposal that has been queued but not yet applied.
 pub struct Pending {
+    containment: Arc<Containment>,
     group: GroupId,
     response: Receiver,
 }
@@ -105,7 +111,7 @@ impl Pending {
             Ok(Ok(response)) => Ok((
                 LogIndex::new(response.log_id.index),
                 Term::new(response.log_id.leader_id.term),
-                response.data,
+                self.containment.outcome(response.data)?,
             )),
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(ProposeError::NotLeader {
                 group,
@@ -215,6 +221,7 @@ impl RaftTimings {
 pub struct Group {
     pub id: GroupId,
     pub replica: ReplicaId,
+    pub containment: Arc<Containment>,
     raft: Raft<Mainstem, GroupStateMachine>,
     log: GroupLog,
     proposals: metrics::Counter,
@@ -302,6 +309,7 @@ impl Group {
                 "cannot restart a replica that has no log on this node; it must join or bootstrap the group".into(),
             ));
         }
+        let containment = machine.containment.clone();
         let config = raft_config(id, options.timings, options.peers.is_some())
             .validate()
             .map_err(|e| stopped(e.to_string()))?;
@@ -321,6 +329,7 @@ impl Group {
         let group = Self {
             id,
             replica,
+            containment,
             raft,
             log,
             proposals: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
@@ -368,8 +377,17 @@ impl Group {
         &self.raft
     }
 
-    /// Waits until this replica is the leader and has applied every entry that was in its log at the time of the call.
+    /// Waits until this replica is the leader and has applied every entry that was in its log at the time of the call, or
+    /// until it is blocked by an unreadable batch.
     pub async fn wait_ready(&self, timeout: Duration) -> Result<(), ProposeError> {
+        tokio::select! {
+            biased;
+            ready = self.wait_caught_up_as_leader(timeout) => ready,
+            () = self.containment.until_blocked() => Ok(()),
+        }
+    }
+
+    async fn wait_caught_up_as_leader(&self, timeout: Duration) -> Result<(), ProposeError> {
         let last = self.log.last().map(|l| l.index);
         self.raft
             .wait(Some(timeout))
@@ -393,6 +411,7 @@ impl Group {
 
     /// Queues an encoded `GroupCommand` for the log. Proposals complete in the order in which they were made.
     pub async fn propose(&self, command: Bytes) -> Result<Pending, ProposeError> {
+        self.containment.admit(self.id, &command)?;
         // Callers stay below this limit. An entry too large to replicate would block the group permanently.
         if command.len() > crate::model::limits::GRPC_MESSAGE_BYTES_MAX + (3 << 20) {
             let reason = format!("an entry of {} bytes is too large", command.len());
@@ -410,6 +429,7 @@ impl Group {
                 })?;
         }
         Ok(Pending {
+            containment: self.containment.clone(),
             group: self.id,
             response,
         })
@@ -436,6 +456,9 @@ impl Group {
     /// Confirms that this replica is still the leader, and waits until it has applied everything committed before the
     /// call.
     pub async fn read_barrier(&self) -> Result<(), BarrierError> {
+        if let Some(reason) = self.containment.outage() {
+            return Err(BarrierError::Stopped { group: self.id, reason });
+        }
         self.read_index().await.map(|_| ())
     }
 

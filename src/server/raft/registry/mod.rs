@@ -217,9 +217,21 @@ impl Groups {
             group: id,
             reason: e.to_string(),
         };
-        let log = GroupLog::open(self.log.clone(), id).map_err(stopped)?;
-        let machine = GroupStateMachine::open(id, self.context.clone(), log.clone()).map_err(stopped)?;
-        Group::start(id, replica, mode, &self.options, log, machine).await
+        // An entry that needs an unreadable batch is applied only after the replica has started.
+        let mut deferred = None;
+        loop {
+            let log = GroupLog::open(self.log.clone(), id).map_err(stopped)?;
+            if let Some(index) = deferred {
+                log.forget_committed(index).map_err(stopped)?;
+            }
+            let machine = GroupStateMachine::open(id, self.context.clone(), log.clone()).map_err(stopped)?;
+            let containment = machine.containment.clone();
+            let started = Group::start(id, replica, mode.clone(), &self.options, log, machine).await;
+            match containment.blocked() {
+                Some(at) if started.is_err() && deferred.is_none() => deferred = Some(at.index),
+                Some(_) | None => return started,
+            }
+        }
     }
 
     /// Records that a replica failed or could not start. Data corruption found at or after `since` is treated as the
@@ -504,6 +516,7 @@ impl Groups {
                     group_metrics.sample(&groups, self.peers());
                 }
                 _ = sweep.tick() => {
+                    self.context.state.expire_previous_versions();
                     for shard in self.context.directory.all() {
                         shard.sweep_recent();
                     }

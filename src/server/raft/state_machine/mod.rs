@@ -9,6 +9,7 @@ pub(super) mod catalog;
 pub(super) mod load;
 mod recording;
 pub(super) mod snapshot;
+pub(super) mod unreadable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,11 +37,12 @@ use crate::base::blocking::{TimeSlice, run_blocking, runs_in_place};
 use crate::base::metric_names as names;
 use crate::machine::{self, GroupOutcome, ShardMachine};
 use crate::model::{GroupId, LogIndex, ShardId, Term};
-use crate::storage::{StateBatch, StateDb, StorageError};
+use crate::storage::{BatchId, StateBatch, StateDb, StorageError};
 use crate::wire::internal as pb;
 use catalog::{CatalogPublisher, changes};
 use recording::{EntryChanges, RecordingSink, shard_of};
 use snapshot::{Content, GroupSnapshot, PinnedView};
+use unreadable::Containment;
 
 type SnapshotMeta = SnapshotMetaOf<Mainstem>;
 type Snapshot = SnapshotOf<Mainstem, GroupSnapshot>;
@@ -110,6 +112,11 @@ pub struct GroupStateMachine {
     /// The snapshot up to which openraft may purge.
     snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
     digests: Arc<LatestDigests>,
+    pub(crate) containment: Arc<Containment>,
+    /// The batch that made the latest command fail.
+    unreadable: Option<BatchId>,
+    /// openraft applies the entries up to this one before the replica has started.
+    committed_at_start: Option<LogId>,
     apply_duration: metrics::Histogram,
     /// Cancelled to stop the replica.
     stop: CancellationToken,
@@ -143,6 +150,9 @@ impl GroupStateMachine {
             last_membership: members_at(reported, &membership),
         });
         let opened = Self {
+            containment: Arc::default(),
+            unreadable: None,
+            committed_at_start: log.committed(),
             group,
             context,
             log,
@@ -343,10 +353,13 @@ impl GroupStateMachine {
             holes: &mut entry_changes.holes,
             consumers: &mut entry_changes.consumers,
         };
-        let outcome = self
-            .machine
-            .apply(&self.context.state.apply_view(), &mut sink, term, command)
-            .map_err(|e| machine_error(self.group, id, e))?;
+        let view = self.context.state.apply_view();
+        let outcome = self.machine.apply(&view, &mut sink, term, command);
+        self.unreadable = view.unreadable();
+        let outcome = outcome.map_err(|e| machine_error(self.group, id, e))?;
+        if entry_changes.holes && !self.is_only_replica() {
+            view.keep_previous_versions();
+        }
         entry_changes.is_adopted = matches!(outcome, GroupOutcome::Adopted { .. });
         if let GroupOutcome::Meta(outcome) = &outcome
             && let Some(meta) = self.machine.meta()
@@ -486,7 +499,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                         batch.set_source(proposal.0, synced);
                     }
                     self.wait_for_dependency(&command).await?;
-                    self.apply_command(&id, &command, batch)?
+                    self.apply_or_contain(&id, &command, batch, responder.is_some()).await?
                 }
             };
             self.log.set_applied(id.index);

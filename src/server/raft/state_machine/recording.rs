@@ -16,6 +16,7 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
         Op::Publish(c) => c.shard_id,
         Op::Expire(c) => c.shard_id,
         Op::Purge(c) => c.shard_id,
+        Op::DropLostBatch(c) => c.shard_id,
         Op::Mirror(c) => c.shard_id,
         Op::SetConsumer(c) => c.shard_id,
         Op::RemoveConsumer(c) => c.shard_id,

@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod backup;
 pub(super) mod cluster;
+pub(super) mod integrity;
 pub(super) mod mirrors;
 pub(super) mod quarantine;
 mod region;

@@ -120,6 +120,17 @@ impl PayloadFiles {
         })
     }
 
+    /// Makes readers open each file again, and stops appending to a file that has been deleted.
+    pub fn reopen(&self) {
+        let files = self.sizes();
+        files.keys().for_each(|number| self.open.close(*number));
+        if let Some(newest) = files.keys().next_back()
+            && !self.path(*newest).exists()
+        {
+            self.close(*newest);
+        }
+    }
+
     fn is_pinned(&self, number: u64) -> bool {
         let mut files = self.files.lock();
         files.get_mut(&number).is_some_and(|file| Arc::get_mut(file).is_none())

@@ -6,6 +6,7 @@
 use rocksdb::{ReadOptions, WriteBatch};
 
 use super::file;
+use crate::damage::BatchId;
 use crate::engine;
 use crate::error::{Area, StorageError};
 use crate::format::envelope::{self, Body};
@@ -56,7 +57,8 @@ impl StateDb {
         let mut live = Vec::new();
         self.scan(keys::references_of(file), |key, payload| {
             let reference = Reference::decode(key, payload)?;
-            if self.is_live(&reference)? {
+            let contain = |error| self.contain(reference.shard, reference.base, error).1;
+            if self.is_live(&reference).map_err(contain)? {
                 live.push(reference);
             }
             Ok(true)
@@ -92,7 +94,9 @@ impl StateDb {
             return Ok(());
         };
         let key = envelope::key(reference.shard, reference.base);
-        let batch = reader.batch(&key, &value)?;
+        let batch = reader
+            .batch(&key, &value)
+            .map_err(|error| self.contain(reference.shard, reference.base, error).1)?;
         envelope::encode_into(&mut value, &key, &batch);
         // Flush first if the write could stall, because it blocks all other writers.
         if self.may_stall() {
@@ -121,7 +125,8 @@ impl StateDb {
         self.flush()
     }
 
-    /// Verifies at startup that no file with references is missing or truncated. Costs one seek per file.
+    /// Lists the batches of missing or truncated files as damaged. Fails if no file is left, because the likely cause is
+    /// an unmounted volume. Runs at startup, and costs one seek per intact file.
     pub(crate) fn check_payload_files(&self) -> Result<(), StorageError> {
         let sizes = self.0.payload.sizes();
         let (from, to) = keys::all_references();
@@ -131,15 +136,24 @@ impl StateDb {
         iter.seek_to_last();
         while let Some((key, value)) = iter.item() {
             let last = Reference::decode(key, unframe(Area::State, key, value)?)?;
-            if sizes
-                .get(&last.file)
-                .is_none_or(|size| *size < last.offset + last.bytes)
-            {
-                return Err(file::damaged(
-                    Area::State,
-                    last.file,
-                    "the file is missing or truncated",
-                ));
+            let size = sizes.get(&last.file).copied().unwrap_or(0);
+            if size < last.offset + last.bytes {
+                let error = file::damaged(Area::State, last.file, "the file is missing or truncated");
+                for Reference {
+                    shard,
+                    base,
+                    offset,
+                    bytes,
+                    ..
+                } in self.live_references(last.file)?
+                {
+                    if sizes.is_empty() {
+                        return Err(error);
+                    }
+                    if size < offset + bytes {
+                        self.list_damaged(BatchId { shard, base }, &error);
+                    }
+                }
             }
             iter.seek_for_prev(keys::references_of(last.file).0);
         }

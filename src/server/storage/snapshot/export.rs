@@ -12,6 +12,7 @@ use rocksdb::{ColumnFamily, ReadOptions};
 
 use super::pieces::{Chunk, Chunker, Digest, ExportRange, Family, Piece};
 use super::stage::StageError;
+use crate::damage::BatchId;
 use crate::engine;
 use crate::error::{Area, StorageError};
 use crate::format::envelope;
@@ -194,8 +195,14 @@ impl<'a> GroupView<'a> {
             options.set_readahead_size(256 << 10);
             options.fill_cache(false);
             let mut iter = inner.db.raw_iterator_cf_opt(handle, options);
-            iter.seek(from);
+            iter.seek(&from);
+            let mut previous = None;
             while let Some((key, value)) = iter.item() {
+                if family == Family::Batches
+                    && let Some(Key::Batch(shard, base)) = Key::decode(key)
+                {
+                    previous = Some(BatchId { shard, base });
+                }
                 // Verify even the records that retention has removed, so that corruption in them is detected.
                 let keep_going = match unframe_any(Area::State, key, value) {
                     Ok((Layout::External, _)) if self.is_trimmed(key) => true,
@@ -204,9 +211,9 @@ impl<'a> GroupView<'a> {
                             envelope::encode_into(&mut resolved, key, &batch);
                             visit(Visited::Record(family, key, &resolved))
                         }
-                        Err(error) => visit(Visited::Damaged(family, key, error)),
+                        Err(error) => visit(Visited::Damaged(family, key, self.contain(key, error))),
                     },
-                    Err(error) => visit(Visited::Damaged(family, key, error)),
+                    Err(error) => visit(Visited::Damaged(family, key, self.contain(key, error))),
                     Ok(_) if engine::is_stale(&floors, key, value) => true,
                     Ok(_) => visit(Visited::Record(family, key, value)),
                 };
@@ -215,10 +222,23 @@ impl<'a> GroupView<'a> {
                 }
                 iter.next();
             }
-            iter.status()
-                .map_err(|e| read_error(Area::State, "reading a group", &e))?;
+            if let Err(error) = iter.status() {
+                let next = previous.and_then(|batch| Some(envelope::key(batch.shard, self.db.batch_end(batch)?)));
+                return Err(self.contain(
+                    &next.unwrap_or(from),
+                    read_error(Area::State, "reading a group", &error),
+                ));
+            }
         }
         Ok(true)
+    }
+
+    /// Lists an unreadable record for repair if it is a batch, so that a later export succeeds.
+    fn contain(&self, key: &[u8], error: StorageError) -> StorageError {
+        let Some(Key::Batch(shard, base)) = Key::decode(key) else {
+            return error;
+        };
+        self.db.contain(shard, base, error).1
     }
 
     /// Returns whether a key belongs to a batch that this replica has trimmed, whose payload file may no longer exist.

@@ -13,6 +13,9 @@ use rocksdb::{DBRawIterator, ReadOptions};
 use super::StateDb;
 use super::cursor::BatchCursor;
 use super::read::decode_posting;
+use crate::damage::BatchId;
+use crate::damage::copies::{PREVIOUS_BYTES_MAX, weight};
+use crate::error::StorageError;
 use crate::format::envelope;
 use crate::keys::{self, Key};
 use crate::machine::port::{Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
@@ -32,6 +35,53 @@ pub struct ApplyView<'a> {
     batches: RefCell<Option<(ShardId, BatchCursor<'a>)>>,
     holes: RefCell<HashMap<(ShardId, Sequence), Vec<u32>>>,
     cached_offsets: Cell<usize>,
+    /// The batches that the entry has read, as far as they fit in memory.
+    read: RefCell<HashMap<BatchId, StoredBatch>>,
+    read_bytes: Cell<usize>,
+    unreadable: Cell<Option<BatchId>>,
+}
+
+impl ApplyView<'_> {
+    /// Returns the batch that could not be read, if that is why the entry failed.
+    pub fn unreadable(&self) -> Option<BatchId> {
+        self.unreadable.get()
+    }
+
+    /// Briefly keeps the batches that the entry may have rewritten, for replicas that cannot read their own copies.
+    pub fn keep_previous_versions(self) {
+        let (holes, mut kept) = (self.holes.take(), self.db.0.shared.previous_versions.lock());
+        for (id, batch) in self.read.take() {
+            // A deletion always reads the holes of its batch.
+            if let Some(holes) = holes.get(&(id.shard, id.base)) {
+                kept.push(id, holes.len() as u64, batch);
+            }
+        }
+    }
+
+    fn record_read(
+        &self,
+        shard: ShardId,
+        sequence: Sequence,
+        read: Result<Option<StoredBatch>, StorageError>,
+    ) -> Result<Option<StoredBatch>, ViewError> {
+        if let Ok(Some(batch)) = &read
+            && self.read_bytes.get() < PREVIOUS_BYTES_MAX
+        {
+            self.read_bytes.set(self.read_bytes.get() + weight(batch));
+            self.read.borrow_mut().insert(
+                BatchId {
+                    shard,
+                    base: batch.base,
+                },
+                batch.clone(),
+            );
+        }
+        read.map_err(|error| {
+            let (batch, error) = self.db.contain(shard, sequence, error);
+            self.unreadable.set(batch);
+            ViewError(error.to_string())
+        })
+    }
 }
 
 impl StateDb {
@@ -43,6 +93,9 @@ impl StateDb {
             batches: RefCell::default(),
             holes: RefCell::default(),
             cached_offsets: Cell::new(0),
+            read: RefCell::default(),
+            read_bytes: Cell::new(0),
+            unreadable: Cell::new(None),
         }
     }
 }
@@ -58,11 +111,11 @@ impl ShardView for ApplyView<'_> {
         let mut slot = self.batches.borrow_mut();
         let cursor = shared(&mut slot, shard, || self.db.batch_cursor(shard, 0));
         cursor.iter.seek_for_prev(envelope::key(shard, sequence));
-        self.db.view(cursor.batch())
+        self.record_read(shard, sequence, cursor.batch())
     }
 
     fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
-        ShardView::batch(self.db, shard, base)
+        self.record_read(shard, base, self.db.retained_batch(shard, base))
     }
 
     fn batch_at_or_after(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {

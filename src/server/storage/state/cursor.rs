@@ -14,14 +14,14 @@ use crate::shared::read_error;
 const READ_MIN: usize = 64 << 10;
 const READ_MAX: usize = 2 << 20;
 
-pub(super) struct BatchCursor<'a> {
+pub(crate) struct BatchCursor<'a> {
     pub iter: DBRawIterator<'a>,
     pub payload: PayloadReader<'a>,
 }
 
 impl StateDb {
     /// Opens a cursor with a readahead of about `bytes`.
-    pub(super) fn batch_cursor(&self, shard: ShardId, bytes: usize) -> BatchCursor<'_> {
+    pub(crate) fn batch_cursor(&self, shard: ShardId, bytes: usize) -> BatchCursor<'_> {
         let payload = self.0.payload.reader(Area::State);
         let iter = self
             .0
@@ -31,7 +31,7 @@ impl StateDb {
     }
 
     /// Returns the options for an iterator over a shard's retained batches.
-    pub(super) fn batch_options(&self, shard: ShardId, readahead_bytes: usize) -> ReadOptions {
+    pub(crate) fn batch_options(&self, shard: ShardId, readahead_bytes: usize) -> ReadOptions {
         let mut options = ReadOptions::default();
         // Hide the batches that retention has removed, because they may not have been physically deleted yet.
         options.set_iterate_lower_bound(envelope::key(shard, self.batch_floor(shard)));

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use rocksdb::ReadOptions;
 
 use super::StateDb;
+use crate::damage::BatchId;
 use crate::error::{Area, StorageError};
 use crate::format::envelope;
 use crate::format::offsets;
@@ -88,7 +89,7 @@ impl StateDb {
             }
             Ok(())
         };
-        match self.0.shared.track_damage(read()) {
+        match read().map_err(|error| self.contain(shard, out.last().map_or(from, StoredBatch::end), error).1) {
             Err(error) if out.is_empty() => Err(error),
             // Return the intact batches. The next read starts at the corrupt batch and gets the error.
             Ok(()) | Err(_) => Ok(out),
@@ -140,47 +141,32 @@ impl StateDb {
     }
 
     /// Finds the first batch appended at or after `time`. Uses binary search, because append times never decrease
-    /// within a shard.
+    /// within a shard. Returns only the batch's header. Damage is an error only if it could hide the result.
     pub fn first_batch_at_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
-        let result = self.bisect_time(shard, time);
-        self.0.shared.track_damage(result)
-    }
-
-    fn bisect_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
         let mut cursor = self.batch_cursor(shard, 0);
-        cursor.iter.seek_to_last();
-        let Some(last) = cursor.batch()? else {
-            return Ok(None);
-        };
-        if last.append_time < time {
-            return Ok(None);
-        }
-        // Invariant: the base of the result is in `low..=found.base`.
-        let mut found = last;
-        let mut low = 0;
-        while low < found.base.get() {
-            let middle = low + (found.base.get() - low) / 2;
-            cursor.iter.seek(envelope::key(shard, Sequence::new(middle)));
-            let Some(batch) = cursor.batch()? else {
-                return Err(StorageError::Engine {
-                    what: "searching by time",
-                    detail: format!("{shard} lost batch {}", found.base),
-                });
+        // Invariant: the result is `found`, unless a batch with a base in `low..high` qualifies.
+        let (mut low, mut high, mut found) = (self.batch_floor(shard).get(), u64::MAX, Ok(None));
+        while low < high {
+            let middle = Sequence::new(low + (high - low) / 2);
+            cursor.iter.seek(envelope::key(shard, middle));
+            let (head, damage) = match cursor.head() {
+                Ok(head) => (head.map(|(head, _)| head), None),
+                // The next readable header bounds the time of the unreadable batch.
+                Err(error) => (self.nearest_header(BatchId { shard, base: middle }), Some(error)),
             };
-            if batch.append_time < time {
-                low = batch.base.get() + 1;
-            } else if batch.base < found.base {
-                found = batch;
-            } else {
-                // There is nothing between the middle and `found`: search before the middle.
-                cursor.iter.prev();
-                match cursor.batch()? {
-                    Some(before) if before.append_time >= time => found = before,
-                    _ => return Ok(Some(found)),
-                }
+            match head {
+                Some(head) if head.append_time < time => low = head.base.get() + 1,
+                head => (high, found) = (middle.get(), damage.map_or(Ok(head), Err)),
             }
         }
-        Ok(Some(found))
+        found.map_err(|error| {
+            let before = BatchId {
+                shard,
+                base: Sequence::new(high.saturating_sub(1)),
+            };
+            self.contain(shard, self.batch_end(before).unwrap_or(before.base), error)
+                .1
+        })
     }
 
     /// Calls `each` with the key and payload of every index record in a range, until it returns `false`.
@@ -372,6 +358,16 @@ impl StateDb {
             .map_err(|e| read_error(Area::State, "reading postings", &e))
     }
 
+    /// Uses a point lookup, because an iterator would open every file.
+    pub(super) fn retained_batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, StorageError> {
+        // Keeps the batch's payload file if the batch is trimmed after the check.
+        let _payload = self.0.payload.reader(Area::State);
+        if base < self.batch_floor(shard) {
+            return Ok(None);
+        }
+        self.stored_batch(BatchId { shard, base })
+    }
+
     pub(crate) fn view<T>(&self, result: Result<T, StorageError>) -> Result<T, ViewError> {
         self.0.shared.track_damage(result).map_err(|e| ViewError(e.to_string()))
     }
@@ -381,25 +377,20 @@ impl ShardView for StateDb {
     fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let mut cursor = self.batch_cursor(shard, 0);
         cursor.iter.seek_for_prev(envelope::key(shard, sequence));
-        self.view(cursor.batch())
+        self.view(cursor.batch().map_err(|error| self.contain(shard, sequence, error).1))
     }
 
-    /// Uses a point lookup, because an iterator would open every file.
     fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
-        let payload = self.0.payload.reader(Area::State);
-        if base < self.batch_floor(shard) {
-            return Ok(None);
-        }
-        let key = envelope::key(shard, base);
-        let found = self.0.db.get_pinned_cf(self.0.batches(), &key);
-        let found = found.map_err(|e| read_error(Area::State, "reading a batch", &e));
-        self.view(found.and_then(|value| value.map(|value| payload.batch(&key, &value)).transpose()))
+        self.view(
+            self.retained_batch(shard, base)
+                .map_err(|error| self.contain(shard, base, error).1),
+        )
     }
 
     fn batch_at_or_after(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let mut cursor = self.batch_cursor(shard, 0);
         cursor.iter.seek(envelope::key(shard, sequence));
-        self.view(cursor.batch())
+        self.view(cursor.batch().map_err(|error| self.contain(shard, sequence, error).1))
     }
 
     fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError> {

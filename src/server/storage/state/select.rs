@@ -195,7 +195,8 @@ impl StateDb {
             }
             Ok(())
         };
-        match self.0.shared.track_damage(read()) {
+        // Damage is recorded when the reader repeats the read without a filter.
+        match read() {
             Err(error) if found.is_empty() => Err(error),
             // Return the intact batches. The next read starts at the corrupt batch and gets the error.
             Ok(()) | Err(_) => Ok(found),

@@ -217,8 +217,7 @@ impl MessageStore {
         let mut holes = self.holes(view, base)?;
         for (offset, size) in messages {
             holes.push(offset);
-            self.messages -= 1;
-            self.bytes -= u64::from(size);
+            self.release(1, size.into());
         }
         // The stable sort merges the two ascending parts in linear time.
         holes.sort();

@@ -7,6 +7,7 @@ mod delete;
 mod erase;
 pub(super) mod index;
 pub(super) mod limits;
+mod lost;
 mod per_subject;
 pub(super) mod read;
 pub(super) mod trim;

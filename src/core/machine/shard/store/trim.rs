@@ -104,8 +104,7 @@ impl MessageStore {
                 self.messages = 0;
                 self.bytes = 0;
             } else if rule.wants_whole(self, &head) {
-                self.messages -= head.messages;
-                self.bytes -= head.bytes;
+                self.release(head.messages, head.bytes);
                 self.floor = head.end;
             } else {
                 self.trim_within(view, rule, head)?;
@@ -167,8 +166,7 @@ impl MessageStore {
         while self.floor < head.end && rule.wants(self) {
             let size = u64::from(sizes[self.floor.since(head.base) as usize]);
             if size > 0 {
-                self.messages -= 1;
-                self.bytes -= size;
+                self.release(1, size);
                 head.messages -= 1;
                 head.bytes -= size;
             }

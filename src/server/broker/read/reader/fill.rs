@@ -71,6 +71,17 @@ impl ShardReader {
         Ok(())
     }
 
+    /// Continues with the other replicas after the local replica failed to read a batch. Returns `error` if there are none.
+    pub(super) async fn read_elsewhere(&mut self, error: ReadError) -> Result<(), ReadError> {
+        if let (Source::Local { .. }, ReadError::Damaged(_) | ReadError::Storage(_)) = (&self.source, &error)
+            && let Some(replicas) = self.replicas.upgrade()
+            && let Some(source) = replicas.any_replica(self.shard())
+        {
+            return self.switch_to(&replicas, source).await;
+        }
+        Err(error)
+    }
+
     fn end_of_ahead(&self) -> Sequence {
         self.ahead.back().map_or(self.next, |last| last.batch.end())
     }

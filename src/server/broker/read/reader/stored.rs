@@ -23,7 +23,10 @@ impl ShardReader {
             return Ok((fetched.batches, epochs, below));
         }
         self.ahead.clear();
-        self.fill().await?;
+        if let Err(error) = self.fill().await {
+            Box::pin(self.read_elsewhere(error)).await?;
+            return Err(replica_unavailable());
+        }
         let mut found = Vec::with_capacity(self.ahead.len());
         for ahead in std::mem::take(&mut self.ahead) {
             match self.holes(&ahead)? {

@@ -1,0 +1,39 @@
+//! Verification of stored data, and deletion of messages that no replica can read.
+
+use super::Client;
+use super::config::GRPC_MESSAGE_BYTES_MAX;
+use super::connection::{Channel, Idempotency};
+use super::error::ClientError;
+use crate::wire::v1;
+use crate::wire::v1::integrity_service_client::IntegrityServiceClient;
+
+fn integrity(channel: Channel) -> IntegrityServiceClient<Channel> {
+    IntegrityServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+}
+
+impl Client {
+    /// Makes every node verify its data now. Poll [`Client::verification`] until no node is running.
+    pub async fn start_verification(&self) -> Result<v1::VerifyDataResponse, ClientError> {
+        self.verify_data(v1::VerifyDataRequest { start: true }).await
+    }
+
+    /// Returns every node's verification progress and damaged batches.
+    pub async fn verification(&self) -> Result<v1::VerifyDataResponse, ClientError> {
+        self.verify_data(v1::VerifyDataRequest { start: false }).await
+    }
+
+    async fn verify_data(&self, request: v1::VerifyDataRequest) -> Result<v1::VerifyDataResponse, ClientError> {
+        let call = async |c| integrity(c).verify_data(self.request(request)).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Permanently deletes the messages of a batch that no replica can read.
+    pub async fn accept_loss(&self, batch: &v1::DamagedBatch) -> Result<(), ClientError> {
+        let request = v1::AcceptLossRequest {
+            shard_id: batch.shard_id,
+            first_sequence: batch.first_sequence,
+        };
+        let call = async |c| integrity(c).accept_loss(self.request(request)).await;
+        self.connection.call(Idempotency::Safe, call).await.map(drop)
+    }
+}

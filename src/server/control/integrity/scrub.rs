@@ -1,0 +1,126 @@
+//! The scrubber: reads all applied state, so that damage is repaired before a second replica has it too.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::Integrity;
+use crate::base::metric_names as names;
+use crate::storage::{Scrubbed, StorageError};
+
+/// The pause after a pass is this many times as long as the pass took, within the following limits.
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE_MIN: Duration = Duration::from_secs(30);
+const PAUSE_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+/// The progress of the latest requested verification.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Progress {
+    /// The number of the latest request that has been completed.
+    pub completed: u64,
+    pub bytes: u64,
+    pub percent: u32,
+    pub error: Option<StorageError>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Pace {
+    /// A background pass, at this many bytes per second.
+    Limited(u64),
+    /// A requested pass, which reports its progress.
+    Unlimited,
+}
+
+impl Integrity {
+    pub(super) async fn scrub(&self, rate: u64) {
+        tokio::join!(self.scrub_in_background(rate), self.scrub_on_request());
+    }
+
+    async fn scrub_in_background(&self, rate: u64) {
+        if rate == 0 {
+            return;
+        }
+        let mut took = Duration::ZERO;
+        loop {
+            sleep((took * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            let started = Instant::now();
+            if let Err(error) = self.pass(Pace::Limited(rate)).await {
+                tracing::error!(%error, "the scrubber could not verify all data");
+            }
+            took = started.elapsed();
+        }
+    }
+
+    async fn scrub_on_request(&self) {
+        let (mut requests, mut completed) = (self.requested.subscribe(), 0);
+        loop {
+            let Ok(number) = requests
+                .wait_for(|number| *number > completed)
+                .await
+                .map(|number| *number)
+            else {
+                return;
+            };
+            *self.progress.lock() = Progress::default();
+            let result = self.pass(Pace::Unlimited).await;
+            let result = result.and(self.repair_all(self.listed()).await);
+            completed = number;
+            let mut progress = self.progress.lock();
+            (progress.completed, progress.percent, progress.error) = (completed, 100, result.err());
+        }
+    }
+
+    /// Verifies the batches that exist now, and then the index. Continues after an error, and returns the first one.
+    async fn pass(&self, pace: Pace) -> Result<(), StorageError> {
+        let begun = self.with_state(|state| {
+            state.begin_scrub();
+            Ok(())
+        });
+        let mut result = begun.await;
+        let handles = self.local.groups.directory().all();
+        let mut shards: Vec<_> = handles
+            .into_iter()
+            .map(|handle| (handle.shard, handle.positions()))
+            .collect();
+        // The position is not persisted. Vary the first shard, so that frequent restarts do not starve the last ones.
+        let first = self.local.clock.now_us() as usize % shards.len().max(1);
+        shards.rotate_left(first);
+        let total = shards.iter().map(|(_, at)| at.tail.since(at.floor)).sum::<u64>().max(1);
+        let mut verified = 0;
+        for (shard, at) in shards {
+            let (mut from, tail) = (at.floor, at.tail);
+            while from < tail {
+                let step = self
+                    .with_state(move |state| state.scrub_batches(shard, from..tail))
+                    .await;
+                let Ok((work, next)) = step else {
+                    result = result.and(step.map(drop));
+                    break;
+                };
+                verified += next.min(tail).since(from);
+                from = next;
+                self.account(pace, work, verified as f64 / total as f64).await;
+            }
+        }
+        let mut position = Some(Vec::new());
+        while let Some(from) = position {
+            let (work, next) = self.with_state(move |state| state.scrub_index(&from)).await?;
+            position = next;
+            self.account(pace, work, 1.0).await;
+        }
+        result.inspect(|()| metrics::counter!(names::STORAGE_SCRUB_PASSES_TOTAL).increment(1))
+    }
+
+    /// Records a step after which the fraction `done` of the batches is verified, and waits as the rate requires.
+    async fn account(&self, pace: Pace, work: Scrubbed, done: f64) {
+        metrics::counter!(names::STORAGE_SCRUBBED_BYTES_TOTAL).increment(work.bytes);
+        match pace {
+            Pace::Limited(rate) => sleep(Duration::from_secs_f64(work.cost as f64 / rate as f64)).await,
+            Pace::Unlimited => {
+                let mut progress = self.progress.lock();
+                progress.bytes += work.bytes;
+                progress.percent = (done * 99.0) as u32;
+            }
+        }
+    }
+}
