@@ -190,12 +190,11 @@ impl EmptyGroups {
     fn add(&mut self, gathered: &NodeReports, group: &v1::GroupReport, in_maintenance: &BTreeSet<NodeId>) {
         let id = GroupId::new(group.group_id);
         if group.leaderless || group.quorum_have < group.quorum_need {
-            let next = if has_unresponsive_node(gathered, group) {
-                "restart the nodes that host their other replicas"
-            } else {
-                "they hold no messages; if this lasts, check the logs of their nodes"
-            };
-            self.unavailable.entry(next).or_default().push(id);
+            // An offline node is reported itself, and it is expected to take its empty single-replica groups with it.
+            if !has_unresponsive_node(gathered, group) {
+                let next = "they hold no messages; if this lasts, check the logs of their nodes";
+                self.unavailable.entry(next).or_default().push(id);
+            }
         } else if group.under_replicated {
             let next = replication_advice(gathered, group, in_maintenance);
             self.under_replicated.entry(next).or_default().push(id);
@@ -280,7 +279,13 @@ mod tests {
             assert!(next_step(&[Offline], true, 2, shards).starts_with("a replica is missing"));
             assert!(next_step(&[Lagging], false, 3, shards).starts_with("a replica is catching up"));
             assert!(next_step(&[Damaged], false, 2, shards).starts_with("a replica is damaged"));
-            assert!(next_step(&[Offline, Offline], false, 1, shards).starts_with("restart the nodes"));
+            // Without shards, only the offline nodes are reported.
+            let expected = if shards == 0 {
+                "check its log"
+            } else {
+                "restart the nodes"
+            };
+            assert!(next_step(&[Offline, Offline], false, 1, shards).starts_with(expected));
             assert!(!next_step(&[Lagging, Lagging], false, 1, shards).contains("restart"));
         }
     }
