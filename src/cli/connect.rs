@@ -167,6 +167,14 @@ impl Connect {
     fn open(&self) -> Result<Client, Failure> {
         let (config, context) = self.config(env)?;
         let mut client = Client::new(config)?;
+        // A long-running command must use renewed certificates.
+        let files = context.tls.clone().unwrap_or_default();
+        if let Some(ca) = self.tls_ca.clone().or(files.ca) {
+            client = client.with_ca_file(ca)?;
+        }
+        if let (Some(cert), Some(key)) = (self.tls_cert.clone().or(files.cert), self.tls_key.clone().or(files.key)) {
+            client = client.with_identity_files(cert, key)?;
+        }
         if let Some(key) = self.key(&context)? {
             client = if self.insecure_key || context.insecure_key || insecure_key_from_env()? {
                 client.with_insecure_key(key)?
@@ -308,10 +316,9 @@ impl Connect {
             Duration::ZERO => TIMEOUT_MAX,
             time => time.min(TIMEOUT_MAX),
         };
-        config.connect_timeout = config.connect_timeout.min(config.call_timeout);
         config.retry_for = self.connect_for;
         config.learn_nodes = !self.no_learn;
-        let given = context.tls.take().unwrap_or_default();
+        let given = context.tls.clone().unwrap_or_default();
         let ca = self.tls_ca.clone().or(given.ca);
         let cert = self.tls_cert.clone().or(given.cert);
         let key = self.tls_key.clone().or(given.key);

@@ -179,7 +179,10 @@ fn tls_hint(mismatch: TlsMismatch) -> Option<String> {
             "the server is reachable but its certificate is not trusted: pass its CA certificate with --tls-ca, or \
              the name in the certificate with --tls-server-name"
         }
-        TlsMismatch::ClientCertificate => "the server requires a client certificate: pass --tls-cert and --tls-key",
+        TlsMismatch::ClientCertificate => {
+            "the server requires a client certificate that is valid: check --tls-cert and --tls-key; the node's log \
+             says why it rejected a certificate"
+        }
         _ => return None,
     };
     Some(advice.to_owned())
@@ -293,7 +296,7 @@ fn hint(e: &ClientError) -> Option<String> {
         // With TLS 1.3, a server rejects a client after the handshake, and the client often sees only the close.
         reason::CONNECTION_LOST => {
             "check the result before you retry; a publish with --msg-id is safe to retry with the same id. If a TLS \
-             server closes every connection, it may require a client certificate: pass --tls-cert and --tls-key"
+             server closes every connection, it may require a valid client certificate: check --tls-cert and --tls-key"
         }
         reason::BAD_CONFIG | reason::BAD_MESSAGE => return None,
         _ if e.is_not_found() => "`mainstem stream ls` lists the streams",

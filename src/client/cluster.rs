@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 
-use tonic::{Code, Request, Streaming};
+use tonic::{Code, Request};
 
 use super::Client;
 use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
+use super::connection::liveness::{Inbox, READER_PROBE_DELAY};
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
 use crate::model::NodeId;
@@ -52,13 +53,16 @@ pub enum Target {
 /// A stream of cluster events, returned by [`Client::watch_cluster`].
 #[derive(Debug)]
 pub struct ClusterEvents {
-    inner: Streaming<v1::ClusterEvent>,
+    inner: Inbox<v1::ClusterEvent>,
 }
 
 impl ClusterEvents {
     /// Waits for the next event. Returns `None` if the server has closed the stream.
     pub async fn next(&mut self) -> Result<Option<v1::ClusterEvent>, ClientError> {
-        self.inner.message().await.map_err(ClientError::from)
+        self.inner
+            .message(Some(READER_PROBE_DELAY))
+            .await
+            .map_err(ClientError::from)
     }
 }
 
@@ -179,7 +183,10 @@ impl Client {
     pub async fn watch_cluster(&self, interval_us: Option<u64>) -> Result<ClusterEvents, ClientError> {
         let request = v1::WatchEventsRequest { interval_us };
         // No timeout: the stream is open for as long as the caller wants.
-        let call = async |c| cluster(c).watch_events(Request::new(request)).await;
+        let call = async |c: Channel| {
+            let response = cluster(c.clone()).watch_events(Request::new(request)).await;
+            response.map(|response| response.map(|events| Inbox::new(events, c)))
+        };
         let inner = self.connection.call(Idempotency::Safe, call).await?;
         Ok(ClusterEvents { inner })
     }

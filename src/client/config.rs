@@ -55,9 +55,9 @@ pub struct ClientConfig {
     pub namespace: String,
     /// Enables TLS with these settings.
     pub tls: Option<TlsConfig>,
-    /// Timeout for one connection attempt.
+    /// Timeout for one connection attempt, and for its TLS handshake.
     pub connect_timeout: Duration,
-    /// Timeout for one unary call.
+    /// Timeout for one attempt of a unary call, including connecting.
     pub call_timeout: Duration,
     /// How long to keep retrying a call that is idempotent or is known to have had no effect.
     pub retry_for: Duration,
@@ -123,10 +123,17 @@ impl ClientConfig {
                 "no server address is configured",
             ));
         }
-        self.addresses.iter().try_for_each(|a| self.endpoint(a).map(drop))
+        self.addresses
+            .iter()
+            .try_for_each(|a| self.endpoint(a, self.tls.clone()).map(drop))
     }
 
-    pub(crate) fn endpoint(&self, address: &str) -> Result<Endpoint, ClientError> {
+    /// Returns the time limit for connecting, which is part of a call.
+    pub(crate) fn connect_limit(&self) -> Duration {
+        self.connect_timeout.min(self.call_timeout)
+    }
+
+    pub(crate) fn endpoint(&self, address: &str, tls: Option<TlsConfig>) -> Result<Endpoint, ClientError> {
         let bad = |why: String| {
             ClientError::invalid(
                 reason::BAD_CONFIG,
@@ -147,14 +154,14 @@ impl ClientConfig {
         {
             return Err(bad("the port is missing".to_owned()));
         }
-        let scheme = if self.tls.is_some() || address.starts_with("https://") {
+        let scheme = if tls.is_some() || address.starts_with("https://") {
             "https"
         } else {
             "http"
         };
         let mut endpoint = Endpoint::from_shared(format!("{scheme}://{bare}"))
             .map_err(|e| bad(e.to_string()))?
-            .connect_timeout(self.connect_timeout)
+            .connect_timeout(self.connect_limit())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
@@ -168,7 +175,7 @@ impl ClientConfig {
             .user_agent(concat!("mainstem-rust/", env!("CARGO_PKG_VERSION")))
             .map_err(|e| bad(e.to_string()))?;
         if scheme == "https" {
-            let given = self.tls.clone().unwrap_or_default();
+            let given = tls.unwrap_or_default();
             let mut tls = match &given.ca_pem {
                 Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)),
                 None => ClientTlsConfig::new().trust_anchors(SYSTEM_ROOTS.roots.iter().cloned()),
@@ -180,7 +187,7 @@ impl ClientConfig {
                 tls = tls.domain_name(name);
             }
             endpoint = endpoint
-                .tls_config(tls)
+                .tls_config(tls.timeout(self.connect_limit()))
                 .map_err(|e| ClientError::invalid(reason::BAD_CONFIG, format!("invalid TLS settings: {e}")))?;
         }
         Ok(endpoint)

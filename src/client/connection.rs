@@ -4,6 +4,8 @@
 //! node accepts any request, so the client uses one address until it fails. If a response identifies the leader of a
 //! stream, requests for that stream go to the leader for as long as it is reachable.
 
+mod certificates;
+mod channel;
 mod identity;
 mod key;
 mod linked;
@@ -19,11 +21,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport;
 use tonic::{Response, Status};
 
-pub(crate) use self::identity::Channel;
+use self::certificates::Certificates;
+pub(crate) use self::channel::Channel;
 pub(crate) use self::key::Bearer;
 pub(crate) use self::liveness::Inbox;
 use self::liveness::with_liveness_check;
@@ -62,6 +63,7 @@ pub(crate) struct Connection {
     linked: Option<MetadataValue<Ascii>>,
     /// The API key that is sent with every call, if any.
     bearer: Option<Bearer>,
+    certificates: Mutex<Certificates>,
     /// Forwarding connections for streams that live in linked clusters, by stream name.
     remote_streams: Mutex<HashMap<String, Arc<Connection>>>,
     /// The addresses at which a call has succeeded. Forwarding connections share the set with their parent.
@@ -89,7 +91,9 @@ struct Address {
     failed: Mutex<Option<Instant>>,
     /// When the server was last verified to belong to the cluster.
     verified: Mutex<Option<Instant>>,
-    channel: Mutex<Option<transport::Channel>>,
+    /// When the server last responded to a liveness probe.
+    probed: Arc<Mutex<Option<tokio::time::Instant>>>,
+    channel: Mutex<Option<Channel>>,
 }
 
 impl Address {
@@ -99,6 +103,7 @@ impl Address {
             in_use: AtomicBool::new(true),
             failed: Mutex::new(None),
             verified: Mutex::new(None),
+            probed: Arc::default(),
             channel: Mutex::new(None),
         })
     }
@@ -114,7 +119,7 @@ impl Address {
 
 impl Connection {
     pub(crate) fn new(config: ClientConfig) -> Result<Arc<Self>, ClientError> {
-        Self::build(None, None, config, Arc::default())
+        Self::build(None, None, config, Certificates::default(), Arc::default())
     }
 
     /// Creates a connection whose calls are forwarded to the linked cluster with this name.
@@ -131,6 +136,7 @@ impl Connection {
             Some(cluster.parse().map_err(bad)?),
             self.bearer.clone(),
             config,
+            self.certificates.lock().clone(),
             Arc::clone(&self.accepted),
         )?;
         linked.inherit_failures(self);
@@ -139,7 +145,13 @@ impl Connection {
 
     /// Creates a connection to the same cluster that authenticates with this key.
     pub(crate) fn with_bearer(&self, bearer: Bearer) -> Result<Arc<Self>, ClientError> {
-        let connection = Self::build(self.linked.clone(), Some(bearer), self.config.clone(), Arc::default())?;
+        let connection = Self::build(
+            self.linked.clone(),
+            Some(bearer),
+            self.config.clone(),
+            self.certificates.lock().clone(),
+            Arc::default(),
+        )?;
         for address in &connection.config.addresses {
             connection.endpoint(address)?;
         }
@@ -150,6 +162,7 @@ impl Connection {
         linked: Option<MetadataValue<Ascii>>,
         bearer: Option<Bearer>,
         config: ClientConfig,
+        certificates: Certificates,
         accepted: Arc<Mutex<HashSet<String>>>,
     ) -> Result<Arc<Self>, ClientError> {
         config.check()?;
@@ -162,6 +175,7 @@ impl Connection {
             discovery: Mutex::default(),
             linked,
             bearer,
+            certificates: Mutex::new(certificates),
             remote_streams: Mutex::default(),
             accepted,
             has_version_2: AtomicBool::new(false),
@@ -187,24 +201,35 @@ impl Connection {
 
     /// Returns the connection to the address at `index` that all unary calls share, creating it on first use.
     fn shared_channel(&self, index: usize) -> Result<Channel, ClientError> {
+        self.reload_certificates();
         let address = self.address(index);
         let mut slot = address.channel.lock();
-        let channel = match &*slot {
-            Some(channel) => channel.clone(),
-            None => slot.insert(self.channel(&address.name)?).clone(),
-        };
-        Ok(InterceptedService::new(channel, self.destination(index)))
+        Ok(match &*slot {
+            Some(channel) => channel.with_destination(self.destination(index)),
+            None => slot.insert(self.channel(index)?).clone(),
+        })
+    }
+
+    /// Creates a new connection to the address at `index`.
+    fn channel(&self, index: usize) -> Result<Channel, ClientError> {
+        let address = self.address(index);
+        let endpoint = Arc::new(self.endpoint(&address.name)?);
+        Ok(Channel::new(
+            endpoint,
+            self.destination(index),
+            Arc::clone(&address.probed),
+        ))
     }
 
     /// Opens a dedicated connection for a session, so that bulk data does not delay other calls.
     pub(crate) async fn session_channel(&self, stream: &str) -> Result<(usize, Channel), ClientError> {
+        self.reload_certificates();
         let index = self.choose(Some(stream));
         self.check_forwarding(index)
             .await
             .map_err(|error| self.check_rejection(index, error))
             .inspect_err(|e| self.fail_over(index, e))?;
-        let channel = self.channel(&self.address(index).name)?;
-        Ok((index, InterceptedService::new(channel, self.destination(index))))
+        Ok((index, self.channel(index)?))
     }
 
     /// Returns the index of an advertised address, adding it if necessary. Returns `None` if the address is invalid, if
@@ -251,6 +276,8 @@ impl Connection {
         }
         if error.is_connection_failure() {
             *self.address(index).failed.lock() = Some(Instant::now());
+            // The connection may be dead although it is still open.
+            *self.address(index).channel.lock() = None;
             self.discovery.lock().stale = true;
         }
         self.leaders.lock().retain(|_, leader| *leader != index);
@@ -417,13 +444,17 @@ impl Connection {
         loop {
             let index = self.choose(stream);
             let channel = self.shared_channel(index)?;
-            let error = match self.check_forwarding(index).await {
+            let has_next = failed_here + 1 < self.address_count();
+            let mut ready = self.check_forwarding(index).await;
+            if ready.is_ok() && has_next && !repeat.is_safe() {
+                ready = self.check_before_sending(index, &channel).await;
+            }
+            let error = match ready {
                 Ok(()) => {
                     let call = f(channel.clone());
-                    // Skip the liveness check on the last address and give it the full call timeout, because all
-                    // servers may merely be slow.
-                    let response = if repeat.is_safe() && failed_here + 1 < self.address_count() {
-                        with_liveness_check(channel.clone(), call).await
+                    // The only server gets the full call timeout, because it may be starting or briefly paused.
+                    let response = if self.address_count() > 1 {
+                        with_liveness_check(&channel, repeat.is_safe() && has_next, call).await
                     } else {
                         call.await
                     };
@@ -441,6 +472,10 @@ impl Connection {
             let error = self.explain(error);
             let error = self.verify_error(index, &channel, error).await;
             if !should_retry(&error, repeat) {
+                if error.is_connection_failure() {
+                    // Otherwise the next call would wait for the same server.
+                    self.fail_over(index, &error);
+                }
                 return Err(repeat.final_error(error, may_have_happened));
             }
             may_have_happened |= error.retry == RetryClass::MayHaveHappened;
@@ -460,10 +495,15 @@ impl Connection {
         }
     }
 
-    /// Adds the list of addresses to an `UNREACHABLE` error.
+    /// Adds the list of addresses to an `UNREACHABLE` error, and names an expired client certificate.
     pub(crate) fn explain(&self, mut error: ClientError) -> ClientError {
         if error.reason == reason::UNREACHABLE {
             error.message = format!("cannot reach a server at {}: {}", self.names(), error.message);
+        }
+        if [reason::UNREACHABLE, reason::CONNECTION_LOST].contains(&error.reason.as_str())
+            && let Some(expired) = self.expired_certificate()
+        {
+            error.message = format!("{expired}: {}", error.message);
         }
         error
     }

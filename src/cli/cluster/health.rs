@@ -65,6 +65,9 @@ fn hint(problems: &[Problem]) -> &'static str {
     }
 }
 
+/// Time that a check gets even if `--within` ends sooner. A server waits 2 s for the reports of the other nodes.
+const CHECK_TIME_MIN: Duration = Duration::from_secs(3);
+
 impl HealthArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let started = Instant::now();
@@ -74,7 +77,13 @@ impl HealthArgs {
         let mut last_text = String::new();
         let mut has_checked_access = false;
         loop {
-            let (healthy, text, next) = match client.cluster_health().await {
+            let limit = self.within.map_or(Duration::MAX, |within| {
+                within.saturating_sub(started.elapsed()).max(CHECK_TIME_MIN)
+            });
+            let Ok(checked) = tokio::time::timeout(limit, client.cluster_health()).await else {
+                return Err(Failure::new(Exit::Unhealthy, "no server responded in time").hint(HINT_UNREACHABLE));
+            };
+            let (healthy, text, next) = match checked {
                 Ok(mut report) => {
                     if !std::mem::replace(&mut has_checked_access, true) {
                         access::warn_if_exposed(client).await;

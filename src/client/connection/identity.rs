@@ -8,16 +8,12 @@ use std::time::Instant;
 
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
-use tonic::service::interceptor::InterceptedService;
-use tonic::{Code, Request, Status, transport};
+use tonic::{Code, Request, Status};
 
-use super::{Connection, DISCOVERY_INTERVAL, PROBE_TIMEOUT};
+use super::{Channel, Connection, DISCOVERY_INTERVAL, PROBE_TIMEOUT};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, v1};
-
-/// A gRPC channel that adds the [`Destination`] headers to every call.
-pub(crate) type Channel = InterceptedService<transport::Channel, Destination>;
 
 /// The intended recipient of a call and the caller's API key, sent as request headers.
 #[derive(Debug, Clone)]

@@ -34,7 +34,7 @@ fn is_private(uri: &Uri) -> bool {
 impl Connection {
     /// Returns the endpoint for an address. Fails if the address is invalid, or if using it would expose the key.
     pub(super) fn endpoint(&self, address: &str) -> Result<transport::Endpoint, ClientError> {
-        let endpoint = self.config.endpoint(address)?;
+        let endpoint = self.config.endpoint(address, self.tls())?;
         if self.bearer.as_ref().is_some_and(|bearer| !bearer.is_insecure) && !is_private(endpoint.uri()) {
             let message = format!(
                 "the API key was not sent to {address}, because the connection does not use TLS and the address is \
@@ -43,11 +43,6 @@ impl Connection {
             return Err(ClientError::invalid(reason::INSECURE_KEY, message));
         }
         Ok(endpoint)
-    }
-
-    /// Creates a dedicated channel that connects lazily and reconnects after a failure. Requires a Tokio runtime.
-    pub(super) fn channel(&self, address: &str) -> Result<transport::Channel, ClientError> {
-        Ok(self.endpoint(address)?.connect_lazy())
     }
 }
 

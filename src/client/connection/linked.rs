@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Response, Status};
 
 use super::{Channel, Connection, DISCOVERY_INTERVAL, Idempotency, LEADERS_MAX};
@@ -20,10 +19,15 @@ impl Connection {
         if self.linked.is_none() || address.verified.lock().is_some_and(is_recent) {
             return Ok(());
         }
-        let channel = InterceptedService::new(self.channel(&address.name)?, self.destination(index).direct());
+        let channel = self.channel(index)?.with_destination(self.destination(index).direct());
         let mut server = ServerServiceClient::new(channel.clone());
-        let request = async { Ok(server.get_server_info(v1::GetServerInfoRequest {}).await?) };
-        let info = self.unless_unresponsive(channel, request).await?;
+        let mut request = tonic::Request::new(v1::GetServerInfoRequest {});
+        request.set_timeout(self.config.call_timeout);
+        let request = async { Ok(server.get_server_info(request).await?) };
+        let info = self
+            .unless_unresponsive(channel, request)
+            .await
+            .map_err(|error| error.for_unsent())?;
         if !info.get_ref().features.iter().any(|feature| feature == LINKED_CLUSTERS) {
             let message = format!(
                 "the server at {} (version {}) is too old to forward calls to other clusters",

@@ -7,8 +7,9 @@ use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::{Code, Response, Status, Streaming};
 
 use super::{Channel, Connection};
@@ -18,23 +19,76 @@ use crate::wire::v1::server_service_client::ServerServiceClient;
 
 /// How long a retryable call waits before probing the server. The probe has the same timeout.
 pub(crate) const CALL_PROBE_DELAY: Duration = Duration::from_secs(1);
-/// How long to wait before probing the server during a call that is known to be slow, or in a publish session with
-/// unacknowledged batches. The delay is long enough to ride out a brief stall of the leader, such as a live VM
-/// migration.
-pub(crate) const BUSY_PROBE_DELAY: Duration = Duration::from_secs(4);
-/// How long a read session may be idle before the server is probed. The server sends a heartbeat every 5 s.
-pub(crate) const READER_PROBE_DELAY: Duration = Duration::from_secs(6);
+/// How long a call or a publish session waits for a response before it probes the server. Together with
+/// [`BUSY_PROBE_TIMEOUT`], it leaves time to reach another node within 6 s of a freeze.
+pub(crate) const BUSY_PROBE_DELAY: Duration = Duration::from_millis(1_500);
+/// How long a read session may be idle before the server is probed.
+pub(crate) const READER_PROBE_DELAY: Duration = Duration::from_secs(2);
 /// A read session that receives no frame for this long is considered stalled, for example on a hung disk, even if its
 /// server responds to probes.
 pub(crate) const SESSION_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a busy server may take to respond to a probe.
 const BUSY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a probe may wait behind other data on its connection, if the server responds on a new connection.
+const CONGESTED_PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Returns whether the server responds to a probe on this connection.
-async fn is_responsive(channel: Channel, time: Duration) -> bool {
-    let mut client = ServerServiceClient::new(channel);
-    let request = client.get_server_info(v1::GetServerInfoRequest {});
-    tokio::time::timeout(time, request).await.is_ok()
+/// Sends a probe. Returns `false` if the connection fails. A rejection is a response.
+fn probe(channel: Channel) -> BoxFuture<'static, bool> {
+    Box::pin(async move {
+        let mut client = ServerServiceClient::new(channel);
+        match client.get_server_info(v1::GetServerInfoRequest {}).await {
+            Ok(_) => true,
+            Err(status) => std::error::Error::source(&status).is_none(),
+        }
+    })
+}
+
+/// Returns `false` if the server is silent. A broken connection does not count, because it fails its calls itself.
+async fn is_responsive(channel: Channel) -> bool {
+    let silent = async {
+        sleep(CALL_PROBE_DELAY).await;
+        let deadline = Instant::now() + (BUSY_PROBE_TIMEOUT - CALL_PROBE_DELAY);
+        if timeout_at(deadline, probe(channel.reconnected())).await == Ok(true) {
+            sleep(CONGESTED_PROBE_TIMEOUT).await;
+        }
+        sleep_until(deadline).await;
+    };
+    tokio::select! {
+        biased;
+        has_responded = probe(channel.clone()) => {
+            if has_responded {
+                *channel.probed.lock() = Some(Instant::now());
+            }
+            true
+        }
+        () = silent => false,
+    }
+}
+
+/// Waits until `delay` has passed since `since` and since the server's last response to a probe. The delay has jitter,
+/// so that one probe serves all the calls and sessions that wait for a server.
+async fn probe_due(channel: &Channel, mut since: Instant, delay: Duration) {
+    loop {
+        sleep_until(since + delay.mul_f64(rand::random_range(0.8..1.0))).await;
+        let probed = *channel.probed.lock();
+        match probed {
+            Some(at) if at > since => since = at,
+            Some(_) | None => return,
+        }
+    }
+}
+
+/// Probes the server repeatedly, and completes when it is silent. Boxed, to keep the futures of all calls small.
+fn silence(channel: &Channel, mut delay: Duration) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        loop {
+            probe_due(channel, Instant::now(), delay).await;
+            if !is_responsive(channel.clone()).await {
+                return;
+            }
+            delay = BUSY_PROBE_DELAY;
+        }
+    })
 }
 
 fn unresponsive(time: Duration) -> Status {
@@ -48,30 +102,46 @@ pub(crate) fn session_stalled() -> Status {
     ))
 }
 
-/// Runs a call, aborting it early if the server fails a probe so that another server can be tried.
+/// Runs a call, aborting it if the server is silent. If the call `can_move` to another server, a mistake is cheap, so
+/// the first probe has a short timeout.
 pub(super) async fn with_liveness_check<T>(
-    channel: Channel,
+    channel: &Channel,
+    can_move: bool,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<Response<T>, Status> {
-    tokio::pin!(call);
-    let (mut timeout, mut time) = (CALL_PROBE_DELAY, CALL_PROBE_DELAY);
-    loop {
-        if let Ok(response) = tokio::time::timeout(timeout, &mut call).await {
-            return response;
-        }
-        tokio::select! {
-            biased;
-            response = &mut call => return response,
-            responded = is_responsive(channel.clone(), time) => if !responded {
-                return Err(unresponsive(timeout + time));
+    let silent = async {
+        if can_move {
+            sleep(CALL_PROBE_DELAY).await;
+            if timeout(CALL_PROBE_DELAY, probe(channel.clone())).await.is_err() {
+                return 2 * CALL_PROBE_DELAY;
             }
         }
-        // The server is alive, so the call is merely slow.
-        (timeout, time) = (BUSY_PROBE_DELAY, BUSY_PROBE_TIMEOUT);
+        silence(channel, BUSY_PROBE_DELAY).await;
+        BUSY_PROBE_TIMEOUT
+    };
+    tokio::select! {
+        biased;
+        response = call => response,
+        time = silent => Err(unresponsive(time)),
     }
 }
 
 impl Connection {
+    /// Probes a server that is not known to work, before it gets a request that cannot be retried. The kernel of a
+    /// frozen server still accepts connections, and the outcome of the request would be unknown.
+    pub(super) async fn check_before_sending(&self, index: usize, channel: &Channel) -> Result<(), ClientError> {
+        let address = self.address(index);
+        let has_failed = address.failed.lock().is_some();
+        if !has_failed && self.accepted.lock().contains(&address.name) {
+            return Ok(());
+        }
+        let limit = BUSY_PROBE_TIMEOUT.min(self.config.connect_limit());
+        timeout(limit, probe(channel.clone())).await.map(drop).map_err(|_| {
+            let message = format!("{} did not respond within {limit:?}", address.name);
+            ClientError::local(Code::Unavailable, reason::UNREACHABLE, message)
+        })
+    }
+
     /// Runs a step of opening a session. If there are other addresses to try, fails as soon as the server fails a probe,
     /// so that the nodes of a lost region do not each cost a call timeout.
     pub(crate) async fn unless_unresponsive<T>(
@@ -82,16 +152,10 @@ impl Connection {
         if self.address_count() == 1 {
             return opening.await;
         }
-        let unresponsive = async {
-            tokio::time::sleep(CALL_PROBE_DELAY).await;
-            while is_responsive(channel.clone(), BUSY_PROBE_TIMEOUT).await {
-                tokio::time::sleep(BUSY_PROBE_DELAY).await;
-            }
-        };
         tokio::select! {
             biased;
             opened = opening => opened,
-            () = unresponsive => {
+            () = silence(&channel, CALL_PROBE_DELAY) => {
                 let message = format!("the server did not respond within {BUSY_PROBE_TIMEOUT:?}");
                 Err(ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, message))
             }
@@ -136,7 +200,7 @@ impl<T: Send + 'static> Inbox<T> {
             return self.frames.message().await;
         };
         loop {
-            let due = *self.waiting_since.get_or_insert_with(Instant::now) + timeout;
+            let since = *self.waiting_since.get_or_insert_with(Instant::now);
             let probe = &mut self.probe;
             let is_probing = probe.is_some();
             let probe_result = async {
@@ -157,8 +221,8 @@ impl<T: Send + 'static> Inbox<T> {
                         return Err(unresponsive(timeout + BUSY_PROBE_TIMEOUT));
                     }
                 }
-                () = tokio::time::sleep_until(due), if !is_probing => {
-                    self.probe = Some(tokio::spawn(is_responsive(self.channel.clone(), BUSY_PROBE_TIMEOUT)));
+                () = probe_due(&self.channel, since, timeout), if !is_probing => {
+                    self.probe = Some(tokio::spawn(is_responsive(self.channel.clone())));
                 }
             }
         }

@@ -250,7 +250,8 @@ impl Session {
         {
             drop(requests);
             let rest = async { while let Ok(Some(_)) = frames.message(None).await {} };
-            let _ = tokio::time::timeout(READER_PROBE_DELAY, rest).await;
+            const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, rest).await;
         }
         match (self.closing.take(), ended) {
             (Some(closing), ended) => drop(closing.send(ended)),
