@@ -13,7 +13,7 @@ from grpc import ChannelConnectivity
 from mainstem import fork, rpc
 from mainstem.config import Config
 from mainstem.errors import AccessDenied, closed, error_of_rpc
-from mainstem.tasks import Known, within
+from mainstem.tasks import Known, keep, within
 
 if TYPE_CHECKING:
     from mainstem.session import Session
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 AVOID_SECONDS = 30.0
 """How long other addresses are preferred after a failure."""
 _CONNECT_TIMEOUT = 5.0
+# How long a channel with outdated certificates stays open for the calls that still use it.
+_RETIRE_DELAY = 30.0
 # gRPC silently queues calls beyond the server's `connection_requests_max`, and sessions do not end on their own. The
 # main connection therefore carries only a few sessions, which leaves capacity for unary calls.
 _MAIN_SESSIONS_MAX = 4
@@ -35,6 +37,8 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
+    # Newer versions of gRPC use this instead of the keepalive timeout. Its default is a minute.
+    ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.client_idle_timeout_ms", 2**31 - 1),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.enable_retries", 0),
@@ -48,17 +52,36 @@ class Link:
     """One TCP connection, which is re-established on demand."""
 
     def __init__(self, address: str, config: Config, sessions_max: int) -> None:
-        options = list(_OPTIONS)
-        if config.credentials is None:
-            channel = grpc.aio.insecure_channel(address, options=options)
-        else:
-            if config.server_name:
-                options.append(("grpc.ssl_target_name_override", config.server_name))
-            channel = grpc.aio.secure_channel(address, config.credentials, options=options)
-        self._channel: grpc.aio.Channel | None = channel
+        self._address, self._config = address, config
+        self._credentials = config.credentials.current() if config.credentials else None
+        self._channel: grpc.aio.Channel | None = self._open()
+        self._retired: dict[grpc.aio.Channel, asyncio.Task[None]] = {}
         self.sessions: Known[Session[Any, Any]] = Known()
         self.sessions_max = sessions_max
         fork.channel_opened(self)
+
+    def _open(self) -> grpc.aio.Channel:
+        options = list(_OPTIONS)
+        if self._credentials is None:
+            return grpc.aio.insecure_channel(self._address, options=options)
+        if self._config.server_name:
+            options.append(("grpc.ssl_target_name_override", self._config.server_name))
+        return grpc.aio.secure_channel(self._address, self._credentials, options=options)
+
+    def _renew(self) -> None:
+        """Replaces a disconnected channel if the certificate files have changed."""
+        if self._config.credentials is None or self.is_connected:
+            return
+        credentials = self._config.credentials.current()
+        if credentials is not self._credentials:
+            old, self._credentials = self.channel, credentials
+            self._channel = self._open()
+            self._retired[old] = keep(asyncio.create_task(self._retire(old)))
+
+    async def _retire(self, channel: grpc.aio.Channel) -> None:
+        await asyncio.sleep(_RETIRE_DELAY)
+        del self._retired[channel]
+        await channel.close()
 
     @property
     def channel(self) -> grpc.aio.Channel:
@@ -73,9 +96,12 @@ class Link:
 
     async def connect(self, timeout: float) -> str | None:
         """Waits for the connection. Returns the reason if there is none."""
+        self._renew()
         end = time.monotonic() + min(_CONNECT_TIMEOUT, timeout)
         while (state := self.channel.get_state(try_to_connect=True)) is not ChannelConnectivity.READY:
             left = end - time.monotonic()
+            if state is ChannelConnectivity.CONNECTING and left <= 0:
+                return f"{self._address} did not complete the handshake in time"
             if state is ChannelConnectivity.TRANSIENT_FAILURE or left <= 0:
                 return await self._failure_reason()
             with contextlib.suppress(asyncio.TimeoutError):
@@ -106,6 +132,10 @@ class Link:
         channel, self._channel = self._channel, None
         for session in self.sessions.all():
             session.cancel()
+        while self._retired:
+            retired, timer = self._retired.popitem()
+            timer.cancel()
+            await retired.close()
         if channel:
             await channel.close()
             fork.channel_closed(self)
@@ -120,6 +150,9 @@ class Address:
         self.wanted = True
         self.failed_at = -AVOID_SECONDS
         self.forwards_until = 0.0
+        self.probe: asyncio.Task[bool] | None = None
+        """The latest liveness probe, which all calls and sessions share."""
+        self.probed_at = 0.0
         self._links: list[Link] = []
 
     @property
@@ -147,3 +180,6 @@ class Address:
 
     async def close(self) -> None:
         await asyncio.gather(*(link.close() for link in self._links))
+        if self.probe and self.probe.cancel():
+            await asyncio.wait({self.probe})
+        self.probe = None

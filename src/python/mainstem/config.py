@@ -12,16 +12,12 @@ from enum import Enum
 from pathlib import Path
 from typing import TypedDict
 
-import grpc
-
 from mainstem.access import ApiKey, is_loopback
+from mainstem.certificates import Certificates, Pem
 from mainstem.errors import invalid
 from mainstem.messages import Span, span_us
 
 DEFAULT_SERVER = "127.0.0.1:7411"
-
-Pem = str | Path | bytes
-"""The path of a PEM file, or its content as bytes."""
 
 # OpenSSL trusts only the files of a certificate directory that are named after a subject hash.
 _HASHED_NAME = re.compile(r"[0-9a-f]{8}\.\d+")
@@ -58,7 +54,7 @@ class ClientSettings(TypedDict, total=False):
     tls_ca: Pem
     """The certificate authorities to trust. Default: the system's, as Python's `ssl` module finds them."""
     tls_cert: Pem
-    """The client's certificate chain, for servers that require one."""
+    """The client's certificate chain, for servers that require one. Files are read again for each connection."""
     tls_key: Pem
     """The private key of `tls_cert`."""
     tls_server_name: str
@@ -82,7 +78,7 @@ class Config:
     cluster: str
     key: ApiKey | None
     insecure_key: bool
-    credentials: grpc.ChannelCredentials | None
+    credentials: Certificates | None
     server_name: str | None
     learn: bool
     timeout: float
@@ -122,8 +118,8 @@ class Config:
             raise invalid(f"{cluster!r} is not a valid cluster name")
         credentials = None
         if tls or tls_ca is not None or tls_cert is not None or tls_server_name is not None:
-            roots = _system_roots() if tls_ca is None else _pem(tls_ca)
-            credentials = grpc.ssl_channel_credentials(roots, _pem(tls_key), _pem(tls_cert))
+            roots = _system_roots() if tls_ca is None else tls_ca
+            credentials = Certificates(roots, tls_key, tls_cert)
         config = cls(
             servers=names,
             namespace=namespace,
@@ -174,15 +170,6 @@ def _addresses(servers: str | Iterable[str]) -> tuple[str, ...]:
     if not names:
         raise invalid("no server address is configured")
     return names
-
-
-def _pem(source: Pem | None) -> bytes | None:
-    if source is None or isinstance(source, bytes):
-        return source
-    try:
-        return Path(source).read_bytes()
-    except OSError as error:
-        raise invalid(f"the PEM file {str(source)!r} cannot be read: {error.strerror}") from error
 
 
 def _system_roots() -> bytes | None:

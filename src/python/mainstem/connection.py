@@ -23,7 +23,7 @@ from mainstem.config import ClientSettings, Config, ConnectionState
 from mainstem.errors import AccessDenied, MainstemError, Retry, Unavailable, closed, error_of, error_of_rpc, lost
 from mainstem.fork import check_process
 from mainstem.rpc import A, Q
-from mainstem.session import Session, away
+from mainstem.session import PROBE_DELAY, Session, away
 from mainstem.tasks import Backoff, Known, Lasting, Live, invoke, keep, within
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import types_pb2 as types
@@ -34,6 +34,14 @@ _log = logging.getLogger(__name__)
 
 _DISCOVERY_INTERVAL = 60.0
 _PROBE_TIMEOUT = 2.0
+# A liveness probe waits this long on the existing connection, and then as long for a new connection.
+_SILENCE_TIMEOUT = 1.5
+# How long a probe may wait behind other data, if the server accepts new connections.
+_CONGESTED_TIMEOUT = 8.0
+# How long the result of a liveness probe is reused.
+_PROBE_INTERVAL = 0.5
+# How long to wait for a connection if another server can be tried. The attempt continues in the background.
+_FAILOVER_CONNECT_TIMEOUT = 3.0
 _ADDRESSES_MAX = 256
 # How long a first session waits at the user's quota. The server may still count a session that was just closed.
 _QUOTA_GRACE = 1.0
@@ -323,13 +331,35 @@ class Connection(Live):
             raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
         self._has_version_2 = info.cluster_version >= 2
 
-    async def answers(self, address: Address) -> bool:
-        """Returns whether the server responds to a probe. A denial is a response."""
+    def check_liveness(self, address: Address) -> asyncio.Task[bool]:
+        """Returns a shared task whose result is true if the server is silent. Closing the client cancels it."""
+        now = time.monotonic()
+        if address.probe is None or (address.probe.done() and now - address.probed_at >= _PROBE_INTERVAL):
+            address.probe, address.probed_at = asyncio.create_task(self._is_silent(address)), now
+        return address.probe
+
+    async def _is_silent(self, address: Address) -> bool:
+        """A denial or a broken connection is not silence. The affected calls report those themselves."""
+
+        async def times_out() -> bool:
+            try:
+                await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _CONGESTED_TIMEOUT, here=True)
+            except MainstemError as error:
+                return error.reason == "TIMED_OUT"
+            return False
+
+        probe = asyncio.create_task(times_out())
         try:
-            await self._own_info(address)
-        except MainstemError as error:
-            return isinstance(error, AccessDenied)
-        return True
+            if not (await asyncio.wait({probe}, timeout=_SILENCE_TIMEOUT))[0]:
+                link = Link(address.name, self.config, 0)
+                try:
+                    if await link.connect(_SILENCE_TIMEOUT) and not (probe.done() and address.is_connected):
+                        return True
+                finally:
+                    await link.close()
+            return await probe
+        finally:
+            probe.cancel()
 
     # ---- calls
 
@@ -343,15 +373,21 @@ class Connection(Live):
         """Waits until the channel is connected. An error means that nothing was sent."""
         self._check_usable()
         link = link or address.main_link(self.config)
-        channel = link.channel
-        if why := await link.connect(self.config.timeout):
+        if link.is_connected:
+            return link.channel
+        timeout = self.config.timeout
+        if any(other.wanted and not other.has_failed for other in self._addresses if other is not address):
+            timeout = min(timeout, _FAILOVER_CONNECT_TIMEOUT)
+        if why := await link.connect(timeout):
+            if self.config.credentials:
+                why = self.config.credentials.explain(why)
             raise Unavailable(
                 f"cannot reach a server at {', '.join(self.servers)}: {why}",
                 reason="UNREACHABLE",
                 retry=Retry.DID_NOT_HAPPEN,
                 code=StatusCode.UNAVAILABLE,
             )
-        return channel
+        return link.channel
 
     def _metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
         """Returns the request headers. A discovered address gets the cluster ID, so that other clusters reject it."""
@@ -366,9 +402,11 @@ class Connection(Live):
         self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float, *, here: bool = False
     ) -> A:
         """Makes one attempt. `here` addresses the server itself even if this connection targets a linked cluster."""
+        deadline = time.monotonic() + timeout
         if not here:
             await self._check_forwarding(address)
         channel = await self._ready(address)
+        timeout = deadline - time.monotonic()
         call = channel.unary_unary(
             method.path,
             request_serializer=method.request.SerializeToString,
@@ -390,10 +428,17 @@ class Connection(Live):
 
     async def _unary_with_probe(self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float) -> A:
         """Makes one attempt, aborting it early if the server fails a probe so that another server can be tried."""
-        call = asyncio.ensure_future(self._unary(address, method, request, timeout))
+        deadline = time.monotonic() + timeout
+        # Connect first, because a request that was not sent can always go to another server.
+        await self._check_forwarding(address)
+        await self._ready(address)
+        call = asyncio.ensure_future(self._unary(address, method, request, deadline - time.monotonic()))
         try:
-            while not (await asyncio.wait({call}, timeout=_PROBE_TIMEOUT))[0]:
-                if not await self.answers(address) and not call.done():
+            while not (await asyncio.wait({call}, timeout=PROBE_DELAY))[0]:
+                probe = self.check_liveness(address)
+                either: set[asyncio.Future[Any]] = {call, probe}
+                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+                if not call.done() and not probe.cancelled() and probe.result():
                     raise lost(f"the server at {address.name} is not responding")
             return call.result()
         finally:
@@ -434,7 +479,8 @@ class Connection(Live):
             address = self._choose(stream)
             tried += 1
             is_last = tried >= len(self.servers)
-            attempt = self._unary if repeat is Repeat.UNSAFE or is_last else self._unary_with_probe
+            # The only server gets the full timeout, because it may be briefly paused.
+            attempt = self._unary if len(self.servers) == 1 else self._unary_with_probe
             try:
                 # Publishes are frequent, so skip the check once version 2 is known to be active.
                 if newer and not (self._has_version_2 and method.path == rpc.PUBLISH.path):
@@ -534,7 +580,7 @@ class Connection(Live):
                 self.move_on(address, error)
                 raise
             await session.start(channel, method, first, self._metadata(address))
-            answer = await within(session.receive(_PROBE_TIMEOUT), self.config.timeout)
+            answer = await within(session.receive(), self.config.timeout)
         except BaseException as error:
             if isinstance(error, asyncio.TimeoutError) and not isinstance(error, MainstemError):
                 raise session.failed(lost("timed out while opening the session")) from None

@@ -137,7 +137,7 @@ class Feed(Generic[D]):
         self._session = session
         writer = asyncio.create_task(self._write(session))
         try:
-            while response := await session.receive(IDLE_TIMEOUT):
+            while response := await session.receive():
                 self._receive(session, response)
             if self._finishing:
                 return True

@@ -261,7 +261,7 @@ class Producer(Live):
         writer = asyncio.create_task(self._write(session))
         try:
             while True:
-                response = await session.receive(4.0, self._check_unanswered)
+                response = await session.receive(due=self._check_unanswered)
                 if response is None:
                     if self._closing and self._is_idle:
                         return

@@ -24,8 +24,6 @@ S = TypeVar("S", bound=StoredMessage)
 T = TypeVar("T")
 
 _CREDIT = read_pb2.ReadCredit(messages=100_000, bytes=8 << 20)
-# The server sends a heartbeat every 5 s.
-_IDLE_TIMEOUT = 6.0
 
 
 def filters_of(filters: str | Iterable[str]) -> list[str]:
@@ -269,7 +267,7 @@ class Reader(Sequential[StoredMessage]):
         while True:
             session = self._session or await self._connect()
             try:
-                response = await session.receive(_IDLE_TIMEOUT)
+                response = await session.receive()
                 if response is None:
                     raise session.failed(lost("the server closed the session"))
             except MainstemError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("mainstem.connection")
 
+PROBE_DELAY = 1.5
+"""How long a call or session waits for its server before it sends a liveness probe."""
 # The first write completes immediately, unless gRPC has queued the call because the connection is at its limit.
 _FIRST_WRITE_TIMEOUT = 2.0
 _WRITE_ERRORS = (grpc.aio.AioRpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
@@ -52,6 +55,8 @@ class Session(Generic[Q, A]):
         self._link = link
         self._call: grpc.aio.StreamStreamCall[Q, A] | None = None
         self._reading: asyncio.Future[Any] | None = None
+        self._waiting_since = 0.0
+        self._probe: asyncio.Task[bool] | None = None
         link.sessions.add(self)
 
     async def start(
@@ -98,7 +103,7 @@ class Session(Generic[Q, A]):
             call.cancel()
             raise
 
-    async def receive(self, idle_timeout: float, due: Callable[[], bool] = lambda: True) -> A | None:
+    async def receive(self, idle_timeout: float = PROBE_DELAY, due: Callable[[], bool] = lambda: True) -> A | None:
         """The next frame, or None if the server has ended the session. Safe to cancel.
 
         If a frame is `due` but none arrives for `idle_timeout` seconds, the server is probed. The session fails if the
@@ -107,10 +112,23 @@ class Session(Generic[Q, A]):
         while True:
             if self._call is None:
                 raise self.failed(lost("the session was cancelled"))
-            reading = self._reading = self._reading or asyncio.ensure_future(self._call.read())
-            while not (await asyncio.wait({reading}, timeout=idle_timeout))[0]:
-                if due() and not await self._connection.answers(self.address) and not reading.done():
-                    raise self.failed(lost(f"the server at {self.address.name} is not responding"))
+            # The timer and the probe outlive this call, because the caller may poll with short timeouts.
+            if self._reading is None:
+                self._reading = asyncio.ensure_future(self._call.read())
+                self._waiting_since, self._probe = time.monotonic(), None
+            reading = self._reading
+            while not reading.done():
+                if probe := self._probe:
+                    either: set[asyncio.Future[Any]] = {reading, probe}
+                    done, _ = await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+                    if reading not in done and not probe.cancelled() and probe.result():
+                        raise self.failed(lost(f"the server at {self.address.name} is not responding"))
+                    self._waiting_since, self._probe = time.monotonic(), None
+                    continue
+                left = self._waiting_since + idle_timeout - time.monotonic()
+                if not (await asyncio.wait({reading}, timeout=max(left, 0.0)))[0]:
+                    self._waiting_since = time.monotonic()
+                    self._probe = self._connection.check_liveness(self.address) if due() else None
             self._reading = None
             try:
                 response: A = reading.result()

@@ -160,7 +160,7 @@ def test_a_denial_does_not_mark_a_node_as_failed(closed: ClosedCluster) -> None:
                 await client.whoami()
             address = client._connection._current
             assert (address.name, address.has_failed) == (closed.address, False)
-            assert await client._connection.answers(address)
+            assert not await client._connection.check_liveness(address)
 
     asyncio.run(main())
 

@@ -5,8 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import queue
+import re
+import signal
+import ssl
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import grpc
@@ -73,6 +77,42 @@ def test_sessions_beyond_the_limit_of_a_connection(tmp_path: Path) -> None:
 
     try:
         asyncio.run(main())
+    finally:
+        server.stop()
+
+
+def test_a_publish_without_an_id_does_not_wait_for_a_frozen_node(own_server: Server, server: Server) -> None:
+    assert own_server.process
+    with Client([own_server.address, server.address]) as client:
+        client.create_stream("s")
+        own_server.process.send_signal(signal.SIGSTOP)
+        started = time.monotonic()
+        try:
+            with pytest.raises(mainstem.Unavailable, match="not responding") as error:
+                client.publish("s", "x")
+            assert error.value.retry is mainstem.Retry.MAY_HAVE_HAPPENED
+            client.info()
+            assert time.monotonic() - started < 12
+        finally:
+            own_server.kill()
+
+
+def test_a_renewed_certificate_is_used(tmp_path: Path) -> None:
+    subprocess.run([program(), "certs", "--clusters", "eu", "--out", tmp_path], check=True, stdout=subprocess.DEVNULL)
+    ca, cert, key, own = (tmp_path / name for name in ("ca.pem", "eu.pem", "eu-key.pem", "own.pem"))
+    # Move both validity dates into the past.
+    der = ssl.PEM_cert_to_DER_cert(cert.read_text())
+    der = re.sub(rb"\x17\x0d\d{12}Z", b"\x17\x0d210203000000Z", der)
+    own.write_text(ssl.DER_cert_to_PEM_cert(re.sub(rb"\x18\x0f\d{14}Z", b"\x18\x0f20210203000000Z", der)))
+    clients = ("--tls-client-ca", ca, "--tls-client-auth", "required")
+    server = Server(tmp_path, "--tls-cert", cert, "--tls-key", key, *clients)
+    server.start()
+    try:
+        with Client(server.address, tls_ca=ca, tls_cert=own, tls_key=key, retry_for=0) as client:
+            with pytest.raises(mainstem.Unavailable, match="certificate expired on 2021-02-03"):
+                client.info()
+            own.write_bytes(cert.read_bytes())
+            client.info()
     finally:
         server.stop()
 
