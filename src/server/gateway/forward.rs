@@ -126,6 +126,11 @@ fn interrupted(why: ServiceError, is_session: bool) -> ServiceError {
     ServiceError::new(reason::OUTCOME_UNKNOWN, message)
 }
 
+fn not_responding(cluster: &str) -> ServiceError {
+    let message = format!("the connected node of cluster {cluster:?} has stopped responding");
+    ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
+}
+
 async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) -> Result<Response, ServiceError> {
     let Forwarder { gateway, service } = forwarder;
     // A client that has reached the wrong cluster must not receive an error about its key.
@@ -157,7 +162,7 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
             format!("too many requests to cluster {cluster:?} are in flight; the request was not sent; try again");
         ServiceError::new(reason::OVERLOADED, message)
     })?;
-    let mut channel = link.channel_for(lane).map_err(|LinkDown(why)| unreachable(why))?;
+    let (mut channel, silent) = link.channel_for(lane).map_err(|LinkDown(why)| unreachable(why))?;
     let mode = context.mode();
     let caller = identify(&context, mode, &link, cluster)?;
     metrics::counter!(names::GATEWAY_FORWARDED_REQUESTS_TOTAL).increment(1);
@@ -183,6 +188,7 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
         biased;
         why = revoked.clone() => return Err(interrupted(why, is_session)),
         response = channel.call(request.map(|body| RequestBody::until(request_ended, body))) => response,
+        () = silent.cancelled() => return Err(interrupted(not_responding(cluster), is_session)),
     };
     // A connect error proves that the request was not sent.
     let response = response.map_err(|error| {
@@ -202,6 +208,7 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
                 let message = format!("the link to cluster {name:?} was paused, changed or removed");
                 ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
             }
+            () = silent.cancelled() => not_responding(&name),
             () = drained(&mut draining) => ServiceError::stopping(),
         };
         interrupted(why, is_session)

@@ -93,6 +93,25 @@ async fn mirror_survives_failures_of_seed_node_and_leaders() {
     load.check(&us[0], another(&eu, of_origin)).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_calls_leave_a_frozen_node() {
+    let ((eu, address), (us, us_address)) = tokio::join!(region("eu", 3), region("us", 1));
+    for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", address)] {
+        let line = format!("gateway add {name} --url {address} --allow {ALL}");
+        wait_for_output(&here[0], &line, "rights here").await;
+    }
+    wait_until_linked(&us, &eu).await;
+    let client = Client::connect(&us[0].client_addr()).await.unwrap();
+    let client = client.of_cluster("eu").unwrap();
+    let linked = links(&us[0]).await.remove(0).address;
+    let frozen = eu.nodes.iter().find(|node| node.options.flags.contains(&linked));
+    frozen.unwrap().pause();
+    let started = std::time::Instant::now();
+    client.server_info().await.unwrap();
+    println!("stalled for {:.1?}", started.elapsed());
+    assert!(started.elapsed().as_secs() < 10);
+}
+
 /// Learned addresses must be persisted, because the configured node may be offline after a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_node_reconnects_without_the_seed_node() {

@@ -41,6 +41,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RECORD_ADDRESSES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between health checks while the link is up.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval and timeout of health checks while forwarded calls are in flight. Clients must not wait longer than 6 s for
+/// a frozen node.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum and maximum backoff between reconnection attempts while no node of the other cluster is reachable.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
@@ -103,6 +107,8 @@ struct Channels {
     narrow: Channel,
     /// The connection for mirroring and failover calls, which slow clients must never block.
     mirrors: Channel,
+    /// Cancelled when a health check of the remote node times out.
+    silent: CancellationToken,
 }
 
 struct State {
@@ -211,7 +217,7 @@ impl Link {
 
     /// Returns the connection for this cluster's own calls, or the reason why the link is down.
     fn channel(&self) -> Result<Channel, LinkDown> {
-        self.channel_for(Lane::Normal)
+        Ok(self.channel_for(Lane::Normal)?.0)
     }
 
     /// Admits a forwarded call, unless too many are in flight. Hold the permit until the call ends.
@@ -219,15 +225,17 @@ impl Link {
         self.lanes.admit(preferred)
     }
 
-    /// Returns the connection of a lane, or the reason why the link is down.
-    pub(super) fn channel_for(&self, lane: Lane) -> Result<Channel, LinkDown> {
+    /// Returns the connection of a lane and a token that is cancelled if the remote node stops responding, or the
+    /// reason why the link is down.
+    pub(super) fn channel_for(&self, lane: Lane) -> Result<(Channel, CancellationToken), LinkDown> {
         let channels = self.channels()?;
         self.calls.fetch_add(1, Ordering::Relaxed);
-        Ok(match lane {
+        let channel = match lane {
             Lane::Wide => channels.wide,
             Lane::Normal => channels.normal,
             Lane::Narrow => channels.narrow,
-        })
+        };
+        Ok((channel, channels.silent))
     }
 
     /// Returns a client on the mirror connection, or the reason why the link is down.
@@ -305,14 +313,19 @@ impl Link {
         }
         let mut reconnect = Backoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
         let mut rejected = Backoff::new(MIN_REJECTED_DELAY, MAX_REJECTED_DELAY);
+        let mut lost: Option<String> = None;
         loop {
             let mut failure = None;
-            for address in self.addresses(links) {
+            let mut addresses = self.addresses(links);
+            // Try the node that has just failed last. If it is frozen, the attempt takes the whole timeout.
+            addresses.sort_by_key(|address| Some(address) == lost.as_ref());
+            for address in addresses {
                 match self.connect(links, &address).await {
                     Ok(up) => {
                         reconnect.reset();
                         rejected.reset();
                         failure = Some(self.monitor(links, up).await);
+                        lost = self.state.lock().up.as_ref().map(|(address, _)| address.clone());
                         break;
                     }
                     // Keep the earlier rejection as the error, because it is more informative than a later connection
@@ -363,7 +376,7 @@ impl Link {
 
     /// Health-checks a connection until it fails. Switches to the preferred address when that becomes available again.
     async fn monitor(&self, links: &LinkSet, mut up: Connection) -> ConnectError {
-        let began = Instant::now();
+        let mut preferred_at = Instant::now() + PREFERRED_ADDRESS_DELAY;
         let mut partitioned_checks = 0;
         {
             let mut state = self.state.lock();
@@ -379,23 +392,30 @@ impl Link {
                     state.learned = std::mem::take(&mut up.welcome.addresses);
                 }
             }
-            if tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.broken.notified())
-                .await
-                .is_ok()
-            {
-                return ConnectError::Down(format!("{}: cannot open another connection", up.address));
+            for _ in 0..HEALTH_CHECK_INTERVAL.as_millis() / BUSY_CHECK_INTERVAL.as_millis() {
+                if tokio::time::timeout(BUSY_CHECK_INTERVAL, self.broken.notified())
+                    .await
+                    .is_ok()
+                {
+                    return ConnectError::Down(format!("{}: cannot open another connection", up.address));
+                }
+                if self.lanes.open_calls() > 0 {
+                    break;
+                }
             }
-            let first = self.addresses(links).into_iter().next();
-            if let Some(first) = first
+            if Instant::now() >= preferred_at
+                && let Some(first) = self.addresses(links).into_iter().next()
                 && first != up.address
-                && began.elapsed() >= PREFERRED_ADDRESS_DELAY
-                && let Ok(better) = self.connect(links, &first).await
-                && !better.welcome.partitioned
             {
-                up = self.switch_to(better);
-                continue;
+                preferred_at = Instant::now() + PREFERRED_ADDRESS_DELAY;
+                if let Ok(better) = self.connect(links, &first).await
+                    && !better.welcome.partitioned
+                {
+                    up = self.switch_to(better);
+                    continue;
+                }
             }
-            up.welcome = match self.hello(links, &mut up.hello, false).await {
+            up.welcome = match self.hello(links, &mut up.hello, false, &up.channels.silent).await {
                 Ok(welcome) => welcome,
                 Err(error) => return error,
             };
@@ -466,7 +486,8 @@ impl Link {
             }
         };
         let mut hello = GatewayClient::new(connect().await?);
-        let welcome = self.hello(links, &mut hello, true).await?;
+        let silent = CancellationToken::new();
+        let welcome = self.hello(links, &mut hello, true, &silent).await?;
         Ok(Connection {
             address: address.to_owned(),
             hello,
@@ -476,6 +497,7 @@ impl Link {
                 wide: connect_lazily(Lane::Wide.stream_window(), Lane::Wide.connection_window()),
                 narrow: connect_lazily(Lane::Narrow.stream_window(), Lane::Narrow.connection_window()),
                 mirrors: connect_lazily(MIRROR_WINDOW, MIRRORS_WINDOW),
+                silent,
             },
             welcome,
         })
@@ -487,6 +509,7 @@ impl Link {
         links: &LinkSet,
         client: &mut GatewayClient<Channel>,
         begins: bool,
+        silent: &CancellationToken,
     ) -> Result<Welcome, ConnectError> {
         let own = links.local.record();
         let known = own.remotes.iter().find(|remote| remote.name == self.remote.name);
@@ -502,8 +525,12 @@ impl Link {
             callee_id: pinned.clone(),
         };
         let asked = Instant::now();
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hello(hello)).await;
-        let answer = answer.map_err(|_| ConnectError::Down(format!("no response within {RESPONSE_TIMEOUT:?}")))?;
+        let is_busy = !begins && self.lanes.open_calls() > 0;
+        let timeout = if is_busy { BUSY_CHECK_TIMEOUT } else { RESPONSE_TIMEOUT };
+        let Ok(answer) = tokio::time::timeout(timeout, client.hello(hello)).await else {
+            silent.cancel();
+            return Err(ConnectError::Down(format!("no response within {timeout:?}")));
+        };
         let answer = answer
             .map_err(|status| match status.source() {
                 Some(cause) => format!("no response from the other cluster: {}", error_chain(cause)),
