@@ -5,7 +5,7 @@
 //! already queued.
 //!
 //! Memory is granted in FIFO order. Frames get smaller as memory gets scarce ([`FrameSize`]), so that slow clients
-//! leave memory for the others. If a client reads nothing for [`STALL_TIMEOUT`] while other sessions wait for memory,
+//! leave memory for the others. If a client reads nothing for [`STALL_TIMEOUT`] while the memory is exhausted,
 //! its session ends and releases its memory. One frame may remain in the transport. The node's limit on sessions bounds
 //! the memory of such frames, because a session counts as open until its client disconnects.
 
@@ -63,8 +63,13 @@ impl FrameSize {
 }
 /// Size of a frame without its batch, which is mostly the cursor.
 const FRAME_OVERHEAD: usize = 64 << 10;
-/// Maximum time that a client may go without reading while other sessions wait for memory.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time that a client may go without reading while the memory is exhausted.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Returns `true` if sessions are waiting for memory, or if so little is free that unary reads are rejected.
+pub(super) fn is_exhausted(memory: &ByteBudget) -> bool {
+    memory.waiting() > 0 || memory.free() < RESPONSE_BYTES_MAX
+}
 
 /// Memory reserved for one frame.
 pub(super) struct FramePermit {
@@ -236,12 +241,11 @@ impl<T> Sender<T> {
         wake(state);
     }
 
-    /// Returns `true` if the client has read nothing for [`STALL_TIMEOUT`] and holds memory that other sessions are
-    /// waiting for.
+    /// Returns `true` if the client has read nothing for [`STALL_TIMEOUT`] and holds memory that other readers need.
     pub(super) fn is_stalled(&self) -> bool {
         let state = self.shared.state.lock();
         let holds = state.sending.is_some() || state.queue.iter().any(|(_, room)| room.is_some());
-        holds && state.taken.elapsed() >= STALL_TIMEOUT && self.memory.waiting() > 0
+        holds && state.taken.elapsed() >= STALL_TIMEOUT && is_exhausted(&self.memory)
     }
 
     /// Drops everything that the transport has not taken, and releases all memory.

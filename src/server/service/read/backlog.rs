@@ -38,6 +38,16 @@ impl Backlog {
         }
     }
 
+    /// Counts a message that was read and will be read again.
+    pub fn put_back(&mut self) {
+        self.messages += 1;
+    }
+
+    /// Makes the next estimate a full count.
+    pub fn invalidate(&mut self) {
+        self.counted_to = Sequence::FIRST;
+    }
+
     /// Returns the number of matching messages at or after `next`. The caller has read `read` since its previous call.
     pub async fn estimate(&mut self, broker: &Broker, access: &ShardAccess, next: Sequence, read: u64) -> u64 {
         let (at, started) = (access.positions(), Instant::now());

@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::backlog::Backlog;
@@ -24,6 +25,8 @@ use crate::{RequestContext, ServiceError};
 
 const PAGE_MESSAGES: u64 = 1_024;
 const PAGE_BYTES: u64 = 128 << 10;
+/// Maximum size of the one message that an idle reader keeps outside the memory budget.
+const KEPT_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of subjects for a reader that starts with the last message of each.
 const SUBJECTS_MAX: usize = 4_000_000;
 /// Maximum size of a stream that is scanned to find those messages.
@@ -81,7 +84,8 @@ pub fn require_one_shard(stream: &StreamView) -> Result<(), ServiceError> {
 /// A reader whose count of remaining messages is exact at zero, because clients stop reading there.
 ///
 /// The reader holds the following message in memory before it releases a message. A message that has been announced is
-/// therefore delivered even if it is deleted in the meantime.
+/// therefore delivered even if it is deleted in the meantime. The exception is a message of more than 4 KiB after
+/// [`drop_read_ahead`](Self::drop_read_ahead).
 pub struct OrderedReader {
     handler: Arc<ReadHandler>,
     context: RequestContext,
@@ -157,6 +161,7 @@ impl ReadHandler {
             is_at_tail: false,
         };
         reader.fill().await?;
+        reader.finish();
         Ok(reader)
     }
 
@@ -322,9 +327,40 @@ impl OrderedReader {
         Ok(0)
     }
 
-    /// Frees the batches that were read ahead. Call it when the client needs no messages.
+    /// Ends a round of deliveries. The rest of the page is kept only while at most a quarter of the read memory is in use,
+    /// which bounds the share of all readers that wait for their clients.
+    pub fn finish(&mut self) {
+        let memory = &self.handler.admission.read_memory;
+        if memory.used() > memory.limit() / 4 {
+            self.drop_read_ahead();
+        }
+    }
+
+    /// Releases all read memory. The undelivered messages are read again later. Call it when the client needs no messages.
     pub fn drop_read_ahead(&mut self) {
         self.reader.drop_read_ahead();
+        let mut dropped = std::mem::take(&mut self.buffer).messages;
+        // Copy the message, because its payload refers to the whole batch.
+        if let Some(next) = dropped.front().filter(|next| next.encoded_len() <= KEPT_BYTES_MAX)
+            && let Ok(copy) = v1::Delivery::decode(next.encode_to_vec().as_slice())
+        {
+            self.buffer.messages.push_back(copy);
+            dropped.pop_front();
+        }
+        for message in dropped.iter().rev().filter_map(|delivery| delivery.message.as_ref()) {
+            let sequence = Sequence::new(message.sequence);
+            if sequence < self.start {
+                self.snapshot.push_front(sequence);
+            } else {
+                self.backlog.put_back();
+            }
+            self.reader.read_range(sequence, Sequence::new(u64::MAX));
+            self.unread += 1;
+            if std::mem::take(&mut self.is_at_tail) {
+                // The estimate is not updated at the tail.
+                self.backlog.invalidate();
+            }
+        }
     }
 
     /// Waits until there may be more messages. Fails if the replica is stale and no other is reachable. Cancel safe.

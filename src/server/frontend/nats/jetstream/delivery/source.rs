@@ -31,7 +31,10 @@ impl Source {
     pub async fn finish(&mut self) -> Result<(), ServiceError> {
         match self {
             Self::Stored(puller) => puller.finish().await,
-            Self::Ordered(_) => Ok(()),
+            Self::Ordered(reader) => {
+                reader.finish();
+                Ok(())
+            }
         }
     }
 
