@@ -14,6 +14,10 @@ use crate::base::metric_names as names;
 pub enum AlarmKind {
     /// The data directory's file system is almost full, so publishes may be rejected.
     DiskLow,
+    /// Writes to the disk neither complete nor fail.
+    DiskStalled,
+    /// The memory for reads is exhausted, so reads wait or are rejected.
+    ReadsBlocked,
     /// The wall clock has jumped relative to the monotonic clock. Message expiry is suspended.
     ClockJump,
     /// This node's clock disagrees with the clocks of the other nodes, or could not be compared with them. Message
@@ -41,6 +45,8 @@ impl AlarmKind {
     /// All alarm kinds.
     pub const ALL: &[AlarmKind] = &[
         AlarmKind::DiskLow,
+        AlarmKind::DiskStalled,
+        AlarmKind::ReadsBlocked,
         AlarmKind::ClockJump,
         AlarmKind::ClockOff,
         AlarmKind::Damaged,
@@ -57,6 +63,8 @@ impl AlarmKind {
     pub fn as_str(self) -> &'static str {
         match self {
             AlarmKind::DiskLow => "disk_low",
+            AlarmKind::DiskStalled => "disk_stalled",
+            AlarmKind::ReadsBlocked => "reads_blocked",
             AlarmKind::ClockJump => "clock_jump",
             AlarmKind::ClockOff => "clock_off",
             AlarmKind::Damaged => "damaged",
@@ -75,6 +83,8 @@ impl AlarmKind {
         match self {
             AlarmKind::Damaged | AlarmKind::Poisoned | AlarmKind::TaskFailed => true,
             AlarmKind::DiskLow
+            | AlarmKind::DiskStalled
+            | AlarmKind::ReadsBlocked
             | AlarmKind::ClockJump
             | AlarmKind::ClockOff
             | AlarmKind::DamagedMessages

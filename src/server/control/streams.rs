@@ -215,7 +215,15 @@ impl StreamAdmin {
                 }
             }
         };
-        let now = tokio::time::timeout(TAKE_EFFECT_TIMEOUT, wait).await.map_err(|_| {
+        let wait = tokio::time::timeout(TAKE_EFFECT_TIMEOUT, wait);
+        let group = crate::model::GroupId::META;
+        let waited = match self.local.groups.get(group) {
+            Some(meta) => meta.unless_stalled(wait).await,
+            None => Some(wait.await),
+        };
+        // If this node's disk is stalled, the client gets the result by retrying on another node.
+        let waited = waited.ok_or(AdminError::Propose(crate::raft::ProposeError::Unknown { group }))?;
+        let now = waited.map_err(|_| {
             let wait = self.local.view.activation_waits_for(id);
             AdminError::Timeout(format!(
                 "the change is committed, but it did not take effect within {} s; `mainstem stream info` shows its state{}",

@@ -350,6 +350,9 @@ impl RunningEngine {
             service.consumer_reconciler.clone().run(work.token()),
         );
         work.spawn("audit", service.audit.clone().run(work.token()));
+        let disk_alarm = groups.clone().report_disk_stall(context.alarms.clone(), work.token());
+        work.spawn("disk alarm", disk_alarm);
+        work.spawn("read memory", service.read.clone().watch_memory(work.token()));
         work.spawn("namespace quotas", service.namespace_quota.clone().run(work.token()));
         work.spawn("stream metrics", service.stream_metrics.clone().run(work.token()));
         let gateway = Gateway::new(

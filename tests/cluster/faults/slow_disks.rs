@@ -46,6 +46,21 @@ async fn slow_disks_cause_only_latency() {
     assert_eq!(cluster.wait().leader("s").await, leader);
 }
 
+/// No replica is faster than the leader, so taking the leader out of service would only cause errors.
+#[tokio::test(flavor = "multi_thread")]
+async fn equally_slow_disks_keep_their_leader() {
+    let mut cluster = Cluster::start(3, Options::faulty()).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let publish = async || client.publish("s", vec![Message::new("s", "x")], None).await.unwrap()[0].term;
+    let term = publish().await;
+    (0..3).for_each(|node| cluster.slow_disk(node, Duration::from_millis(3_500)));
+    assert_eq!(publish().await, term);
+    (0..3).for_each(|node| cluster.slow_disk(node, Duration::ZERO));
+    assert_eq!(publish().await, term);
+}
+
 /// The followers' disks form a quorum, so the leader would otherwise keep its leadership without ever responding.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_disk_triggers_a_leadership_transfer() {

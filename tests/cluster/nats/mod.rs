@@ -7,6 +7,7 @@ mod default_replicas;
 pub mod ledger;
 mod publishes;
 mod push;
+mod stalls;
 
 use std::path::Path;
 use std::time::Duration;

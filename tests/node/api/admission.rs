@@ -338,11 +338,13 @@ async fn unary_reads_are_bounded_by_read_memory() {
     };
     let e: harness::Failure = api.reader().fetch(fetch).await.unwrap_err().into();
     assert_eq!((e.code, e.reason, e.retry), expected);
+    until("the alarm is raised", async || node.has_logged(&["reads_blocked"])).await;
     drop(stopped);
     until("a get succeeds again", async || get().await.is_ok()).await;
+    until("it is cleared", async || api.info().await.unwrap().alarms.is_empty()).await;
 }
 
-/// If idle clients hold all the memory, they are disconnected after half a minute, so that waiting readers can
+/// If idle clients hold all the memory, they are disconnected after a few seconds, so that waiting readers can
 /// continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_clients_are_ended_when_others_wait() {

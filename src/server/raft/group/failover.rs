@@ -55,6 +55,12 @@ impl TransferState {
 }
 
 impl Group {
+    /// Returns whether this replica has started a leadership transfer, and has not recorded a later term.
+    pub(crate) fn is_transferring(&self) -> bool {
+        let started = self.transfer.lock().started;
+        started.is_some_and(|(vote, _)| self.metrics().vote == vote)
+    }
+
     /// Ends the term of a leader whose leadership transfer has timed out.
     ///
     /// During a transfer, openraft lets the leader neither accept proposals nor start an election, and the target's

@@ -1,5 +1,6 @@
 //! [`Group`], the handle to the local replica of a Raft group.
 
+mod bypass;
 pub(super) mod digests;
 pub(super) mod failover;
 pub(super) mod in_sync;
@@ -100,6 +101,7 @@ pub struct Pending {
     containment: Arc<Containment>,
     group: GroupId,
     response: Receiver,
+    bypass: bypass::Bypass,
 }
 
 impl Pending {
@@ -107,7 +109,8 @@ impl Pending {
     /// returned.
     pub async fn wait(&mut self) -> Result<(LogIndex, Term, Applied), ProposeError> {
         let group = self.group;
-        match (&mut self.response).await {
+        let response = self.bypass.interrupt(&mut self.response).await;
+        match response.ok_or(ProposeError::Unknown { group })? {
             Ok(Ok(response)) => Ok((
                 LogIndex::new(response.log_id.index),
                 Term::new(response.log_id.leader_id.term),
@@ -232,6 +235,7 @@ pub struct Group {
     reads: Arc<Rounds<Result<LogIndex, BarrierError>>>,
     barriers: BarrierCounter,
     keep: LogRetention,
+    bypass: bypass::Bypass,
     peers: Option<Peers>,
     /// Arrival time of the last heartbeat from a leader.
     pub(super) last_heartbeat: Arc<Mutex<Option<Instant>>>,
@@ -339,6 +343,7 @@ impl Group {
             reads: Arc::default(),
             barriers,
             keep: options.retention,
+            bypass: bypass::Bypass::default(),
             peers: options.peers.clone(),
             last_heartbeat: Arc::default(),
             quorum_seen: Arc::default(),
@@ -417,6 +422,12 @@ impl Group {
             let reason = format!("an entry of {} bytes is too large", command.len());
             return Err(ProposeError::Stopped { group: self.id, reason });
         }
+        if self.is_bypassed() {
+            return Err(ProposeError::NotLeader {
+                group: self.id,
+                leader: None,
+            });
+        }
         self.proposals.increment(1);
         let (responder, response) = ProgressResponder::complete_only();
         if let Some((proposal, responder)) = self.staging.hold((Proposal(command), responder)) {
@@ -432,6 +443,7 @@ impl Group {
             containment: self.containment.clone(),
             group: self.id,
             response,
+            bypass: self.bypass.clone(),
         })
     }
 
@@ -465,7 +477,11 @@ impl Group {
     /// Like [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve a
     /// linearizable read.
     pub async fn read_index(&self) -> Result<LogIndex, BarrierError> {
-        self.reads.next(self.confirm_leadership()).await
+        let round = std::pin::pin!(self.reads.next(self.confirm_leadership()));
+        self.bypass.interrupt(round).await.ok_or(BarrierError::NotLeader {
+            group: self.id,
+            leader: None,
+        })?
     }
 
     async fn confirm_leadership(&self) -> Result<LogIndex, BarrierError> {
@@ -490,13 +506,14 @@ impl Group {
     /// Waits until this replica has applied the log up to `index`. Returns `false` on timeout or if the replica stops.
     pub async fn wait_applied(&self, index: LogIndex, timeout: Duration) -> bool {
         let wait = self.raft.wait(Some(timeout));
-        wait.applied_index_at_least(Some(index.get()), "applied").await.is_ok()
+        let applied = wait.applied_index_at_least(Some(index.get()), "applied");
+        matches!(self.unless_stalled(applied).await, Some(Ok(_)))
     }
 
     /// Returns whether this replica is the leader, as last seen by its watcher task. Cheaper than
-    /// [`status`](Self::status).
+    /// [`status`](Self::status). A replica that is bypassed because of a stalled disk is not the leader.
     pub fn is_leader(&self) -> bool {
-        self.leader.borrow().leader == Some(self.replica)
+        !self.is_bypassed() && self.leader.borrow().leader == Some(self.replica)
     }
 
     /// Returns the replica's current Raft state.

@@ -463,7 +463,7 @@ impl Groups {
     }
 
     fn can_serve(&self, group: &Group) -> bool {
-        self.options.peers.is_none() || (group.fault().is_none() && !self.is_disk_stalled())
+        self.options.peers.is_none() || (group.fault().is_none() && !group.is_bypassed())
     }
 
     /// Wakes the readers of a group's shards so that they check whether they can still read locally.

@@ -104,7 +104,7 @@ impl PeerConfig {
             dial: None,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(5),
-            keepalive_interval: Duration::from_secs(2),
+            keepalive_interval: Duration::from_secs(1),
             keepalive_timeout: Duration::from_secs(3),
             append_timeout: Duration::from_secs(5),
             commit_hold: Duration::from_millis(1),

@@ -37,6 +37,9 @@ const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 8 << 20;
 /// A session that lasted at least this long resets the backoff and is reconnected immediately.
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which calls wait for that reconnect. The kernel of a frozen peer still accepts the connection, so the attempt
+/// itself fails much later.
+const RECONNECT_WAIT: Duration = Duration::from_millis(300);
 /// Delay before each probe of a peer's listener after its session has ended.
 const PROBE_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(15)];
 /// Time to wait for a peer's inbound sessions to close. An exiting process closes all its connections together, but
@@ -310,12 +313,24 @@ impl PeersInner {
     /// Maintains a session to the node until it is removed from the map.
     async fn maintain_session(&self, node: NodeId, state: &watch::Sender<LinkState>) {
         let mut backoff = Backoff::new(self.config.reconnect_min, self.config.reconnect_max);
+        let mut last_end: Option<String> = None;
         loop {
             let Some(address) = self.map.address(node) else {
                 state.send_replace(LinkState::Down("its address is unknown".into()));
                 return;
             };
-            let is_rejected = match self.connect(node, &address).await {
+            let mut connecting = std::pin::pin!(self.connect(node, &address));
+            let connected = match tokio::time::timeout(RECONNECT_WAIT, &mut connecting).await {
+                Ok(connected) => connected,
+                Err(_) => {
+                    if let Some(reason) = &last_end {
+                        state.send_replace(LinkState::Down(reason.as_str().into()));
+                    }
+                    connecting.await
+                }
+            };
+            last_end = None;
+            let is_rejected = match connected {
                 Ok((session, serving)) => {
                     tracing::info!(%node, address, "connected to a peer");
                     self.known_peers.clear_error(node, "calls");
@@ -339,6 +354,7 @@ impl PeersInner {
                     }
                     if begun.elapsed() >= BACKOFF_RESET_INTERVAL {
                         backoff.reset();
+                        last_end = Some(reason);
                         state.send_replace(LinkState::Connecting);
                         continue;
                     }

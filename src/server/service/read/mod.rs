@@ -3,6 +3,7 @@
 pub(super) mod backlog;
 mod credit;
 mod get;
+mod memory_alarm;
 pub(super) mod ordered;
 pub(super) mod session;
 mod subjects;
