@@ -41,8 +41,11 @@ use rand::{RngCore as _, SeedableRng as _};
 /// Default timeout for any step of a test. It is generous because the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the `mainstem` binary that Cargo built with the running test.
+/// Returns the `mainstem` binary that Cargo built with the running test. `MAINSTEM_BIN` overrides it.
 pub fn binary() -> PathBuf {
+    if let Some(path) = std::env::var_os("MAINSTEM_BIN") {
+        return path.into();
+    }
     // Test executables are in `<profile>/deps`, and binaries in `<profile>`.
     let test = std::env::current_exe().unwrap();
     test.parent().unwrap().with_file_name("mainstem")

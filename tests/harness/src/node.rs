@@ -211,9 +211,7 @@ impl Node {
         let _ = std::fs::remove_file(self.ports_file());
         self.ports = None;
         let log = File::create(self.log_file()).unwrap();
-        // `MAINSTEM_BIN` overrides the binary.
-        let usual = || std::env::var_os("MAINSTEM_BIN").unwrap_or_else(|| crate::binary().into());
-        let program = self.options.program.clone().map_or_else(usual, Into::into);
+        let program = self.options.program.clone().unwrap_or_else(crate::binary);
         let mut c = match &self.options.namespace {
             None => Command::new(program),
             Some(namespace) => {
