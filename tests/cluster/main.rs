@@ -7,6 +7,7 @@ mod access;
 mod access_admin;
 mod backup;
 mod backup_api;
+mod combinations;
 mod consumers;
 mod dev;
 mod faults;

@@ -40,6 +40,7 @@ CPU_BOUND = ["machine", "simulation/*"]
 # Each of these keeps a core busy with client load or six nodes, so they starve each other if they run concurrently.
 LOADED = [
     *(f"cluster/faults::{module}::*" for module in ("disks", "namespaces", "quorum", "random", "upgrade")),
+    "cluster/combinations::*",
     "docs/operate/*region*.md",
     "tests/monitoring",
 ]

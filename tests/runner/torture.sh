@@ -2,7 +2,8 @@
 # Runs the randomised tests. Use it through `make torture`.
 #
 # With MINUTES, it runs each part with one new seed after another until the time is up. Otherwise it runs each part once,
-# with ROUNDS crash rounds, SCHEDULES fault schedules and SEEDS simulation seeds. PART selects the parts.
+# with ROUNDS crash rounds, SCHEDULES fault schedules, SEEDS simulation seeds and every pair of choices of the combination
+# test. PART selects the parts.
 set -euo pipefail
 
 for name in MINUTES SEED; do
@@ -14,10 +15,11 @@ declare -A arguments=(
     [crashes]='--test node -- torture:: --test-threads=1'
     [injection]='--test injection --'
     [schedules]='--test cluster -- random_schedules --include-ignored'
+    [combinations]='--test cluster -- every_pair_of_choices --include-ignored'
     [properties]='--lib --test machine --test storage --'
     [simulation]='--test simulation -- --test-threads=1'
 )
-read -ra parts <<<"${PART:-crashes injection schedules properties simulation}"
+read -ra parts <<<"${PART:-crashes injection schedules combinations properties simulation}"
 for part in "${parts[@]}"; do
     [[ -v arguments[$part] ]] || { echo "PART must be one of: ${!arguments[*]}" >&2 && exit 2; }
 done
@@ -31,6 +33,7 @@ runs=0 replays=()
 run() {
     local replay="make torture PART=$1 ROUNDS=$2 SCHEDULES=$2"
     if [[ -n ${3:-} ]]; then replay+=" SEED=$3"; else replay+=" SEEDS=$SEEDS"; fi
+    [[ $1 != combinations ]] || replay+=${CASES:+ CASES=$CASES}${COMBINATION:+ COMBINATION=$COMBINATION}
     replay+=${TORTURE_PROFILE:+ TORTURE_PROFILE=$profile}
     # The tests of planted bugs and of past failures choose their own seeds.
     local skipped=()
@@ -42,6 +45,7 @@ run() {
 }
 
 if [[ -n ${MINUTES:-} ]]; then
+    export CASES=${CASES:-10}
     deadline=$((SECONDS + MINUTES * 60))
     while ((runs == 0 || SECONDS < deadline)); do
         # Each round uses the next seed.

@@ -1,0 +1,278 @@
+//! An application that publishes, reads and consumes through the protocol of a case.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use async_nats::{ConnectOptions, HeaderMap, StatusCode, jetstream};
+use futures_util::StreamExt as _;
+use mainstem::client::{Client, Consumer, Delivered, Message, Publisher, Start, StoredMessage, proto, reason};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::case::{Case, Protocol, Shards};
+use super::deployment::Route;
+use crate::harness::setting;
+
+pub const CONSUMER: &str = "c";
+const RECEIVE_WAIT: Duration = Duration::from_millis(200);
+/// NATS has no response for a failed ack.
+const NATS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Panics if a call stalls, and prints failed and slow calls. The default limit allows for a busy machine.
+pub async fn bounded<T>(what: &str, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let (start, limit) = (Instant::now(), Duration::from_secs(setting("STALL_SECONDS", 20)));
+    let result = timeout(limit, call)
+        .await
+        .unwrap_or_else(|_| panic!("{what} stalled for {limit:?}"));
+    if let Err(error) = &result {
+        println!("  {what} failed after {:.1?}: {error:#}", start.elapsed());
+    } else if start.elapsed() > Duration::from_secs(3) {
+        println!("  {what} took {:.1?}", start.elapsed());
+    }
+    result
+}
+
+pub struct Delivery {
+    pub message: StoredMessage,
+    handle: AckHandle,
+}
+
+enum AckHandle {
+    Session(Box<Delivered>),
+    Unary(proto::Ack),
+    Nats(async_nats::Subject),
+}
+
+/// Opens its sessions on first use, and again after an error.
+pub struct App {
+    case: Case,
+    pub route: Route,
+    client: Client,
+    publisher: Option<Publisher>,
+    consumer: Option<Consumer>,
+    nats: Option<async_nats::Client>,
+}
+
+impl App {
+    pub fn new(case: Case, route: Route) -> Self {
+        Self {
+            case,
+            client: route.client(),
+            route,
+            publisher: None,
+            consumer: None,
+            nats: None,
+        }
+    }
+
+    /// Discards the consumer session with its prefetched messages.
+    pub fn drop_consumer(&mut self) {
+        self.consumer = None;
+    }
+
+    /// Moves the NATS connection away from a node. The server cannot influence when NATS clients detect a dead node.
+    pub fn avoid_nats_server(&mut self, address: &str) {
+        if self.route.nats[0] == address {
+            self.route.nats.rotate_left(1);
+            self.nats = None;
+        }
+    }
+
+    async fn nats(&mut self) -> Result<async_nats::Client> {
+        if let Some(client) = &self.nats {
+            return Ok(client.clone());
+        }
+        let mut options = ConnectOptions::new().ignore_discovered_servers().request_timeout(None);
+        if let Some(ca) = &self.route.ca {
+            options = options.add_root_certificates(ca.clone());
+        }
+        if let Some(key) = &self.route.key {
+            options = options.token(key.expose().to_owned());
+        }
+        let client = options.connect(self.route.nats[0].clone()).await?;
+        Ok(self.nats.insert(client).clone())
+    }
+
+    /// NATS clients can publish to a stream with several shards, but cannot read it.
+    fn read_protocol(&self) -> Protocol {
+        if self.case.protocol == Protocol::Nats && self.case.shards == Shards::Several {
+            Protocol::Unary
+        } else {
+            self.case.protocol
+        }
+    }
+
+    /// Returns the message's sequence, if the ack has one.
+    pub async fn publish(&mut self, message: &Message) -> Result<Option<u64>> {
+        let stream = self.case.stream();
+        match self.case.protocol {
+            Protocol::Session => {
+                let publisher = match self.publisher.take() {
+                    Some(publisher) => publisher,
+                    None => {
+                        self.client
+                            .publisher(stream)
+                            .retry_for(self.route.config.retry_for)
+                            .open()
+                            .await?
+                    }
+                };
+                let ack = publisher.publish(message).await?.await?;
+                self.publisher = Some(publisher);
+                Ok(ack.sequence)
+            }
+            Protocol::Unary => Ok(self.client.publish(stream, vec![message.clone()], None).await?[0].sequence),
+            Protocol::Nats => {
+                let mut headers = HeaderMap::new();
+                headers.insert("Nats-Msg-Id", message.message_id.as_deref().unwrap());
+                for (name, value) in &message.headers {
+                    headers.insert(name.as_str(), str::from_utf8(value)?);
+                }
+                let (nats, subject) = (self.nats().await?, message.subject.clone());
+                let response = nats
+                    .request_with_headers(subject, headers, message.payload.clone())
+                    .await?;
+                let ack: Value = serde_json::from_slice(&response.payload)?;
+                ensure!(ack["error"].is_null(), "{ack}");
+                Ok(ack["seq"].as_u64())
+            }
+        }
+    }
+
+    /// Reads the whole stream.
+    pub async fn read(&mut self) -> Result<Vec<StoredMessage>> {
+        let stream = self.case.stream();
+        let mut messages: Vec<StoredMessage> = Vec::new();
+        match self.read_protocol() {
+            Protocol::Session => {
+                let mut reader = self
+                    .client
+                    .reader(stream)
+                    .from(Start::Beginning)
+                    .stop_at_tail()
+                    .open()
+                    .await?;
+                loop {
+                    match reader.next().await {
+                        Ok(Some(message)) => messages.push(message),
+                        Ok(None) => return Ok(messages),
+                        // The model decides whether the gap is allowed.
+                        Err(error) if error.reason == reason::TRUNCATED => {}
+                        Err(error) => return Err(error.into()),
+                    }
+                }
+            }
+            Protocol::Unary => {
+                let mut start = Start::Beginning;
+                loop {
+                    let page = self.client.fetch(stream, start, Vec::new(), 10).await?;
+                    messages.extend(page.messages);
+                    if page.caught_up {
+                        return Ok(messages);
+                    }
+                    start = Start::Cursor(page.cursor);
+                }
+            }
+            Protocol::Nats => loop {
+                let next = messages.last().map_or(1, |last| last.sequence + 1);
+                let request = json!({"seq": next, "next_by_subj": ">"}).to_string();
+                let subject = format!("$JS.API.DIRECT.GET.{stream}");
+                let response = self.nats().await?.request(subject, request.into()).await?;
+                if response.status == Some(StatusCode::NOT_FOUND) {
+                    return Ok(messages);
+                }
+                ensure!(response.status.is_none(), "{response:?}");
+                let headers = response.headers.context("the response has no headers")?;
+                messages.push(StoredMessage {
+                    sequence: headers.get("Nats-Sequence").unwrap().as_str().parse()?,
+                    subject: headers.get("Nats-Subject").unwrap().as_str().to_owned(),
+                    payload: response.payload,
+                    ..StoredMessage::default()
+                });
+            },
+        }
+    }
+
+    /// Waits briefly for the consumer's next message.
+    pub async fn receive(&mut self) -> Result<Option<Delivery>> {
+        let stream = self.case.stream();
+        let (message, handle) = match self.read_protocol() {
+            Protocol::Session => {
+                let mut consumer = match self.consumer.take() {
+                    Some(consumer) => consumer,
+                    None => self.client.consumer(stream, CONSUMER).prefetch(3).open().await?,
+                };
+                let next = timeout(RECEIVE_WAIT, consumer.next()).await.ok().transpose()?;
+                self.consumer = Some(consumer);
+                let Some(delivered) = next.flatten() else {
+                    return Ok(None);
+                };
+                (
+                    StoredMessage::clone(&delivered),
+                    AckHandle::Session(Box::new(delivered)),
+                )
+            }
+            Protocol::Unary => {
+                let mut deliveries = self
+                    .client
+                    .consume(stream, CONSUMER, Vec::new(), 1, RECEIVE_WAIT)
+                    .await?;
+                let Some(delivery) = deliveries.pop() else {
+                    return Ok(None);
+                };
+                let message = StoredMessage::from(delivery.message.unwrap());
+                let ack = proto::Ack {
+                    shard: message.shard,
+                    sequence: message.sequence,
+                    attempt: delivery.attempt,
+                    ..Default::default()
+                };
+                (message, AckHandle::Unary(ack))
+            }
+            Protocol::Nats => {
+                let nats = self.nats().await?;
+                let inbox = nats.new_inbox();
+                let mut responses = nats.subscribe(inbox.clone()).await?;
+                let request = json!({"batch": 1, "expires": RECEIVE_WAIT.as_nanos() as u64}).to_string();
+                let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{CONSUMER}");
+                nats.publish_with_reply(subject, inbox, request.into()).await?;
+                let message = responses.next().await.context("the subscription ended")?;
+                if message.status == Some(StatusCode::TIMEOUT) {
+                    return Ok(None);
+                }
+                let Some(reply) = message.reply.clone() else {
+                    bail!("{message:?}")
+                };
+                let delivered = jetstream::Message {
+                    message,
+                    context: jetstream::new(nats),
+                };
+                let message = StoredMessage {
+                    sequence: delivered.info().unwrap().stream_sequence,
+                    subject: delivered.subject.to_string(),
+                    payload: delivered.payload.clone(),
+                    ..StoredMessage::default()
+                };
+                (message, AckHandle::Nats(reply))
+            }
+        };
+        Ok(Some(Delivery { message, handle }))
+    }
+
+    /// Acknowledges a delivery, and waits for the confirmation.
+    pub async fn ack(&mut self, delivery: Delivery) -> Result<()> {
+        match delivery.handle {
+            AckHandle::Session(delivered) => delivered.ack_confirmed().await?,
+            AckHandle::Unary(ack) => {
+                self.client
+                    .consume(self.case.stream(), CONSUMER, vec![ack], 0, Duration::ZERO)
+                    .await?;
+            }
+            AckHandle::Nats(reply) => {
+                let nats = self.nats().await?;
+                timeout(NATS_ACK_TIMEOUT, nats.request(reply, "+ACK".into())).await??;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! The dimensions of the test, and schedules that cover every pair of choices.
+
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+
+/// Defines an enum for each dimension, and [`Case`] with a field for each.
+macro_rules! dimensions {
+    ($($field:ident: $dimension:ident { $($choice:ident = $name:literal,)+ })+) => {
+        $(
+            #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+            pub enum $dimension { $($choice,)+ }
+        )+
+
+        /// One choice from each dimension.
+        #[derive(Debug, Clone, Copy)]
+        pub struct Case { $(pub $field: $dimension,)+ }
+
+        /// The names of all choices, which must be unique across dimensions.
+        const NAMES: &[&str] = &[$($($name,)+)+];
+
+        impl Case {
+            fn all() -> Vec<Case> {
+                let mut cases = vec![Case { $($field: [$($dimension::$choice,)+][0],)+ }];
+                $(
+                    let vary = |case: Case| [$(Case { $field: $dimension::$choice, ..case },)+];
+                    cases = cases.into_iter().flat_map(vary).collect();
+                )+
+                cases
+            }
+
+            fn names(self) -> Vec<&'static str> {
+                vec![$(match self.$field { $($dimension::$choice => $name,)+ },)+]
+            }
+        }
+    };
+}
+
+dimensions! {
+    kind: Kind {
+        Limits = "limits",
+        WorkQueue = "work-queue",
+        Interest = "interest",
+        Bucket = "bucket",
+        Ttl = "ttl",
+        Counters = "counters",
+    }
+    shards: Shards {
+        One = "one-shard",
+        Several = "sharded",
+    }
+    fill: Fill {
+        Unlimited = "unlimited",
+        NearlyFull = "nearly-full",
+    }
+    protocol: Protocol {
+        Session = "session",
+        Unary = "unary",
+        Nats = "nats",
+    }
+    security: Security {
+        Open = "open",
+        ClosedTls = "closed-tls",
+    }
+    entry: Entry {
+        Standalone = "standalone",
+        Leader = "leader",
+        Follower = "follower",
+        NoReplica = "no-replica",
+        OtherRegion = "other-region",
+    }
+    event: Event {
+        Restore = "restore",
+        Purge = "purge",
+        Recreation = "recreation",
+        Reset = "reset",
+        Revocation = "revocation",
+        Promotion = "promotion",
+        ForcedPromotion = "forced-promotion",
+        FrozenNode = "frozen-node",
+        HungDisk = "hung-disk",
+        DamagedDisk = "damaged-disk",
+        FullDisk = "full-disk",
+    }
+}
+
+impl Case {
+    fn is_supported(&self) -> bool {
+        // JetStream requests do not cross a link.
+        let remote_nats = self.protocol == Protocol::Nats && self.entry == Entry::OtherRegion;
+        let no_quorum = self.entry == Entry::Standalone && matches!(self.event, Event::FrozenNode | Event::HungDisk);
+        !remote_nats && !no_quorum
+    }
+
+    pub fn stream(self) -> &'static str {
+        if self.kind == Kind::Bucket { "KV_s" } else { "s" }
+    }
+
+    pub fn subject(self, key: usize) -> String {
+        let prefix = if self.kind == Kind::Bucket { "$KV.s" } else { "s" };
+        format!("{prefix}.{key}")
+    }
+
+    pub fn shard_count(self) -> usize {
+        if self.shards == Shards::One { 1 } else { 3 }
+    }
+}
+
+impl std::fmt::Display for Case {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.names().join(","))
+    }
+}
+
+impl Kind {
+    pub fn deletes_on_ack(self) -> bool {
+        matches!(self, Kind::WorkQueue | Kind::Interest)
+    }
+
+    pub fn keeps_one_per_subject(self) -> bool {
+        matches!(self, Kind::Bucket | Kind::Counters)
+    }
+}
+
+fn index_of(name: &str) -> usize {
+    let index = NAMES.iter().position(|known| *known == name);
+    index.unwrap_or_else(|| panic!("unknown choice {name:?}; the choices are {NAMES:?}"))
+}
+
+/// Returns cases that have all the comma-separated choices in `required`, and that cover every supported pair of the
+/// other choices.
+pub fn schedule(required: &str, seed: u64) -> Vec<Case> {
+    let required: Vec<usize> = required.split_terminator(',').map(index_of).collect();
+    let mut candidates = Vec::new();
+    for case in Case::all().into_iter().filter(Case::is_supported) {
+        let choices: Vec<usize> = case.names().into_iter().map(index_of).collect();
+        if required.iter().all(|choice| choices.contains(choice)) {
+            let mut pairs = Vec::new();
+            for (at, first) in choices.iter().enumerate() {
+                pairs.extend(choices[..at].iter().map(|second| first * NAMES.len() + second));
+            }
+            candidates.push((case, pairs));
+        }
+    }
+    assert!(!candidates.is_empty(), "no supported case has all of these choices");
+    candidates.shuffle(&mut StdRng::seed_from_u64(seed));
+
+    // A greedy set cover. The last pass takes every case that still has an uncovered pair.
+    let mut covered = vec![false; NAMES.len() * NAMES.len()];
+    let mut cases = Vec::new();
+    for gain in (1..=candidates[0].1.len()).rev() {
+        for (case, pairs) in &candidates {
+            if pairs.iter().filter(|pair| !covered[**pair]).count() >= gain {
+                pairs.iter().for_each(|pair| covered[*pair] = true);
+                cases.push(*case);
+            }
+        }
+    }
+    cases
+}
