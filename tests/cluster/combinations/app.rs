@@ -39,7 +39,7 @@ pub struct Delivery {
 
 enum AckHandle {
     Session(Box<Delivered>),
-    Unary(proto::Ack),
+    Unary(proto::TokenAck),
     Nats(async_nats::Subject),
 }
 
@@ -213,21 +213,11 @@ impl App {
                 )
             }
             Protocol::Unary => {
-                let mut deliveries = self
-                    .client
-                    .consume(stream, CONSUMER, Vec::new(), 1, RECEIVE_WAIT)
-                    .await?;
-                let Some(delivery) = deliveries.pop() else {
+                let Some(pulled) = self.client.pull(stream, CONSUMER, 1, RECEIVE_WAIT).await?.pop() else {
                     return Ok(None);
                 };
-                let message = StoredMessage::from(delivery.message.unwrap());
-                let ack = proto::Ack {
-                    shard: message.shard,
-                    sequence: message.sequence,
-                    attempt: delivery.attempt,
-                    ..Default::default()
-                };
-                (message, AckHandle::Unary(ack))
+                let ack = pulled.to_ack();
+                (pulled.message, AckHandle::Unary(ack))
             }
             Protocol::Nats => {
                 let nats = self.nats().await?;
@@ -263,11 +253,7 @@ impl App {
     pub async fn ack(&mut self, delivery: Delivery) -> Result<()> {
         match delivery.handle {
             AckHandle::Session(delivered) => delivered.ack_confirmed().await?,
-            AckHandle::Unary(ack) => {
-                self.client
-                    .consume(self.case.stream(), CONSUMER, vec![ack], 0, Duration::ZERO)
-                    .await?;
-            }
+            AckHandle::Unary(ack) => ensure!(self.client.settle(&[ack]).await?.is_empty(), "the ack is stale"),
             AckHandle::Nats(reply) => {
                 let nats = self.nats().await?;
                 timeout(NATS_ACK_TIMEOUT, nats.request(reply, "+ACK".into())).await??;
