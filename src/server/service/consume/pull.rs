@@ -216,9 +216,17 @@ impl Puller {
         self.remaining
     }
 
-    /// Returns `true` if the consumer has been edited or reset. It must then be bound again.
+    /// Returns `true` if the consumer has been edited or reset, or if another stream has taken its stream's name. It
+    /// must then be bound again.
     pub fn is_outdated(&self) -> bool {
-        self.claimer.last_response.revision > self.consumer.revision()
+        let (view, bound) = (self.consumer.handler.broker.view(), &self.consumer.resolved.stream);
+        // A rejoin replaces a stream with a mirror that has the same ID, so compare the shards.
+        let is_replaced = view
+            .stream(&bound.spec.namespace, &bound.spec.name)
+            .is_some_and(|named| {
+                named.shards.first().map(|place| place.shard) != bound.shards.first().map(|place| place.shard)
+            });
+        is_replaced || self.claimer.last_response.revision > self.consumer.revision()
     }
 
     /// Claims and reads up to `messages` messages. The page is empty if none can be delivered now.
