@@ -26,6 +26,7 @@ mod rescue;
 pub mod run;
 mod signals;
 pub mod start;
+mod store_options;
 mod temp_dir;
 mod terminal;
 pub mod tls;

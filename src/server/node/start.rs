@@ -9,9 +9,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::cluster::{self, ClusterNode, MembershipError};
-use super::config::{Addresses, Config};
+use super::config::Addresses;
 use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, ClusterDial, GatewayTlsError, with_other_clusters};
+use super::store_options::store_options;
 use super::{access, build_info, rebuild};
 use crate::base::clock::Corrections;
 use crate::base::{AlarmKind, Alarms, Clock, Tasks};
@@ -47,30 +48,6 @@ pub fn start(context: Context) -> BoxFuture<'static, Result<Arc<dyn Engine>, Sta
         let engine = RunningEngine::start(context).await?;
         Ok(engine as Arc<dyn Engine>)
     })
-}
-
-fn store_options(config: &Config) -> StoreOptions {
-    let storage = &config.storage;
-    StoreOptions {
-        dir: config.node.data_dir.clone(),
-        log_write_buffer_bytes: storage.log_write_buffer.as_usize(),
-        state_write_buffer_bytes: storage.state_write_buffer.as_usize(),
-        block_cache_bytes: storage.block_cache.as_usize(),
-        flush_interval: storage.flush_interval,
-        flush_min_bytes: storage.flush_min.as_usize(),
-        min_free_bytes: storage.min_free.0,
-        commit_batch_bytes_max: storage.commit_batch_max.as_usize(),
-        commit_on_caller: tokio::runtime::Handle::current().metrics().num_workers() > 1,
-        threads: true,
-        min_blob_bytes: storage.min_blob.0,
-        // Reclaiming part of a file needs space for a copy of the rest, even on a full disk.
-        blob_file_bytes: storage.blob_file.0.min((storage.min_free.0 / 4).max(4 << 20)),
-        space_interval: storage.space_interval,
-        reclaim_interval: storage.reclaim_interval,
-        garbage_ratio_max: storage.garbage_ratio_max,
-        garbage_min_bytes: storage.garbage_min.0,
-        payload_min_bytes: storage.payload_min.as_usize(),
-    }
 }
 
 async fn open_store(options: StoreOptions) -> Result<Arc<Store>, (StartError, DamagePhase)> {
