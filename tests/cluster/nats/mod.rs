@@ -2,8 +2,8 @@
 
 mod consumers;
 mod core;
-mod grants;
 mod default_replicas;
+mod grants;
 pub mod ledger;
 mod publishes;
 mod push;

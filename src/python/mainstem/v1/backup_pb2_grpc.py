@@ -70,8 +70,9 @@ class BackupServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def ExportShard(self, request, context):
-        """Returns the next piece of a shard. The first call fixes the shard's tail with a read barrier. The server keeps no
-        state between calls and does not delay retention, so any node can serve any call, and every call can be retried.
+        """Returns the next piece of a shard. The first call pins a snapshot of the shard after a read barrier, and the last call
+        releases it. Any node can serve any call. BAD_CURSOR means that the snapshot was lost: start another export, and pass
+        the cursor that came with the last stored piece with messages as its `continuation`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
