@@ -96,9 +96,11 @@ impl<'a> Pipeline<'a> {
         }
         let tail = self.writer.shard.positions().tail.get();
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
-        // Keep messages that the new ones may supersede, unless the origin has none of the local messages left.
-        let supersedes = stream.is_none_or(|stream| stream.spec.max_per_subject > 0 || stream.spec.allow_rollup);
-        if supersedes && frame.floor < tail {
+        // Keep messages that the new ones may supersede, unless the origin is empty.
+        let supersedes = stream.is_none_or(|stream| {
+            stream.spec.max_per_subject > 0 || stream.spec.allow_rollup || stream.spec.allow_schedules
+        });
+        if supersedes && frame.floor < frame.tail {
             return Ok(());
         }
         let trim = pb::FollowFrame {
