@@ -93,8 +93,6 @@ pub struct Restorer<'a> {
     client: &'a Client,
     store: &'a Store,
     progress: Progress,
-    /// The cluster's time when the restore started.
-    started_us: u64,
     /// Limits the shards in progress across all streams.
     transfers: Semaphore,
 }
@@ -105,7 +103,6 @@ impl<'a> Restorer<'a> {
             client,
             store,
             progress: Progress::new(store, "restored", options.rate),
-            started_us: client.server_info().await?.time_us,
             transfers: Semaphore::new(CONCURRENCY),
             options,
         })
@@ -128,9 +125,10 @@ impl<'a> Restorer<'a> {
         let request = BeginRestoreRequest {
             spec: Some(spec),
             restore_key: plan.restore_key.clone(),
-            keep_settings: self.options.keep_settings || has_harmless_settings(plan, self.started_us),
+            // A restore can take any time, and the settings cannot change until it finishes.
+            keep_settings: self.options.keep_settings || has_harmless_settings(plan, u64::MAX),
         };
-        let begun = self.client.begin_restore(request).await?;
+        let mut begun = self.client.begin_restore(request).await?;
         let mut stream = begun.stream.unwrap_or_default();
         let mut warnings = plan.warnings.clone();
         if !begun.finished {
@@ -140,6 +138,11 @@ impl<'a> Restorer<'a> {
                 name: name.clone(),
                 source: error.into(),
             })?;
+            if let Err(error) = self.enable_harmless_settings(plan, &mut begun.disabled_settings).await {
+                warnings.push(RestoreWarning::new(format!(
+                    "cannot enable the stream's settings: {error}"
+                )));
+            }
         }
         Ok(RestoredStream {
             namespace,
@@ -153,6 +156,16 @@ impl<'a> Restorer<'a> {
             disabled_settings: begun.disabled_settings,
             warnings,
         })
+    }
+
+    /// Enables the `disabled` settings of a restored stream and clears the list, if the settings are harmless now.
+    async fn enable_harmless_settings(&self, plan: &StreamPlan, disabled: &mut Vec<String>) -> Result<(), Error> {
+        if !disabled.is_empty() && has_harmless_settings(plan, self.client.server_info().await?.time_us) {
+            let spec = self.options.target_spec(plan);
+            self.client.update_stream(spec, disabled.clone(), None).await?;
+            disabled.clear();
+        }
+        Ok(())
     }
 
     /// Restores all shards, and makes the stream available.

@@ -230,6 +230,22 @@ async fn restored_bucket_expires_keys_and_a_plain_copy_keeps_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn slow_restore_disables_a_maximum_age_that_was_harmless_at_its_start() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders --max-age 16s");
+    shell.publish("orders", 12);
+    shell.ok(RUN);
+    // At this rate, the restore takes more than half of the maximum age.
+    let restored = shell.json("backup restore orders --from vault --as copy --rate 1KiB");
+    assert_eq!(
+        restored["streams"][0]["disabled_settings"],
+        serde_json::json!(["limits.max_age_us"])
+    );
+    assert_eq!(shell.messages("copy").len(), 12);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn fencing_tokens_increase_across_restores() {
     let node = start_node().await;
     let shell = Shell::new(&node);
