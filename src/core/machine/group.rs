@@ -226,7 +226,7 @@ impl GroupMachine {
                 Err(outcome) => outcome,
             },
             Op::DropLostBatch(lost) => match self.open_shard(lost.shard_id) {
-                Ok(shard) => GroupOutcome::Purged(Ok(shard.apply_drop_lost(view, sink, lost)?)),
+                Ok(shard) => GroupOutcome::Purged(Ok(shard.apply_drop_lost(view, sink, level, lost)?)),
                 Err(outcome) => outcome,
             },
             Op::SealShard(seal) => self.seal(sink, seal),

@@ -15,9 +15,13 @@ impl ShardMachine {
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
+        level: u32,
         lost: &pb::DropLostBatch,
     ) -> Result<PurgeOutcome, ViewError> {
         let gone = self.store.drop_lost(view, sink, lost)?;
+        if !gone.is_empty() {
+            self.invalidate_watches(level);
+        }
         self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(&gone, rewrite));
         self.write(sink);
         Ok(PurgeOutcome {
