@@ -69,6 +69,10 @@ async fn token_must_name_a_delivered_message() {
         .unwrap();
     let empty = calls.settle(SettleRequest::default()).await;
     assert_eq!(empty.unwrap_err().code(), tonic::Code::InvalidArgument);
+    let mut oversized = SettleRequest::default();
+    oversized.acks.push(TokenAck::new("A".repeat(257 << 10), AckKind::Done));
+    let status = calls.settle(oversized).await.unwrap_err();
+    assert!(status.message().contains("is longer than"), "{status:?}");
     let acks = [(0, 2), (1, 1)].map(|(shard, sequence)| {
         let token = AckToken {
             shard,

@@ -16,6 +16,9 @@ use crate::{RequestContext, ServiceError};
 
 /// Upper bound of the size of an ack token without its names.
 const TOKEN_BYTES_MAX: usize = 450;
+/// Maximum length of a token in a `Settle` request, which is decoded before authorization. The longest valid tokens are
+/// those that a client builds from an older server's resume token, which holds the writer epochs of every shard.
+const TOKEN_TEXT_BYTES_MAX: usize = 256 << 10;
 
 fn bad_request(message: String) -> ServiceError {
     ServiceError::new(reason::BAD_REQUEST, message)
@@ -31,6 +34,11 @@ fn parse_tokens(acks: &[v1::TokenAck]) -> Result<Vec<AckToken>, ServiceError> {
     }
     let mut tokens: Vec<AckToken> = Vec::new();
     for (index, ack) in acks.iter().enumerate() {
+        if ack.token.len() > TOKEN_TEXT_BYTES_MAX {
+            return Err(bad_request(format!(
+                "the token of ack {index} is longer than {TOKEN_TEXT_BYTES_MAX} bytes"
+            )));
+        }
         let token =
             AckToken::parse(&ack.token).ok_or_else(|| bad_request(format!("the token of ack {index} is invalid")))?;
         if tokens.first().is_some_and(|first| first.names() != token.names()) {
