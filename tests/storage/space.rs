@@ -96,6 +96,8 @@ fn low_space_is_predicted_between_measurements() {
         // Another process filled the disk in the meantime, so the test cannot run.
         return;
     }
+    // Another process may also have freed space.
+    let margin = margin + store.space().free.saturating_sub(free);
     let mut accepted = 0u64;
     while !store.space().low {
         assert!(accepted < 2 * margin, "writes must count before the next measurement");
