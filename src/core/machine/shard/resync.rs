@@ -11,7 +11,8 @@ use crate::wire::internal::v1 as pb;
 impl ShardMachine {
     /// Returns a number that increases whenever the shard's watches must reload the current values.
     pub fn watch_version(&self) -> u64 {
-        self.resync.map_or(0, |resync| resync.purges + resync.settled_marker)
+        self.resync
+            .map_or(0, |resync| resync.purges + resync.settled_marker + resync.losses)
     }
 
     pub(super) fn invalidate_watches(&mut self, level: u32) {

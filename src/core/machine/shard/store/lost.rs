@@ -19,8 +19,8 @@ impl ShardMachine {
         lost: &pb::DropLostBatch,
     ) -> Result<PurgeOutcome, ViewError> {
         let gone = self.store.drop_lost(view, sink, lost)?;
-        if !gone.is_empty() {
-            self.invalidate_watches(level);
+        if level >= 4 && !gone.is_empty() {
+            self.resync.get_or_insert_default().losses += 1;
         }
         self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(&gone, rewrite));
         self.write(sink);
