@@ -62,7 +62,7 @@ impl VerifyArgs {
         {
             return Err(
                 Failure::new(Exit::Unhealthy, "some data is damaged or was not verified")
-                    .hint("make sure that all nodes are online, and run the command again"),
+                    .hint("`mainstem cluster health` names the nodes that are offline or need a rebuild"),
             );
         }
         Ok(())
