@@ -98,14 +98,14 @@ pub struct Restorer<'a> {
 }
 
 impl<'a> Restorer<'a> {
-    pub async fn new(client: &'a Client, store: &'a Store, options: RestoreOptions) -> Result<Self, Error> {
-        Ok(Restorer {
+    pub fn new(client: &'a Client, store: &'a Store, options: RestoreOptions) -> Self {
+        Restorer {
             client,
             store,
             progress: Progress::new(store, "restored", options.rate),
             transfers: Semaphore::new(CONCURRENCY),
             options,
-        })
+        }
     }
 
     /// Restores several streams at a time, and yields each result when it is ready. A failure does not stop the others.

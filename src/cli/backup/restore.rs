@@ -108,7 +108,7 @@ impl RestoreArgs {
         options.no_placement = self.no_placement;
         options.keep_settings = self.keep_settings;
         options.rate = self.rate;
-        let restorer = Restorer::new(&client, &store, options).await?;
+        let restorer = Restorer::new(&client, &store, options);
         let (mut report, mut last_failure) = (Report::default(), None::<Failure>);
         let mut results = std::pin::pin!(restorer.streams(&plans));
         while let Some((plan, result)) = results.next().await {
