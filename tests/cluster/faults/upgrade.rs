@@ -93,7 +93,8 @@ async fn lead_catalog(cluster: &Cluster, i: usize) {
 async fn administer_under_old_leader(cluster: &Cluster, old: usize, name: &str) {
     lead_catalog(cluster, old).await;
     let upgraded = &cluster[(old + 1) % 3];
-    if released_version(&cluster[old]).await == CLUSTER_VERSION {
+    let version = released_version(&cluster[old]).await;
+    if version >= 3 {
         ok(&upgraded.client_addr(), &format!("user create {name}"));
     } else {
         let refused = upgraded.cli_output("user create anna");
@@ -101,12 +102,19 @@ async fn administer_under_old_leader(cluster: &Cluster, old: usize, name: &str) 
             refused.contains("mainstem cluster upgrade") && !refused.contains("mst_"),
             "{refused}"
         );
+    }
+    if version < 4 {
+        let refused = upgraded.cli_output("cluster set default-replicas=3");
+        assert!(refused.contains("version 4"), "{refused}");
+    }
+    if version < CLUSTER_VERSION {
         let refused = upgraded.cli_output("cluster upgrade --finish");
         assert!(
             refused.contains(&format!("node-{} runs an older binary", old + 1)),
             "{refused}"
         );
     }
+    ok(&cluster[old].client_addr(), "cluster settings --no-learn");
     administer(cluster, name).await;
 }
 
