@@ -195,7 +195,7 @@ pub enum MetaRejection {
     RequestsFull,
     /// The command needs a cluster version that is not active yet.
     #[error(
-        "access control needs cluster version {needed}, but version {active} is active; see `mainstem cluster upgrade`"
+        "the command needs cluster version {needed}, but version {active} is active; see `mainstem cluster upgrade`"
     )]
     UpgradeNeeded { needed: u32, active: u32 },
     /// The name, roles or credentials of a user or role are invalid.
