@@ -154,8 +154,10 @@ RELEASED ?= 3a0114e 3f70641 4385113
 $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
 	@$(WITH_ENV) deploy/released.sh "$*" "$@"
 
+# Binaries before 4385113 do not record the directory of a shared RocksDB.
 test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Upgrade a cluster of each release node by node, under load
 	@$(WITH_ENV) for binary in $^; do \
+	    LD_LIBRARY_PATH="$${ROCKSDB_LIB_DIR:-$${ROCKSDB_DEV_LIB_DIR:-}}$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}" \
 	    MAINSTEM_RELEASED="$$binary" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture; done
 
 check: deps ## Check formatting, lints and API documentation
