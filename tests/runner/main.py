@@ -88,7 +88,7 @@ def execute(run: Run, jobs: Iterable[Job]) -> None:
         if matches(job.name, suites.ALONE):
             alone.append(job)
         elif matches(job.name, suites.CPU_BOUND):
-            job = replace(job, command=["nice", "-n", "19", *job.command], timeout_seconds=3 * job.timeout_seconds)
+            job = replace(job, command=["nice", "-n", "19", *job.command], timeout_seconds=4 * job.timeout_seconds)
             background.append(computing.submit(run.execute, job))
         else:
             foreground.append((loaded if matches(job.name, suites.LOADED) else waiting).submit(run.execute, job))
