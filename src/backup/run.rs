@@ -197,8 +197,8 @@ impl Backup {
         }
     }
 
-    /// Copies the streams, and repeats that for those whose settings have changed meanwhile. A restore with outdated limits
-    /// would delete messages.
+    /// Copies the streams, and copies a stream again if its settings changed during the copy. A restore with outdated
+    /// limits would delete messages.
     async fn copy_with_settings(
         &self,
         exporter: &Exporter<'_>,

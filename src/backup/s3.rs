@@ -26,7 +26,7 @@ pub(super) type Objects = PrefixStore<AmazonS3>;
 pub(super) struct Bucket {
     brief: Objects,
     persistent: Objects,
-    /// Set by the first success, so that a wrong endpoint fails an interactive command at once.
+    /// Set by the first success, so that a wrong endpoint fails an interactive command immediately.
     waits_for_outages: AtomicBool,
 }
 

@@ -58,7 +58,7 @@ const QUIET_SHARE: f64 = 1.0 / 3.0;
 /// Allowed share of garbage while space is low, unless collecting all garbage would end the shortage.
 const LOW_SPACE_RATIO_MAX: f64 = 0.01;
 /// Interval between passes while space is low and each pass deletes files. The free space limits how much one pass can
-/// rewrite, so many passes may be needed.
+/// rewrite, so reclaiming can take several passes.
 const LOW_SPACE_INTERVAL: Duration = Duration::from_millis(100);
 /// Time without writes after which the log counts as idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);

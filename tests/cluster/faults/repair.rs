@@ -188,7 +188,7 @@ async fn unreadable_and_deleted_files_are_repaired() {
     assert_eq!(assert_healed(cluster, &Vec::from_iter(1..=COUNT)).await, 0);
 }
 
-/// The other replicas' copies lack the deleted message, so applying the deletion with one of them would diverge.
+/// The other copies are missing the deleted message. This replica would diverge if it applied the deletion to one.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_is_replaced_if_its_version_of_a_batch_is_gone() {
     let mut cluster = filled_cluster(false).await;

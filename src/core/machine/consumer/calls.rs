@@ -54,7 +54,7 @@ impl ConsumerState {
         let call = self.call_of(claim)?;
         let latest = self.runs.held_by_calls(call..=call.at(u32::MAX, u64::MAX)).next_back();
         if latest.is_some_and(|(_, run)| run.call != Some(call)) {
-            // The claim was delayed, and nobody waits for its response.
+            // The claim was delayed, and no client is waiting for its response.
             return Some(Vec::new());
         }
         let mut held: Vec<_> = self.runs.held_by_calls(call..=call).collect();
