@@ -25,6 +25,7 @@ mod reports;
 mod restart;
 mod rolling;
 mod scaling;
+mod scrub;
 mod shards;
 
 use std::time::Duration;
@@ -202,6 +203,12 @@ pub const ALL: &[Benchmark] = &[
         about: "publish latency during a backup at 20 MiB/s. Target: p99 at most 2 x that without a backup",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(backup::publish_latency(lab, name)),
+    },
+    Benchmark {
+        name: "scrub",
+        about: "the scrubber at its default rate, on large batches and single messages. Target: below 3 % of throughput",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(scrub::cost(lab, name)),
     },
     Benchmark {
         name: "pub-grants",
