@@ -236,10 +236,9 @@ async fn subject_is_routed_to_its_current_owner() {
     assert_eq!(texts(nodes.first.read_all(b).await.unwrap()), ["3"]);
 }
 
-/// A leader that has missed the update still deletes messages that the new limit retains, so the update must not report
-/// success.
+/// A leader that has missed the update still enforces the previous limit, so the update must not report success.
 #[tokio::test(flavor = "multi_thread")]
-async fn raised_limit_is_enforced_before_the_update_succeeds() {
+async fn new_limit_is_enforced_before_the_update_succeeds() {
     let nodes = Nodes::start().await;
     let name = nodes.streams[0].as_str();
     let edit = async |max_messages: Option<u64>| {
@@ -259,22 +258,21 @@ async fn raised_limit_is_enforced_before_the_update_succeeds() {
         };
         nodes.first.streams().update_stream(edit).await.map(drop)
     };
-    edit(Some(3)).await.unwrap();
+    until("the limit is set", async || edit(Some(3)).await.is_ok()).await;
     let leader = (0..3).find(|at| ![nodes.meta, nodes.stale].contains(at)).unwrap();
     let publish =
         async |text: &str| retry_until_ok(async || nodes.behind.publish(name, vec![message(name, text)]).await).await;
     for n in 0..4 {
         publish(&n.to_string()).await;
     }
-    until("the limit is in effect", async || {
-        texts(nodes.first.read_all(name).await.unwrap()) == ["1", "2", "3"]
-    })
-    .await;
+    assert_eq!(texts(nodes.first.read_all(name).await.unwrap()), ["1", "2", "3"]);
     nodes.cluster.partition(&[&[nodes.meta], &[leader]], Flow::Held);
-    let late = edit(None)
-        .await
-        .expect_err("the shard's leader cannot receive the update");
-    assert!(late.message().contains("previous settings"), "{late}");
+    for limit in [Some(2), None] {
+        let late = edit(limit)
+            .await
+            .expect_err("the shard's leader cannot receive the update");
+        assert!(late.message().contains("previous settings"), "{late}");
+    }
     nodes.cluster.reconnect();
     until("the update succeeds", async || edit(None).await.is_ok()).await;
     let before = texts(nodes.first.read_all(name).await.unwrap());

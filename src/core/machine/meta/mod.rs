@@ -17,11 +17,11 @@ mod outcome;
 mod place;
 mod quorum;
 mod region;
-mod relaxed_limits;
 mod remotes;
 mod requests;
 mod rescue;
 mod reuse;
+mod shard_settings;
 mod shared_map;
 mod streams;
 mod subjects;
@@ -50,11 +50,11 @@ use moves::MoveIndex;
 use names::NameIndex;
 pub use outcome::{LOST, MetaOutcome, MetaRejection};
 pub use region::{PolicyError, StreamSelector, changed_policy};
-pub use relaxed_limits::shards_behind;
 pub use remotes::{RemoteError, addresses_to_keep, normalise_remote};
 use requests::Requests;
 pub use requests::{remembered, remembered_outcome};
 pub use reuse::{activation_waits_for, is_updating, late_shards};
+pub use shard_settings::shards_behind;
 pub use subjects::SubjectIndex;
 
 /// The ID of the catalog replica on the first node. Later replicas get increasing IDs.

@@ -355,8 +355,7 @@ impl View {
         self.inner.read().updating.contains(&stream)
     }
 
-    /// Returns the indexes of shards that still enforce older retention settings, and so may delete messages that the
-    /// stream's current settings retain.
+    /// Returns the indexes of shards that still enforce older settings than their stream has.
     pub fn shards_behind(&self, stream: StreamId) -> Vec<u32> {
         let inner = self.inner.read();
         let record = inner.stream_records.get(&stream);

@@ -1,4 +1,4 @@
-//! Tracks stream updates that relax retention limits or change which messages the stream accepts.
+//! Tracks stream updates that change the settings of shards.
 //!
 //! Such an update completes only when every shard has applied it. Until then, a shard leader with a stale view of the
 //! catalog could delete messages that the new settings retain, treat a new message as a duplicate, or accept a message
@@ -29,18 +29,25 @@ fn is_looser(old: &StreamSpec, new: &StreamSpec) -> bool {
         || spec::changes_rules(old, new)
 }
 
-/// Returns the shards of a stream that have not yet applied the last update that relaxed its limits or changed which
-/// messages it accepts.
+/// Returns the shards of a stream that have not yet applied the last update of their settings.
 pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::ShardPlacement> {
     let is_behind = move |place: &&pb::ShardPlacement| place.updated_revision < stream.loosened_revision;
     stream.shards.iter().filter(is_behind)
 }
 
 impl MetaMachine {
-    /// Returns the stream revision that all shards must apply before an update from `old` to `new` completes. This
-    /// revision advances only if the update relaxes limits or is the first update after a rescue.
+    /// Returns the stream revision that all shards must apply before an update from `old` to `new` completes.
+    ///
+    /// The revision advances with the first update after a rescue, and with every change of the shards' settings. Below
+    /// cluster version 4, only a change to looser settings counts.
     pub(super) fn next_loosened_revision(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
-        if self.checks_revisions() && (is_looser(old, new) || stream.rescued_revision != 0) {
+        let config = |spec| spec::shard_config(spec, &stream.stream_id, stream.epoch, 0);
+        let is_awaited = if self.cluster_version() >= 4 {
+            config(old) != config(new)
+        } else {
+            is_looser(old, new)
+        };
+        if self.checks_revisions() && (is_awaited || stream.rescued_revision != 0) {
             stream.next_revision()
         } else {
             stream.loosened_revision
