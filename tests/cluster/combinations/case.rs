@@ -80,6 +80,7 @@ dimensions! {
         FrozenNode = "frozen-node",
         HungDisk = "hung-disk",
         DamagedDisk = "damaged-disk",
+        DamagedTable = "damaged-table",
         FullDisk = "full-disk",
     }
 }

@@ -72,6 +72,11 @@ impl Region {
             .flag("--storage-min-free", "64MiB")
             // On a single node, all streams share the fate of one Raft group.
             .flag("--raft-pool-groups", if nodes == 1 { "1" } else { "2" });
+        if case.event == Event::DamagedTable {
+            // Store every batch in a table.
+            let at = options.flags.iter().position(|flag| flag == "--storage-min-blob");
+            options.flags[at.unwrap() + 1] = "1MiB".into();
+        }
         for listener in listeners {
             options = options.flag(&format!("--{listener}-listen"), ANY_PORT);
         }

@@ -33,7 +33,7 @@ pub async fn run(w: &mut Workload) {
         Event::ForcedPromotion => force_promotion(w).boxed_local(),
         Event::FrozenNode => freeze_node(w).boxed_local(),
         Event::HungDisk => hang_disk(w).boxed_local(),
-        Event::DamagedDisk => damage_disk(w).boxed_local(),
+        Event::DamagedDisk | Event::DamagedTable => damage_disk(w).boxed_local(),
         Event::FullDisk => fill_disk(w).boxed_local(),
     };
     event.await;
@@ -304,11 +304,12 @@ async fn work_without(w: &mut Workload, victim: usize) {
     });
 }
 
-/// Flips a bit in each copy of `content` in the blob and payload files, and returns the number of copies.
+/// Flips a bit in each copy of `content` in the files that hold batches, and returns the number of copies.
 fn flip_bit_in(data: &Path, content: &[u8]) -> usize {
     let mut copies = 0;
     for path in files(data) {
-        if path.extension().is_some_and(|end| end == "blob" || end == "payload") {
+        let end = path.extension().unwrap_or_default();
+        if end == "blob" || end == "payload" || (end == "sst" && path.starts_with(data.join("state"))) {
             let bytes = std::fs::read(&path).unwrap();
             let file = std::fs::File::options().write(true).open(&path).unwrap();
             for (at, _) in (0u64..)
