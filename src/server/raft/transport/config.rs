@@ -50,6 +50,9 @@ pub struct PeerConfig {
     pub connect_timeout: Duration,
     pub handshake_timeout: Duration,
     /// Idle time after which a connection is probed.
+    ///
+    /// A request that was forwarded to a frozen node fails after this time plus `keepalive_timeout`. The client may then
+    /// spend 2 s on that node itself, and the total must stay below the guaranteed 6 s.
     pub keepalive_interval: Duration,
     /// Time to wait for the response to a probe before closing the connection.
     pub keepalive_timeout: Duration,
@@ -104,7 +107,7 @@ impl PeerConfig {
             dial: None,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(5),
-            keepalive_interval: Duration::from_secs(1),
+            keepalive_interval: Duration::from_millis(500),
             keepalive_timeout: Duration::from_secs(3),
             append_timeout: Duration::from_secs(5),
             commit_hold: Duration::from_millis(1),
