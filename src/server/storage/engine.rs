@@ -18,7 +18,7 @@
 //! | compression | none | lz4 for the index, none for batches | entries and batches are compressed by producers |
 //! | families | default | default (index), `batches`; `atomic_flush` | blob garbage collection does not rewrite the index, and the index's compaction filter does not read blobs; both families are flushed atomically |
 //! | blob files | off | `batches`: at or above `min_blob_bytes` | batches are written once and never by compaction |
-//! | blob garbage collection | – | on only during a `Reclaim` pass | an append-only workload rewrites nothing |
+//! | blob garbage collection | – | off | an unreadable blob would stop the database; `Reclaim` moves the live batches itself |
 //! | `max_open_files` | -1 | -1 | every table is opened, and its footer checked, at open |
 //! | `bytes_per_sync`, `wal_bytes_per_sync` | 0, 0 | 1 MiB | the log is synced anyway; flushes spread their writes |
 //! | mmap reads and writes | off | off | fault injection can intercept all I/O |

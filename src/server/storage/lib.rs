@@ -8,6 +8,7 @@
 //! See `docs/internals/storage.md` for the design and the layout of a data directory.
 
 mod background;
+mod blobs;
 mod damage;
 mod datadir;
 mod engine;

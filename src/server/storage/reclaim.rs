@@ -7,9 +7,8 @@
 //! 2. Compacts the tombstoned ranges, which turns their blobs into garbage. This is cheap, because the tables hold only
 //!    a few bytes per batch. A blob file with no live batches is deleted outright, so nothing is rewritten if all
 //!    streams have the same retention.
-//! 3. Collects blob garbage if there is too much, which happens when files mix shards with different retention. RocksDB
-//!    can only collect the oldest files, so the task picks as few of those as necessary. Collection is enabled only
-//!    during this pass, so that an append-only workload rewrites nothing.
+//! 3. Collects blob garbage if there is too much, which happens when files mix shards with different retention. The live
+//!    batches of the emptiest files are rewritten. See [`blobs`](super::blobs).
 //! 4. Compacts a shard's index if much of it is stale or the shard was dropped.
 //! 5. Deletes or rewrites payload files. See [`payload::reclaim`](super::payload::reclaim).
 //!
@@ -31,7 +30,7 @@ use super::log::LogDb;
 use super::log::wal_check::wal_files;
 use super::metric_names as names;
 use super::options::StoreOptions;
-use super::payload::reclaim::GarbageLimits;
+use super::payload::reclaim::{Candidate, GarbageLimits, emptiest};
 use super::snapshot::stage::STAGED_IDLE_TIMEOUT;
 use super::space::SpaceMeter;
 use super::state::StateDb;
@@ -51,6 +50,10 @@ const IDLE_WAL_BYTES: u64 = 16 << 20;
 const COMPACT_PAUSE_FACTOR: u32 = 9;
 /// After a garbage collection of blob files, the next collection waits this many times as long as the last one took.
 const COLLECT_PAUSE_FACTOR: u32 = 2;
+/// A blob file can outlive its collection, because it has an unreadable batch or a reader's snapshot refers to it. The
+/// delay before the next attempt doubles between these limits.
+const COLLECT_RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+const COLLECT_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Below this write rate, the allowed share of garbage in blob files is multiplied by `QUIET_SHARE`. Collecting earlier
 /// is affordable then, because rewriting live data does not slow clients down.
 const QUIET_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
@@ -93,6 +96,8 @@ pub(super) struct Reclaim {
     /// Earliest time of the next compaction.
     compact_not_before: Instant,
     collect_not_before: Instant,
+    /// Blob files that have been collected, each with the time of the last attempt and the delay before the next.
+    collected: HashMap<u64, (Instant, Duration)>,
     /// The total bytes written to the log, and the time when that total last changed.
     log_seen: (u64, Instant),
     log_flushed: u64,
@@ -114,6 +119,7 @@ impl Reclaim {
             waiting_since: None,
             compact_not_before: Instant::now(),
             collect_not_before: Instant::now(),
+            collected: HashMap::new(),
             log_seen: (0, Instant::now()),
             log_flushed: 0,
             last_step: (0, Instant::now()),
@@ -348,43 +354,54 @@ impl Reclaim {
     fn collect_garbage(&mut self, quiet: bool) -> Result<(), StorageError> {
         let files = blob_files(&self.state);
         metrics::gauge!(names::BLOB_GARBAGE_BYTES).set(self.garbage_bytes(&files) as f64);
-        // A snapshot export can retain the old files, so rewriting would only use more space.
-        if self.is_low && self.state.0.floors.is_pinned() {
+        // A snapshot export retains the old files, so rewriting would only use more space.
+        if self.state.0.floors.is_pinned() {
             return Ok(());
         }
-        let limits = self.garbage_limits(quiet);
-        let count = files_to_collect(&files, limits.ratio_max, limits.bytes_min, limits.moved_bytes_max);
-        // A compaction that reads a damaged blob would stop the store.
-        if count == 0 || self.state.has_damaged_blob() {
-            return Ok(());
-        }
-        let inner = &*self.state.0;
-        // RocksDB uses the integer part of cutoff × number of files.
-        let cutoff = (count as f64 + 0.5) / files.len() as f64;
-        let set = |on: &str, cutoff: f64| {
-            inner
-                .db
-                .set_options_cf(
-                    inner.batches(),
-                    &[
-                        ("enable_blob_garbage_collection", on),
-                        ("blob_garbage_collection_age_cutoff", &format!("{:.6}", cutoff.min(1.0))),
-                    ],
-                )
-                .map_err(|e| StorageError::Engine {
-                    what: "switching blob garbage collection",
-                    detail: e.to_string(),
-                })
+        self.collected
+            .retain(|number, _| files.binary_search_by_key(number, |file| file.number).is_ok());
+        let is_due = |file: &&BlobFile| {
+            self.collected
+                .get(&file.number)
+                .is_none_or(|(at, delay)| at.elapsed() >= *delay)
         };
-        set("true", cutoff)?;
+        let candidates = files.iter().filter(is_due).map(|file| Candidate {
+            file: file.number,
+            bytes: file.total_bytes,
+            live_bytes: file.total_bytes - file.garbage_bytes,
+        });
+        let limits = self.garbage_limits(quiet);
+        let selected = emptiest(candidates.collect(), limits);
+        if selected.is_empty() {
+            return Ok(());
+        }
+        let mut moved = 0;
+        for Candidate { file, live_bytes, .. } in selected {
+            if self.stop.is_closing() || moved + live_bytes > limits.moved_bytes_max {
+                break;
+            }
+            // One unreadable file must not keep the others from being freed.
+            if let Err(error) = self.state.evacuate_blob_file(file, &mut moved) {
+                self.state.0.shared.check()?;
+                tracing::warn!(file, %error, "cannot reclaim a blob file; will retry");
+            }
+            let delay = self
+                .collected
+                .get(&file)
+                .map_or(COLLECT_RETRY_DELAY_MIN, |(_, delay)| *delay * 2);
+            self.collected
+                .insert(file, (Instant::now(), delay.min(COLLECT_RETRY_DELAY_MAX)));
+        }
+        self.state.flush()?;
+        let inner = &*self.state.0;
         let mut options = non_exclusive();
-        // The batches to move are in the last level, which must be rewritten although nothing in it changed.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        // The last level can hold old versions that a snapshot needed during an earlier compaction.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         inner
             .db
             .compact_range_cf_opt(inner.batches(), None::<&[u8]>, None::<&[u8]>, &options);
         metrics::counter!(names::RECLAIM_PASSES).increment(1);
-        set("false", 0.25)
+        Ok(())
     }
 
     fn compact_indexes(&mut self) {
@@ -450,27 +467,6 @@ fn non_exclusive() -> CompactOptions {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options
-}
-
-/// Returns how many of the oldest blob files to garbage collect, or 0 for none. This is the smallest number that
-/// reduces the share of garbage to half of `ratio_max`, or whose live data reaches `moved_max` bytes.
-fn files_to_collect(files: &[BlobFile], ratio_max: f64, bytes_min: u64, moved_max: u64) -> usize {
-    let total: u64 = files.iter().map(|f| f.total_bytes).sum();
-    let garbage: u64 = files.iter().map(|f| f.garbage_bytes).sum();
-    if garbage < bytes_min || (garbage as f64) <= ratio_max * total as f64 {
-        return 0;
-    }
-    let (mut left_total, mut left_garbage, mut moved) = (total, garbage, 0);
-    for (i, file) in files.iter().enumerate() {
-        left_total -= file.garbage_bytes;
-        left_garbage -= file.garbage_bytes;
-        moved += file.total_bytes - file.garbage_bytes;
-        let enough = left_garbage as f64 <= ratio_max / 2.0 * left_total as f64;
-        if enough || moved >= moved_max {
-            return i + 1;
-        }
-    }
-    files.len()
 }
 
 /// Lists the blob files of `state/`, oldest first. Parses a text listing, because RocksDB's numeric properties only
@@ -543,36 +539,6 @@ pub(super) fn measure(log: &LogDb, state: &StateDb, meter: &SpaceMeter) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn files(list: &[(u64, u64)]) -> Vec<BlobFile> {
-        let file = |(i, &(total_bytes, garbage_bytes)): (usize, &(u64, u64))| BlobFile {
-            number: i as u64,
-            total_bytes,
-            garbage_bytes,
-        };
-        list.iter().enumerate().map(file).collect()
-    }
-
-    #[test]
-    fn collects_no_more_files_than_necessary() {
-        let count = |list: &[(u64, u64)]| files_to_collect(&files(list), 0.2, 50, 1200);
-        assert_eq!(count(&[]), 0);
-        assert_eq!(count(&[(100, 0), (100, 0)]), 0);
-        assert_eq!(count(&[(1000, 200), (1000, 190)]), 0, "below the ratio");
-        assert_eq!(count(&[(100, 40)]), 0, "below the minimum size");
-        assert_eq!(count(&[(1000, 900), (1000, 10), (1000, 10)]), 1);
-        assert_eq!(
-            count(&[(1000, 0), (1000, 900), (1000, 0)]),
-            2,
-            "oldest files are collected first"
-        );
-        assert_eq!(count(&[(1000, 500), (1000, 500), (1000, 500)]), 3);
-        assert_eq!(
-            count(&[(1600, 350), (1600, 350), (1600, 350)]),
-            1,
-            "limited by free space"
-        );
-    }
 
     #[test]
     fn parses_blob_file_listing() {

@@ -188,6 +188,22 @@ async fn unreadable_and_deleted_files_are_repaired() {
     assert_eq!(assert_healed(cluster, &Vec::from_iter(1..=COUNT)).await, 0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_and_truncated_blob_files_are_repaired() {
+    let mut cluster = filled_cluster(false).await;
+    stop(&mut cluster.nodes).await;
+    std::fs::remove_file(find(&cluster[0], 5).remove(0).0).unwrap();
+    let (file, at) = find(&cluster[1], 5).remove(0);
+    std::fs::File::options()
+        .write(true)
+        .open(file)
+        .unwrap()
+        .set_len(at)
+        .unwrap();
+    cluster.start_all().await;
+    assert_eq!(assert_healed(cluster, &Vec::from_iter(1..=COUNT)).await, 0);
+}
+
 /// The other copies are missing the deleted message. This replica would diverge if it applied the deletion to one.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_is_replaced_if_its_version_of_a_batch_is_gone() {

@@ -1,5 +1,6 @@
 //! Tests of payload files: writing, reading, reclaiming, corruption and crashes.
 
+mod blobs;
 pub(super) mod crashes;
 mod damage;
 mod reclaim;

@@ -33,7 +33,7 @@ pub struct BatchId {
 }
 
 impl BatchId {
-    fn key(self) -> Vec<u8> {
+    pub(crate) fn key(self) -> Vec<u8> {
         envelope::key(self.shard, self.base)
     }
 }
@@ -51,14 +51,6 @@ impl StateDb {
             .range(BatchId { shard, base }..)
             .next()
             .is_some_and(|first| first.shard == shard)
-    }
-
-    /// Returns whether a listed batch is unreadable within RocksDB, as opposed to a payload file.
-    pub(crate) fn has_damaged_blob(&self) -> bool {
-        let listed = self.0.shared.damaged_batches.borrow().clone();
-        listed
-            .into_iter()
-            .any(|batch| self.0.db.get_pinned_cf(self.0.batches(), batch.key()).is_err())
     }
 
     /// Reads a batch again, and updates the list. Returns `false` if the batch is readable or no longer retained.

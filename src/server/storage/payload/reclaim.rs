@@ -47,10 +47,10 @@ struct Usage {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Candidate {
-    file: u64,
-    bytes: u64,
-    live_bytes: u64,
+pub(crate) struct Candidate {
+    pub file: u64,
+    pub bytes: u64,
+    pub live_bytes: u64,
 }
 
 /// State that is kept between passes. None of it is persisted.
@@ -231,7 +231,7 @@ impl Candidate {
 }
 
 /// If the files hold too much garbage, returns the emptiest ones whose removal reduces it to half of the limit.
-fn emptiest(mut files: Vec<Candidate>, limits: GarbageLimits) -> Vec<Candidate> {
+pub(crate) fn emptiest(mut files: Vec<Candidate>, limits: GarbageLimits) -> Vec<Candidate> {
     let live: u64 = files.iter().map(|file| file.live_bytes).sum();
     let mut garbage: u64 = files.iter().map(Candidate::garbage_bytes).sum();
     let exceeds = |garbage: u64, ratio: f64| garbage as f64 > ratio * (live + garbage) as f64;
