@@ -246,6 +246,27 @@ async fn replicas_without_a_good_copy_wait_until_the_loss_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn lost_batch_is_reported_after_a_restart_without_a_read() {
+    let mut node = Node::start(options(false)).await;
+    fill(&node, 1).await;
+    stop(std::slice::from_mut(&mut node)).await;
+    damage(&node, 6);
+    node.restart().await;
+    run(&node, "cluster verify", 10);
+    until("the list is saved", async || {
+        node.data().join("state/DAMAGED_BATCHES").exists()
+    })
+    .await;
+    node.kill9().await;
+    node.restart().await;
+    until("the loss is reported", async || {
+        node.cli_output("cluster verify --status")
+            .contains("sequences 6 to 6 of s/0")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_replica_contains_lost_batches() {
     for in_payload_files in [true, false] {
         let mut node = Node::start(options(in_payload_files)).await;

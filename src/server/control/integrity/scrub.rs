@@ -6,12 +6,14 @@ use tokio::time::{Instant, sleep};
 
 use super::Integrity;
 use crate::base::metric_names as names;
-use crate::storage::{Scrubbed, StorageError};
+use crate::storage::{Scrubbed, StateDb, StorageError};
 
 /// The pause after a pass is this many times as long as the pass took, within the following limits.
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_secs(30);
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// Minimum interval between writes of the list of damaged batches.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of the latest requested verification.
 #[derive(Debug, Clone, Default)]
@@ -33,7 +35,31 @@ enum Pace {
 
 impl Integrity {
     pub(super) async fn scrub(&self, rate: u64) {
-        tokio::join!(self.scrub_in_background(rate), self.scrub_on_request());
+        tokio::join!(
+            self.scrub_in_background(rate),
+            self.scrub_on_request(),
+            self.persist_damage()
+        );
+    }
+
+    /// Checks the batches that were damaged before the restart, and then saves the list whenever it changes.
+    async fn persist_damage(&self) {
+        let mut changes = self.local.groups.state().damaged_batches();
+        let rechecked = self.with_state(|state| {
+            state.recheck_saved_damage();
+            state.save_damaged_batches()
+        });
+        let mut saved = rechecked.await;
+        loop {
+            if let Err(error) = saved {
+                tracing::warn!(%error, "damaged batches may be detected late after a restart");
+            }
+            if changes.changed().await.is_err() {
+                return;
+            }
+            saved = self.with_state(StateDb::save_damaged_batches).await;
+            sleep(SAVE_INTERVAL).await;
+        }
     }
 
     async fn scrub_in_background(&self, rate: u64) {

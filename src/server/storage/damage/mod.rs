@@ -1,16 +1,18 @@
 //! Damage that is confined to one batch.
 //!
 //! A batch that cannot be read, whether it is corrupt or the read failed, is listed here until it is readable again or has
-//! been deleted. Unlike damage to the log or the index, it does not affect the rest of the store. The list is not
-//! persisted: after a restart, a reader or the scrubber finds the batch again.
+//! been deleted. Unlike damage to the log or the index, it does not affect the rest of the store. The list is saved as a
+//! hint, so that a restarted node checks those batches first.
 
 pub(super) mod copies;
 pub(super) mod scrub;
 
 use std::collections::BTreeSet;
+use std::{fs, io};
 
 use tokio::sync::watch;
 
+use crate::datadir::identity::write_atomically;
 use crate::error::{Area, StorageError};
 use crate::fault::Fault;
 use crate::format::envelope;
@@ -24,6 +26,8 @@ use crate::state::StateDb;
 pub(super) const KIND: &str = "messages of";
 /// Maximum number of listed batches. Further ones are listed when they are found again after a repair.
 const LISTED_MAX: usize = 100_000;
+/// The saved list in `state/`, with the shard and the first sequence of one batch per line.
+const LIST_FILE: &str = "DAMAGED_BATCHES";
 
 /// Identifies a stored batch by its shard and its first sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,6 +55,34 @@ impl StateDb {
             .range(BatchId { shard, base }..)
             .next()
             .is_some_and(|first| first.shard == shard)
+    }
+
+    /// Saves the list of unreadable batches for [`recheck_saved_damage`](Self::recheck_saved_damage).
+    pub fn save_damaged_batches(&self) -> Result<(), StorageError> {
+        let line = |batch: &BatchId| format!("{} {}\n", batch.shard.get(), batch.base.get());
+        let text: String = self.0.shared.damaged_batches.borrow().iter().map(line).collect();
+        let saved = if text.is_empty() {
+            fs::remove_file(self.0.db.path().join(LIST_FILE))
+        } else {
+            write_atomically(self.0.db.path(), LIST_FILE, &text)
+        };
+        match saved {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                let (what, detail) = ("saving the list of damaged batches", error.to_string());
+                Err(StorageError::Engine { what, detail })
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Lists the saved batches that are still unreadable. A missing or corrupt list only delays their detection.
+    pub fn recheck_saved_damage(&self) {
+        let text = fs::read_to_string(self.0.db.path().join(LIST_FILE)).unwrap_or_default();
+        for (shard, base) in text.lines().filter_map(|line| line.split_once(' ')) {
+            if let (Ok(shard), Ok(base)) = (shard.parse().map(ShardId::new), base.parse().map(Sequence::new)) {
+                self.is_unreadable(BatchId { shard, base });
+            }
+        }
     }
 
     /// Reads a batch again, and updates the list. Returns `false` if the batch is readable or no longer retained.
