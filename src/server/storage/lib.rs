@@ -43,6 +43,7 @@ pub use datadir::upgrade_hold::UpgradeHold;
 pub use error::{Area, OpenError, Poison, StorageError};
 pub use log::bodies::EntryBytes;
 pub use log::queue::Done;
+pub use log::scrub::LogScrub;
 pub use log::{LogDb, LogMeta};
 pub use options::StoreOptions;
 pub use payload::SyncedBody;

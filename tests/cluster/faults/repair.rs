@@ -246,6 +246,22 @@ async fn replicas_without_a_good_copy_wait_until_the_loss_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn verification_repairs_the_write_ahead_log() {
+    let mut node = Node::start(options(false)).await;
+    fill(&node, 1).await;
+    let mut files = harness::files(&node.data().join("log"));
+    files.retain(|file| file.extension().is_some_and(|end| end == "log"));
+    let wal = files.into_iter().max().unwrap();
+    let file = std::fs::File::options().write(true).open(&wal).unwrap();
+    file.write_all_at(b"damage", 1_000).unwrap();
+    run(&node, "cluster verify", 0);
+    until("the damaged file is deleted", async || !wal.exists()).await;
+    node.kill9().await;
+    node.restart().await;
+    assert_has(&node, 1..=COUNT).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lost_batch_is_reported_after_a_restart_without_a_read() {
     let mut node = Node::start(options(false)).await;
     fill(&node, 1).await;

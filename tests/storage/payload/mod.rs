@@ -3,6 +3,7 @@
 mod blobs;
 pub(super) mod crashes;
 mod damage;
+mod log_scrub;
 mod reclaim;
 mod records;
 

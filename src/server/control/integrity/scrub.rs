@@ -1,4 +1,4 @@
-//! The scrubber: reads all applied state, so that damage is repaired before a second replica has it too.
+//! The scrubber: reads the Raft log and all applied state, so that damage is repaired before a second replica has it too.
 
 use std::time::Duration;
 
@@ -96,13 +96,13 @@ impl Integrity {
         }
     }
 
-    /// Verifies the batches that exist now, and then the index. Continues after an error, and returns the first one.
+    /// Verifies the log, the batches that exist now, and the index. Continues after an error, and returns the first one.
     async fn pass(&self, pace: Pace) -> Result<(), StorageError> {
         let begun = self.with_state(|state| {
             state.begin_scrub();
             Ok(())
         });
-        let mut result = begun.await;
+        let mut result = begun.await.and(self.scrub_log(pace).await);
         let handles = self.local.groups.directory().all();
         let mut shards: Vec<_> = handles
             .into_iter()
@@ -135,6 +135,20 @@ impl Integrity {
             self.account(pace, work, 1.0).await;
         }
         result.inspect(|()| metrics::counter!(names::STORAGE_SCRUB_PASSES_TOTAL).increment(1))
+    }
+
+    async fn scrub_log(&self, pace: Pace) -> Result<(), StorageError> {
+        let log = self.local.groups.log().clone();
+        let (mut scrub, mut result) = (self.with_state(move |_| log.scrub()).await?, Ok(()));
+        loop {
+            let (step, rest) = self.with_state(move |state| Ok((scrub.step(state), scrub))).await?;
+            scrub = rest;
+            match step {
+                Some(Ok(work)) => self.account(pace, work, 0.0).await,
+                Some(Err(error)) => result = result.and(Err(error)),
+                None => return result,
+            }
+        }
     }
 
     /// Records a step after which the fraction `done` of the batches is verified, and waits as the rate requires.

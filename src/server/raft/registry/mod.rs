@@ -493,6 +493,11 @@ impl Groups {
         &self.context.directory
     }
 
+    /// Returns the Raft logs of the replicas.
+    pub fn log(&self) -> &LogDb {
+        &self.log
+    }
+
     /// Returns the state database that the replicas write to.
     pub fn state(&self) -> &StateDb {
         &self.context.state

@@ -4,6 +4,7 @@ pub(super) mod bodies;
 pub(super) mod committer;
 pub(super) mod open;
 pub(super) mod queue;
+pub(super) mod scrub;
 pub(super) mod wal_check;
 pub(super) mod witness;
 
@@ -267,6 +268,8 @@ impl LogDb {
         let reader = self.0.payload.reader(Area::Log);
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end);
+        // A cached block would hide damage on disk from the scrubber.
+        options.fill_cache(false);
         options.set_readahead_size(256 << 10);
         let mut iter = self.0.db.raw_iterator_opt(options);
         iter.seek(&start);
