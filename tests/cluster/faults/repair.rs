@@ -183,7 +183,14 @@ async fn unreadable_and_deleted_files_are_repaired() {
     // The node has this file open, so only a verification notices that it is gone.
     assert_has(&cluster[1], 1..=COUNT).await;
     std::fs::remove_file(find(&cluster[1], 5).remove(0).0).unwrap();
-    run(&cluster[2], "cluster verify", 0);
+    let repaired = || {
+        let text = run(&cluster[2], "cluster verify --format json", 0).replace(' ', "");
+        text.split("\"repaired_batches\":")
+            .skip(1)
+            .any(|count| !count.starts_with('0'))
+    };
+    assert!(repaired());
+    until("a later verification reports no repairs", async || !repaired()).await;
     assert!(cluster[1].metric("mainstem_storage_repaired_batches_total").await > 0.0);
     assert_eq!(assert_healed(cluster, &Vec::from_iter(1..=COUNT)).await, 0);
 }

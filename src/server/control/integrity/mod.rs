@@ -151,7 +151,7 @@ impl Integrity {
         if status.error.is_empty() && self.local.groups.damage_found() > 0 {
             status.error = "the log or the index is damaged; check the node's log".into();
         }
-        status.repaired_batches = self.repaired.load(Ordering::Relaxed);
+        status.repaired_batches = self.repaired.load(Ordering::Relaxed) - progress.repaired_before;
         status.damaged_batches = self.local.groups.state().damaged_batches().borrow().len() as u64;
         status.damaged = self.describe_unrepaired();
         status

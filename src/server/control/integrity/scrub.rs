@@ -1,5 +1,6 @@
 //! The scrubber: reads the Raft log and all applied state, so that damage is repaired before a second replica has it too.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -22,6 +23,8 @@ pub(super) struct Progress {
     pub completed: u64,
     pub bytes: u64,
     pub percent: u32,
+    /// The number of batches that the node had repaired when the verification started.
+    pub repaired_before: u64,
     pub error: Option<StorageError>,
 }
 
@@ -87,7 +90,10 @@ impl Integrity {
             else {
                 return;
             };
-            *self.progress.lock() = Progress::default();
+            *self.progress.lock() = Progress {
+                repaired_before: self.repaired.load(Ordering::Relaxed),
+                ..Progress::default()
+            };
             let result = self.pass(Pace::Unlimited).await;
             let result = result.and(self.repair_all(self.listed()).await);
             completed = number;
