@@ -6,8 +6,10 @@
 //! RocksDB has no API that lists the keys of a blob file, so the file is parsed. The keys only select the batches to
 //! rewrite. RocksDB supplies the values, and deletes the file once no table refers to it.
 
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _};
+use std::path::{Path, PathBuf};
 
 use rocksdb::{DBPinnableSlice, WriteBatch};
 
@@ -17,6 +19,7 @@ use crate::error::{Area, StorageError};
 use crate::format::record::{take_u32, take_u64};
 use crate::keys::Key;
 use crate::log::wal_check::masked_crc;
+use crate::reclaim::blob_files;
 use crate::shared::read_error;
 use crate::state::StateDb;
 
@@ -64,7 +67,46 @@ impl Blob {
     }
 }
 
+/// Lists the blob files of a data directory by number.
+pub(crate) fn files_on_disk(dir: &Path) -> BTreeMap<u64, PathBuf> {
+    let numbered = |entry: fs::DirEntry| {
+        let number: u64 = entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
+        Some((number, entry.path()))
+    };
+    let entries = fs::read_dir(dir.join(Area::State.as_str()))
+        .into_iter()
+        .flatten()
+        .flatten();
+    entries.filter_map(numbered).collect()
+}
+
 impl StateDb {
+    /// Deletes the `files` that the database no longer refers to. RocksDB 11.8 never deletes a blob file without a valid
+    /// footer, such as a truncated file or the output of a flush that a crash interrupted.
+    ///
+    /// Call this at startup, with the files from before the open, so that none is being read or written.
+    pub(crate) fn delete_orphaned_blob_files(&self, mut files: BTreeMap<u64, PathBuf>) {
+        let live = blob_files(self);
+        // An incomplete listing must not make a live file look orphaned.
+        let count = self
+            .0
+            .db
+            .property_int_value_cf(self.0.batches(), "rocksdb.num-blob-files");
+        if count.ok().flatten() != Some(live.len() as u64) {
+            return;
+        }
+        for file in live {
+            files.remove(&file.number);
+        }
+        for path in files.values() {
+            if let Err(error) = fs::remove_file(path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                tracing::warn!(file = %path.display(), %error, "cannot delete an orphaned blob file");
+            }
+        }
+    }
+
     /// Rewrites the readable batches of a blob file, lists the others as damaged, and adds the written bytes to `moved`.
     /// The old copies become garbage after a flush and a compaction.
     pub(crate) fn evacuate_blob_file(&self, number: u64, moved: &mut u64) -> Result<(), StorageError> {

@@ -103,7 +103,9 @@ impl Store {
         meter
             .measure(&opts.dir, &shared)
             .map_err(|e| io("measuring free space", e))?;
+        let blob_files = super::blobs::files_on_disk(&opts.dir);
         let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &payload, &lock)?;
+        state.delete_orphaned_blob_files(blob_files);
         witness.persist(opened.mark).map_err(|e| io("writing the witness", e))?;
         identity.record_start(rand::random());
         identity::write_atomically(&opts.dir, IDENTITY_FILE, &identity.to_text())

@@ -1,6 +1,7 @@
 //! Damage to a blob file affects neither the store nor the collection of other files.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
 use super::damage::flip;
 use super::*;
@@ -29,6 +30,15 @@ fn closed_store() -> (tempfile::TempDir, Vec<PathBuf>) {
     let files = files_in(&dir.path().join("state"), "blob");
     assert_eq!(files.len(), 3);
     (dir, files)
+}
+
+/// RocksDB can delete files after the compaction has returned.
+fn wait_until_deleted(files: &[PathBuf]) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while let Some(file) = files.iter().find(|file| file.exists()) {
+        assert!(Instant::now() < deadline, "{} was not deleted", file.display());
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 fn trim_and_collect(replica: &Replica, shard: u64) {
@@ -64,7 +74,7 @@ fn damaged_blob_file_is_contained_and_others_are_collected() {
             replica.read(1).unwrap_err();
         }
         trim_and_collect(&replica, 2);
-        assert!(!files[1].exists() && !files[2].exists());
+        wait_until_deleted(&files[1..]);
         replica.read(1).unwrap_err();
         let state = replica.0.state();
         let listed = state.damaged_batches().borrow().clone();
@@ -77,9 +87,9 @@ fn damaged_blob_file_is_contained_and_others_are_collected() {
             );
         }
         replica.reclaim().unwrap();
-        assert!(!files[0].exists());
         drop(replica);
         open(dir.path()).assert_has(1, 1..=3);
+        assert!(!files[0].exists());
     }
 }
 
@@ -92,6 +102,6 @@ fn corrupt_garbage_does_not_keep_a_blob_file() {
     }
     let replica = open(dir.path());
     trim_and_collect(&replica, 1);
-    assert!(files.iter().all(|file| !file.exists()));
+    wait_until_deleted(&files);
     replica.assert_has(2, 1..=3);
 }
