@@ -441,6 +441,8 @@ fn expired_blob_files_are_deleted_without_rewriting() {
     });
     state.flush().unwrap();
     store.reclaim_now().unwrap();
+    // Closing waits for the deletions, which can continue after the compaction has returned.
+    drop(store);
     let after = blob_names(dir.path());
     // A quarter of the data is live. Allow for a partly live file at each end, and one split by a flush.
     assert!(
