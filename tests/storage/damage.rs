@@ -245,7 +245,7 @@ fn verify_copy(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, 
         Err(error) => {
             assert!(error.contains("damaged data"), "{case}: {error}");
             assert!(
-                store.first_damage().is_some() || !store.state().damaged_batches().borrow().is_empty(),
+                store.state().damage_found() > 0 || !store.state().damaged_batches().borrow().is_empty(),
                 "{case}: the corruption must be recorded"
             );
             tally.at_read += 1;

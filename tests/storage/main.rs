@@ -10,4 +10,5 @@ mod log;
 mod payload;
 mod space;
 mod state;
+mod tables;
 mod torn_manifest;

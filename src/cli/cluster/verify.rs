@@ -15,6 +15,10 @@ use crate::units::{show_count, show_size};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// A node restarts to salvage a damaged table. It counts as offline if it is unreachable for this long.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of times that the verification is started again after a restart.
+const REPEATS_MAX: u32 = 8;
 
 /// Verify and repair the stored data of all nodes now; exits with 10 if damage remains
 #[derive(Debug, Args)]
@@ -77,8 +81,12 @@ async fn verify(client: &Client) -> Result<Vec<NodeVerification>, Failure> {
         .filter(|node| node.started)
         .map(|node| node.node_name.clone())
         .collect();
-    let mut reported = Instant::now();
-    while nodes.iter().any(|node| node.running) {
+    let is_interrupted = |node: &NodeVerification| !node.started && started.contains(&node.node_name);
+    let (mut reported, mut all_online, mut repeats) = (Instant::now(), Instant::now(), 0);
+    while nodes
+        .iter()
+        .any(|node| node.running || (is_interrupted(node) && all_online.elapsed() < RESTART_TIMEOUT))
+    {
         if reported.elapsed() >= PROGRESS_INTERVAL {
             reported = Instant::now();
             let progress = nodes.iter().map(|node| {
@@ -92,7 +100,21 @@ async fn verify(client: &Client) -> Result<Vec<NodeVerification>, Failure> {
             output::status(format_args!("verifying: {}", progress.collect::<Vec<_>>().join(", ")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        nodes = client.verification().await?.nodes;
+        let has_restarted = nodes.iter().any(|node| is_interrupted(node) && node.error.is_empty());
+        let response = if has_restarted && repeats < REPEATS_MAX {
+            repeats += 1;
+            output::status("a node has restarted; verifying again");
+            client.start_verification().await
+        } else {
+            client.verification().await
+        };
+        match response {
+            Err(_) if all_online.elapsed() < RESTART_TIMEOUT => continue,
+            response => nodes = response?.nodes,
+        }
+        if !nodes.iter().any(is_interrupted) {
+            all_online = Instant::now();
+        }
     }
     for node in nodes.iter_mut().filter(|node| node.error.is_empty()) {
         if !node.started || !started.contains(&node.node_name) {

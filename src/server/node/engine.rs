@@ -93,9 +93,14 @@ pub trait Engine: Send + Sync + 'static {
     /// disconnected, so that they do not have to wait for an election.
     fn transfer_leadership(&self) -> BoxFuture<'_, ()>;
 
-    /// Completes when the node must restart to be rebuilt: its data is damaged, and the cluster has agreed to replace
-    /// it.
-    fn rebuild_agreed(&self) -> BoxFuture<'_, ()>;
+    /// Completes when the node must restart to recover from damage: either a table must be salvaged, or the cluster has
+    /// agreed to rebuild the node.
+    fn restart_needed(&self) -> BoxFuture<'_, ()>;
+
+    /// Returns whether the next start will salvage a damaged table.
+    fn needs_salvage(&self) -> bool {
+        false
+    }
 
     /// Completes when every accepted publish has a response. Called when no more requests can arrive, and abandoned
     /// after the drain timeout.

@@ -211,7 +211,7 @@ pub(super) fn restart_process() -> String {
         Ok(program) => program,
         Err(e) => return format!("restart the node manually; cannot locate its binary: {e}"),
     };
-    tracing::warn!("restarting the node to rebuild it");
+    tracing::warn!("restarting the node to recover from damage");
     let error = std::process::Command::new(program)
         .args(std::env::args_os().skip(1))
         .exec();

@@ -92,8 +92,8 @@ enum PrepareError {
 /// The reason why the node stopped serving.
 enum StopReason {
     Requested,
-    /// The node's data is damaged, and the node must be rebuilt.
-    Rebuild,
+    /// The node's data is damaged, and the node must restart to salvage or rebuild it.
+    Damage,
     Fault(String),
 }
 
@@ -315,7 +315,7 @@ impl Node {
                 tokio::select! {
                     () = stop.cancelled() => StopReason::Requested,
                     alarm = alarms.any_of(&[AlarmKind::Poisoned]) => StopReason::Fault(alarm.reason),
-                    () = engine.rebuild_agreed() => StopReason::Rebuild,
+                    () = engine.restart_needed() => StopReason::Damage,
                     never = self.drain_when_removed(&draining) => match never {},
                     failure = self.tasks.failed() => StopReason::Fault(format!("{} {}", failure.task, failure.reason)),
                     result = &mut served => {
@@ -331,8 +331,8 @@ impl Node {
                 tracing::info!("received a stop signal: draining");
                 (self.config.node.drain_timeout, Exit::Done)
             }
-            StopReason::Rebuild => {
-                tracing::warn!("the cluster agreed to rebuild this node: restarting");
+            StopReason::Damage => {
+                tracing::warn!("recovery from damage requires a restart: draining");
                 (self.config.node.drain_timeout.min(FAULT_DRAIN_TIMEOUT), Exit::Failed)
             }
             StopReason::Fault(reason) => {
@@ -350,7 +350,7 @@ impl Node {
         drop(ports_file);
         self.monitor.set_phase(Phase::Draining);
         self.health.set(false).await;
-        if matches!(end, StopReason::Requested | StopReason::Rebuild) {
+        if matches!(end, StopReason::Requested | StopReason::Damage) {
             engine.transfer_leadership().await;
         }
         draining.send_replace(true);
@@ -378,9 +378,9 @@ impl Node {
             Err(_) => Err(CloseError::Timeout(CLOSE_TIMEOUT)),
         };
         self.stop_tasks().await;
-        // A write that finds damage closes the store permanently, so restart and request the rebuild at startup.
-        let is_damaged = self.peer.is_some() && self.alarms.is_on(AlarmKind::Damaged);
-        let restart = matches!(end, StopReason::Rebuild) || (is_damaged && matches!(end, StopReason::Fault(_)));
+        // A write that finds damage closes the store permanently, so restart and recover at startup.
+        let is_damaged = engine.needs_salvage() || (self.peer.is_some() && self.alarms.is_on(AlarmKind::Damaged));
+        let restart = matches!(end, StopReason::Damage) || (is_damaged && matches!(end, StopReason::Fault(_)));
         // If a stop was requested in the meantime, stop. The next start resumes the rebuild.
         if restart && !stop.is_cancelled() {
             if let Err(error) = closed {

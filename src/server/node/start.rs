@@ -91,6 +91,8 @@ enum DamagePhase {
     Opening,
     /// Damage was found while starting the Raft groups.
     Running,
+    /// A table is damaged, and the next start will salvage it.
+    Salvageable,
     /// No damage was found, or a rebuild cannot repair it.
     Nothing,
 }
@@ -145,6 +147,10 @@ impl RunningEngine {
                 rebuild::request_rebuild(&context, why).await?;
                 Err(StartError::Failed(rebuild::restart_process()))
             }
+            DamagePhase::Salvageable => {
+                let _ = context.tasks.drain(TASK_EXIT_TIMEOUT).await;
+                Err(StartError::Failed(rebuild::restart_process()))
+            }
             DamagePhase::Nothing => Err(error),
         }
     }
@@ -167,6 +173,9 @@ impl RunningEngine {
                         )),
                         DamagePhase::Running,
                     ),
+                    None if *store.state().needs_salvage().borrow() => {
+                        (StartError::Damaged(e.to_string()), DamagePhase::Salvageable)
+                    }
                     None if ClusterHints::load(&context.config.node.data_dir).is_err_and(|e| e.is_damage) => {
                         (StartError::Damaged(e.to_string()), DamagePhase::Nothing)
                     }
@@ -618,13 +627,20 @@ impl Engine for RunningEngine {
         })
     }
 
-    fn rebuild_agreed(&self) -> BoxFuture<'_, ()> {
-        Box::pin(rebuild::wait_for_agreement(
-            &self.context,
-            &self.store,
-            &self.control,
-            self.known_damage.clone(),
-        ))
+    fn restart_needed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let agreed =
+                rebuild::wait_for_agreement(&self.context, &self.store, &self.control, self.known_damage.clone());
+            let mut salvage = self.store.state().needs_salvage();
+            tokio::select! {
+                () = agreed => {}
+                _ = async { salvage.wait_for(|needed| *needed).await.is_ok() } => {}
+            }
+        })
+    }
+
+    fn needs_salvage(&self) -> bool {
+        *self.store.state().needs_salvage().borrow()
     }
 
     fn drain(&self) -> BoxFuture<'_, ()> {

@@ -168,6 +168,8 @@ fn open_state_once(
     batches.set_enable_blob_gc(false);
     batches.set_target_file_size_base(16 << 20);
     batches.set_max_bytes_for_level_base(128 << 20);
+    // A compaction could delete the blob files that a salvage has yet to read.
+    batches.set_disable_auto_compactions(crate::damage::tables::requested(dir).is_ok_and(|all| !all.is_empty()));
     batches.set_block_based_table_factory(&table(cache));
 
     DB::open_cf_descriptors(

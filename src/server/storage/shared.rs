@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::damage::copies::PreviousVersions;
+use super::damage::tables::Salvage;
 use super::damage::{self, BatchId};
 use super::error::{Area, Poison, StorageError};
 use super::fault::{self, Fault};
@@ -34,6 +35,7 @@ pub(super) struct Shared {
     last_damage: Mutex<Option<Instant>>,
     /// Unreadable batches. They do not count as corruption of the store.
     pub damaged_batches: watch::Sender<BTreeSet<BatchId>>,
+    pub salvage: Salvage,
     pub previous_versions: Mutex<PreviousVersions>,
     /// Bytes written to either database since free space was last measured.
     pub accepted_bytes: AtomicU64,
@@ -52,6 +54,7 @@ impl Shared {
             damage_found: AtomicU64::new(0),
             last_damage: Mutex::new(None),
             damaged_batches: watch::Sender::default(),
+            salvage: Salvage::default(),
             previous_versions: Mutex::default(),
             accepted_bytes: AtomicU64::new(0),
             flush_log: AtomicBool::new(false),
@@ -123,9 +126,12 @@ impl Shared {
     }
 
     pub fn record_damage(&self, area: Area, what: String) {
+        metrics::counter!(metric_names::DAMAGE_FOUND, "area" => area.as_str()).increment(1);
+        if matches!(area, Area::State) && self.salvage.request(&what) {
+            return;
+        }
         self.damage_found.fetch_add(1, Ordering::Relaxed);
         *self.last_damage.lock() = Some(Instant::now());
-        metrics::counter!(metric_names::DAMAGE_FOUND, "area" => area.as_str()).increment(1);
         let mut notes = self.damage.lock();
         if notes.len() < REPORTS_MAX && !notes.iter().any(|n| n.what == what) {
             tracing::error!(%area, what, "damaged data found");
@@ -138,7 +144,7 @@ impl Shared {
     }
 
     pub fn damage_found(&self) -> u64 {
-        self.damage_found.load(Ordering::Relaxed)
+        self.damage_found.load(Ordering::Relaxed) + self.salvage.errors.load(Ordering::Relaxed)
     }
 
     pub fn last_damage(&self) -> Option<Instant> {

@@ -228,7 +228,7 @@ async fn corrupt_hints_file_exits_with_the_corruption_code() {
     assert_eq!(node.wait_exit().await.code(), Some(6), "{}", node.log());
 }
 
-/// A corrupt table is not confined to one batch, so the node is rebuilt automatically.
+/// Damage to indexes and table metadata cannot be salvaged, so the node is rebuilt automatically.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_table_found_at_run_time_triggers_a_rebuild() {
     const VICTIM: usize = 1;

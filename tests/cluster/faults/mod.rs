@@ -11,6 +11,7 @@ mod repair;
 mod replace;
 mod schedule;
 mod slow_disks;
+mod tables;
 mod upgrade;
 mod verify;
 mod workers;

@@ -89,7 +89,7 @@ impl Engine for TestEngine {
         Box::pin(std::future::ready(()))
     }
 
-    fn rebuild_agreed(&self) -> BoxFuture<'_, ()> {
+    fn restart_needed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 

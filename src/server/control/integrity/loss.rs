@@ -59,6 +59,14 @@ impl Integrity {
         let Some((_, first)) = replies.iter().find(|(_, reply)| reply.damaged.is_some()) else {
             return Ok(());
         };
+        // The next repair attempt splits a range that is longer than on another replica.
+        let count = |reply: &pb::FetchedBatch| reply.damaged.map(|batch| batch.count);
+        if replies
+            .iter()
+            .any(|(_, reply)| reply.damaged.is_some() && count(reply) != count(first))
+        {
+            return Err(LossError::Unsettled);
+        }
         let order = pb::DropLostBatchOrder {
             batch: first.damaged,
             blocked_index: first.blocked_index,

@@ -144,7 +144,8 @@ impl Integrity {
         let (requested, progress) = (*self.requested.borrow(), self.progress.lock().clone());
         let mut status = v1::NodeVerification::default();
         status.started = requested > 0;
-        status.running = progress.completed < requested;
+        // A salvage restarts the node, and the verification must then be repeated.
+        status.running = progress.completed < requested || *self.local.groups.state().needs_salvage().borrow();
         status.verified_bytes = progress.bytes;
         status.percent = progress.percent;
         status.error = progress.error.map(|error| error.to_string()).unwrap_or_default();

@@ -73,16 +73,31 @@ impl Integrity {
         self.report();
         loop {
             for batch in batches.by_ref().take(CONCURRENT_REPAIRS_MAX - running.len()) {
-                running.push(self.repair(batch));
+                running.push(self.repair_range(batch));
             }
             let Some(done) = running.next().await else { break };
-            result = result.and(done.map(drop));
+            result = result.and(done);
         }
         self.report();
         if self.repaired.load(Ordering::Relaxed) > before {
             self.with_state(StateDb::flush).await?;
         }
         result
+    }
+
+    /// Repairs a batch, and the following ones if they were lost with the same table block.
+    async fn repair_range(&self, mut batch: BatchId) -> Result<(), StorageError> {
+        let end = self.with_state(move |state| Ok(state.batch_end(batch))).await?;
+        loop {
+            self.repair(batch).await?;
+            match self.with_state(move |state| Ok(state.batch_end(batch))).await? {
+                Some(next) if end.is_none_or(|end| next < end) => batch.base = next,
+                Some(_) | None => return Ok(()),
+            }
+            if !self.local.groups.state().damaged_batches().borrow().contains(&batch) {
+                return Ok(());
+            }
+        }
     }
 
     fn report(&self) {
@@ -133,6 +148,16 @@ impl Integrity {
             && replies
                 .iter()
                 .all(|(_, reply)| reply.as_ref().is_ok_and(|fetched| fetched.damaged.is_some()));
+        if is_lost && replies.is_empty() && self.with_state(move |state| state.restore_survivor(batch)).await? {
+            return Ok(None);
+        }
+        // Only the sequences that are unreadable on every replica are lost.
+        let elsewhere = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.damaged);
+        let count = elsewhere.map(|other| other.count).fold(damage.count, u32::min);
+        if count < damage.count {
+            self.with_state(move |state| state.split_unreadable(batch, count))
+                .await?;
+        }
         let mut unrepaired = self.unrepaired.lock();
         let delay = unrepaired
             .get(&batch)
@@ -140,7 +165,7 @@ impl Integrity {
         unrepaired.insert(
             batch,
             Unrepaired {
-                count: damage.count,
+                count,
                 is_lost,
                 at: Instant::now(),
                 delay,

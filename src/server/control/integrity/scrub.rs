@@ -134,6 +134,12 @@ impl Integrity {
                 self.account(pace, work, verified as f64 / total as f64).await;
             }
         }
+        for table in self.with_state(|state| state.tables()).await? {
+            match self.with_state(move |state| state.scrub_table(&table)).await {
+                Ok(work) => self.account(pace, work, 1.0).await,
+                Err(error) => result = result.and(Err(error)),
+            }
+        }
         let mut position = Some(Vec::new());
         while let Some(from) = position {
             let (work, next) = self.with_state(move |state| state.scrub_index(&from)).await?;

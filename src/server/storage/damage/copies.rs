@@ -9,16 +9,17 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use rocksdb::WriteBatch;
 
 use super::BatchId;
 use crate::engine;
 use crate::error::{Area, StorageError};
 use crate::format::envelope::{self, Body};
 use crate::format::offsets;
-use crate::format::record::corrupt;
+use crate::format::record::{FRAME_BYTES, corrupt, take_u64};
 use crate::keys::Key;
-use crate::model::StoredBatch;
 use crate::model::batch::BatchView;
+use crate::model::{Sequence, StoredBatch};
 use crate::state::StateDb;
 
 /// Memory limit of [`PreviousVersions`].
@@ -26,7 +27,7 @@ pub(crate) const PREVIOUS_BYTES_MAX: usize = 16 << 20;
 /// Time for which a previous version is kept.
 const PREVIOUS_AGE_MAX: Duration = Duration::from_secs(10);
 /// The subject of the placeholder for an erased record.
-const ERASED_SUBJECT: &[u8] = b"-";
+pub(super) const ERASED_SUBJECT: &[u8] = b"-";
 
 /// One replica's copy of a batch.
 #[derive(Debug, Clone, Default)]
@@ -125,14 +126,25 @@ impl StateDb {
             Some(self.stored_holes(id).ok()?.len() as u64)
         };
         let holes = count_holes()?;
-        let batch = self.stored_batch(id).ok()??;
+        let Some(batch) = self.stored_batch(id).ok()? else {
+            // The other replica may have had to estimate the base of its first batch.
+            let floor = Sequence::new(self.retained(id.shard).ok()?.start);
+            let base = self.base_at_or_before(BatchId { base: floor, ..id }).ok()??;
+            let is_estimate = id.base <= floor && base != id.base;
+            return is_estimate.then(|| self.copy_of(BatchId { base, ..id }, 0))?;
+        };
         let is_unchanged = count_holes()? == holes;
         is_unchanged.then(|| copy(&batch, holes, id.base < self.batch_floor(id.shard)))
     }
 
     /// Overwrites a batch with `copy`. Returns `false`, and changes nothing, if the copy is corrupt or another version.
     /// The repair is durable after the next flush.
-    pub fn repair_batch(&self, id: BatchId, copy: &BatchCopy) -> Result<bool, StorageError> {
+    pub fn repair_batch(&self, damaged: BatchId, copy: &BatchCopy) -> Result<bool, StorageError> {
+        let base = copy.record.get(FRAME_BYTES..).and_then(|mut rest| take_u64(&mut rest));
+        let id = BatchId {
+            base: base.map_or(damaged.base, Sequence::new),
+            ..damaged
+        };
         let (inner, key) = (&*self.0, id.key());
         let Ok((head, Body::Inline(bytes))) = envelope::decode(&key, &copy.record) else {
             return Ok(false);
@@ -156,17 +168,26 @@ impl StateDb {
         if !is_retained || self.stored_holes(id)? != holes {
             return Ok(false);
         }
+        let (floor, end) = (Sequence::new(self.retained(id.shard)?.start), batch.end());
+        if id != damaged && !(id.base.max(damaged.base)..end).contains(&floor) {
+            return Ok(false);
+        }
         inner.shared.check()?;
-        let written = inner
-            .db
-            .put_cf_opt(inner.batches(), &key, &copy.record, &engine::unlogged());
+        // The markers of a salvaged table can start or end within the batch, or extend beyond it.
+        self.mark_remainder(id, end)?;
+        let mut writes = WriteBatch::default();
+        if id != damaged || self.batch_end(id).is_some_and(|next| next < end) {
+            writes.delete_range_cf(inner.batches(), id.min(damaged).key(), envelope::key(id.shard, end));
+        }
+        writes.put_cf(inner.batches(), &key, &copy.record);
+        let written = inner.db.write_opt(writes, &engine::unlogged());
         written.map_err(|e| inner.shared.poison("writing state/", e))?;
         self.record_write(copy.record.len(), 0);
         inner.garbage.deletions.fetch_add(1, Ordering::Release);
         inner
             .shared
             .damaged_batches
-            .send_if_modified(|listed| listed.remove(&id));
+            .send_if_modified(|listed| listed.remove(&damaged));
         Ok(true)
     }
 }

@@ -6,6 +6,7 @@
 
 pub(super) mod copies;
 pub(super) mod scrub;
+pub(super) mod tables;
 
 use std::collections::BTreeSet;
 use std::{fs, io};

@@ -19,6 +19,7 @@ use rocksdb::{Cache, DB};
 use super::floors::{DurableFloors, FloorTracker};
 use super::flush::FlushControl;
 use super::{Garbage, StateDb, StateInner};
+use crate::damage::tables;
 use crate::datadir::lock::DirLock;
 use crate::engine::{self, OpenMode};
 use crate::error::{Area, FOLDER_MISSING, OpenError};
@@ -71,6 +72,8 @@ pub(crate) fn open(
     {
         check(&applied, logs, opts)?;
     }
+    shared.salvage.dir.get_or_init(|| dir.clone());
+    let salvaged = tables::prepare(&dir).map_err(|e| failed("salvaging a table", e.fault(), e.to_string()))?;
     let durable_floors = Arc::new(DurableFloors::default());
     let db = open_db(&dir, opts, cache, &durable_floors)
         .map_err(|e| failed("opening state/", fault::of_engine(&e), e.to_string()))?;
@@ -93,7 +96,16 @@ pub(crate) fn open(
     }));
     let loaded = state.load().and_then(|()| state.recover_incoming());
     let loaded = loaded.and_then(|()| state.check_installed());
+    let loaded = loaded.and_then(|()| state.salvage(&salvaged));
     let loaded = loaded.and_then(|()| state.check_payload_files());
+    // Start over if loading has found another damaged table.
+    if let Err(error) = &loaded
+        && shared.salvage.request(&error.to_string())
+        && tables::requested(&dir).is_ok_and(|all| all.iter().any(|table| !salvaged.contains(table)))
+    {
+        drop(state);
+        return open(opts, logs, cache, shared, meter, payload, lock);
+    }
     loaded.map_err(|e| {
         payload
             .explain(&e)
