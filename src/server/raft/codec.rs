@@ -169,7 +169,7 @@ pub fn stored_membership_from_pb(stored: pb::StoredMembership) -> io::Result<Sto
 }
 
 /// Raft metadata that is written atomically with every applied batch.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct AppliedMarker {
     /// Last applied entry.
     pub applied: Option<LogId>,
@@ -177,13 +177,20 @@ pub struct AppliedMarker {
     pub membership: StoredMembership,
     /// Last snapshot installed into the state, if any.
     pub installed: Option<LogId>,
+    pub resolutions: pb::Resolutions,
 }
 
-pub fn encode_marker(applied: Option<&LogId>, membership: &StoredMembership, installed: Option<&LogId>) -> Bytes {
+pub fn encode_marker(
+    applied: Option<&LogId>,
+    membership: &StoredMembership,
+    installed: Option<&LogId>,
+    resolutions: &pb::Resolutions,
+) -> Bytes {
     pb::AppliedMarker {
         last_applied: applied.map(log_id_to_pb),
         membership: Some(stored_membership_to_pb(membership)),
         installed: installed.map(log_id_to_pb),
+        resolutions: (*resolutions != pb::Resolutions::default()).then_some(*resolutions),
     }
     .encode_to_vec()
     .into()
@@ -196,6 +203,7 @@ impl AppliedMarker {
             applied: marker.last_applied.as_ref().map(log_id_from_pb),
             membership: stored_membership_from_pb(marker.membership.unwrap_or_default())?,
             installed: marker.installed.as_ref().map(log_id_from_pb),
+            resolutions: marker.resolutions.unwrap_or_default(),
         })
     }
 }
@@ -235,8 +243,17 @@ mod tests {
             applied: Some(id(3, 7, 42)),
             membership: stored,
             installed: Some(id(2, 7, 40)),
+            resolutions: pb::Resolutions {
+                promised: Some(pb::Resolution::default()),
+                executed: None,
+            },
         };
-        let raw = encode_marker(marker.applied.as_ref(), &marker.membership, marker.installed.as_ref());
+        let raw = encode_marker(
+            marker.applied.as_ref(),
+            &marker.membership,
+            marker.installed.as_ref(),
+            &marker.resolutions,
+        );
         assert_eq!(AppliedMarker::decode(&raw).unwrap(), marker);
         for vote in [Vote::new(4, 2), Vote::new_committed(5, 2)] {
             assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);

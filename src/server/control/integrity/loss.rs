@@ -1,13 +1,21 @@
-//! Deletes a batch that no replica can read, at the same point in every replica's log.
+//! Handles a batch that no replica can read, at the same point in every replica's log.
+
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
 
 use super::{Integrity, Op, batch_id};
+use crate::base::blocking::run_blocking;
 use crate::base::reason::{self, Reason};
-use crate::machine::GroupOutcome;
 use crate::model::NodeId;
-use crate::raft::{Applied, DROP_LOST_LEVEL};
+use crate::raft::{Blocked, DROP_LOST_LEVEL, Group, ResolutionStep};
+use crate::storage::BatchId;
 use crate::wire::{internal as pb, v1};
+
+/// Time for all replicas to delete a batch, which can include a restart of the replicas.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(8);
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The loss of a batch was not accepted.
 #[derive(Debug, thiserror::Error)]
@@ -46,18 +54,43 @@ impl Integrity {
             return Err(LossError::OldVersion);
         }
         let batch = batch_id(request.shard_id, request.first_sequence);
+        let (started, mut is_ordered) = (Instant::now(), false);
+        while started.elapsed() < DELETION_TIMEOUT {
+            match self.prepare_drop(batch).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(order)) => {
+                    if !std::mem::replace(&mut is_ordered, true) {
+                        tracing::warn!(shard = %batch.shard, sequence = %batch.base, "an operator accepted the loss of a batch");
+                    }
+                    let nodes = self.nodes_of(batch.shard);
+                    join_all(nodes.into_iter().map(|node| self.call(node, Op::Drop(order)))).await;
+                }
+                Err(error) if !is_ordered && !matches!(error, LossError::Unsettled) => return Err(error),
+                Err(_) => {}
+            }
+            sleep(DELETION_POLL_INTERVAL).await;
+        }
+        Err(if is_ordered {
+            LossError::Unconfirmed
+        } else {
+            LossError::Unsettled
+        })
+    }
+
+    /// Checks that the batch is lost. Returns `None` if it is not damaged on any replica.
+    async fn prepare_drop(&self, batch: BatchId) -> Result<Option<pb::DropLostBatchOrder>, LossError> {
         let nodes = self.nodes_of(batch.shard);
         let mut replies = Vec::new();
-        for (node, reply) in join_all(nodes.clone().into_iter().map(|node| self.fetch(node, batch, u64::MAX))).await {
+        for (node, reply) in join_all(nodes.into_iter().map(|node| self.fetch(node, batch, u64::MAX))).await {
             replies.push((node, reply.map_err(|_| LossError::Unresponsive(node))?));
         }
         if replies.is_empty() {
-            return Err(LossError::NoShard(request.shard_id));
+            return Err(LossError::NoShard(batch.shard.get()));
         }
         // A new replica has nothing to compare. It receives the result in its snapshot.
         replies.retain(|(_, reply)| reply.applied > 0 || reply.damaged.is_some() || !reply.record.is_empty());
         let Some((_, first)) = replies.iter().find(|(_, reply)| reply.damaged.is_some()) else {
-            return Ok(());
+            return Ok(None);
         };
         // The next repair attempt splits a range that is longer than on another replica.
         let count = |reply: &pb::FetchedBatch| reply.damaged.map(|batch| batch.count);
@@ -80,32 +113,57 @@ impl Integrity {
                 return Err(LossError::Unsettled);
             }
         }
-        let results = join_all(nodes.into_iter().map(|node| self.call(node, Op::Drop(order)))).await;
-        let confirmed = results.into_iter().flatten().filter(|reply| reply.dropped).count();
-        let needed = if is_blocked { replies.len() } else { 1 };
-        if confirmed < needed {
-            return Err(LossError::Unconfirmed);
-        }
-        tracing::warn!(shard = %batch.shard, sequence = %batch.base, "an operator accepted the loss of a batch");
-        Ok(())
+        Ok(Some(order))
     }
 
-    pub(super) async fn serve_drop(&self, order: &pb::DropLostBatchOrder) -> bool {
-        let Some(lost) = order.batch else { return false };
+    /// Starts the deletion of a batch. The caller checks the result, and repeats the order if necessary.
+    pub(super) async fn serve_drop(&self, order: &pb::DropLostBatchOrder) {
+        let Some(lost) = order.batch else { return };
         let batch = batch_id(lost.shard_id, lost.base);
         let Some(group) = self.replica_of(batch.shard) else {
-            return false;
+            return;
         };
-        let is_dropped = if order.blocked_index > 0 {
-            // A log entry would queue behind the entry that is blocked.
-            group.containment.drop_before(order.blocked_index, lost).await
-        } else {
-            let applied = group
+        if order.blocked_index == 0 {
+            let _ = group
                 .execute(DROP_LOST_LEVEL, pb::group_command::Op::DropLostBatch(lost))
                 .await;
-            matches!(applied, Ok((_, Applied::Command(GroupOutcome::Purged(Ok(_))))))
-        };
+        } else if let Some(at) = group.containment.blocked()
+            && (at.index, at.batch) == (order.blocked_index, batch)
+            && let Some(step) = at.accept_loss(lost)
+        {
+            group.containment.take_step(&at, step);
+        }
         group.containment.resume();
-        is_dropped && matches!(self.inspect(batch).await, Ok(None))
+    }
+
+    /// Polls the replicas of a blocked group, and returns whether the local replica could take a step.
+    pub(super) async fn resolve(&self, group: &Group, at: &Blocked) -> bool {
+        if self.local.view.feature_level() < DROP_LOST_LEVEL {
+            return false;
+        }
+        let Some(step) = self.next_step(group, at).await else {
+            return false;
+        };
+        // A poll is not atomic: a replica that was empty may have received data before the last promise was made.
+        if matches!(step, ResolutionStep::Execute(_)) && self.next_step(group, at).await != Some(step) {
+            return false;
+        }
+        group.containment.take_step(at, step)
+    }
+
+    async fn next_step(&self, group: &Group, at: &Blocked) -> Option<ResolutionStep> {
+        let poll = pb::ResolutionPoll {
+            group_id: group.id.get(),
+            index: at.index,
+        };
+        let replicas = self.local.view.group(group.id)?.replicas;
+        let replies = join_all(replicas.into_iter().map(|(_, node)| self.call(node, Op::Poll(poll)))).await;
+        let all: Vec<_> = replies.into_iter().map(|reply| reply.ok()?.resolution).collect();
+        at.next_step(&all)
+    }
+
+    pub(super) async fn serve_poll(&self, poll: pb::ResolutionPoll) -> Option<pb::ResolutionStatus> {
+        let groups = self.local.groups.clone();
+        run_blocking(move || groups.resolution_status(poll)).await.ok()?.ok()
     }
 }

@@ -134,7 +134,8 @@ impl Integrity {
                 reply.verification = Some(self.status());
             }
             Some(Op::Fetch(fetch)) => reply.fetched = self.serve_fetch(fetch).await.ok(),
-            Some(Op::Drop(order)) => reply.dropped = self.serve_drop(order).await,
+            Some(Op::Drop(order)) => self.serve_drop(order).await,
+            Some(Op::Poll(poll)) => reply.resolution = self.serve_poll(*poll).await,
             None => {}
         }
         reply

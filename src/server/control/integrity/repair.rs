@@ -20,6 +20,10 @@ use crate::wire::internal as pb;
 /// The delay before another attempt to repair a batch doubles between these limits.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
+/// Initial polling interval of a replica that has taken a step of a resolution.
+const RESOLUTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A replica that restarts with a promise is blocked even if no batch is damaged. It is found within this time.
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent repairs, each of which holds one copy per replica in memory.
 const CONCURRENT_REPAIRS_MAX: usize = 4;
 /// Time after which a blocked replica transfers its leadership to a replica that has applied the entry.
@@ -107,7 +111,7 @@ impl Integrity {
             (listed.len(), listed.first().copied())
         };
         metrics::gauge!(names::STORAGE_DAMAGED_BATCHES).set(count as f64);
-        if let Some(BatchId { shard, base }) = first {
+        if let Some(BatchId { shard, base }) = first.or_else(|| self.blocked().first().map(|(_, at)| at.batch)) {
             let reason = format!(
                 "unreadable batches: {count}, the first at sequence {base} of shard {shard}; `mainstem cluster verify` \
                  lists those that cannot be repaired"
@@ -253,18 +257,46 @@ impl Integrity {
     /// Repairs the batches that block a replica, without backoff and regardless of how many others are listed.
     pub(super) async fn repair_blocking(&self) {
         let mut listed = self.local.groups.state().damaged_batches();
-        while listed.wait_for(|listed| !listed.is_empty()).await.is_ok() {
-            sleep(RETRY_DELAY_MIN).await;
-            join_all(self.blocked().into_iter().map(|(group, at)| self.unblock(group, at))).await;
+        let (mut delay, mut was_blocked) = (RETRY_DELAY_MIN, false);
+        loop {
+            if !was_blocked {
+                drop(timeout(BLOCKED_CHECK_INTERVAL, listed.wait_for(|listed| !listed.is_empty())).await);
+            }
+            sleep(delay).await;
+            let blocked = self.blocked();
+            if std::mem::replace(&mut was_blocked, !blocked.is_empty()) {
+                self.report();
+            }
+            let steps = join_all(blocked.into_iter().map(|(group, at)| self.unblock(group, at))).await;
+            delay = if steps.contains(&true) {
+                RESOLUTION_POLL_INTERVAL
+            } else {
+                RETRY_DELAY_MIN.min(delay * 2)
+            };
         }
     }
 
-    /// Repairs the batch that blocks a replica. If the other replicas have applied the entry and deleted the batch, only a
-    /// snapshot can help, so the replica is stopped and the planner replaces it.
-    async fn unblock(&self, group: Group, at: Blocked) {
-        let Ok(Some(replies)) = self.repair(at.batch).await else {
-            return;
+    /// Repairs the batch that blocks a replica, or else works towards a resolution. Returns whether that made progress.
+    async fn unblock(&self, group: Group, at: Blocked) -> bool {
+        let replies = match self.repair(at.batch).await {
+            Ok(Some(replies)) => replies,
+            Ok(None) | Err(_) if at.promised.is_none() => return false,
+            Ok(None) | Err(_) => {
+                let mut nodes = self.nodes_of(at.batch.shard);
+                nodes.remove(&self.local.facts.node);
+                join_all(nodes.into_iter().map(|node| self.fetch(node, at.batch, u64::MAX))).await
+            }
         };
+        if self.resolve(&group, &at).await {
+            return true;
+        }
+        self.replace_if_behind(group, at, replies).await;
+        false
+    }
+
+    /// If the other replicas have applied the entry and deleted the batch, only a snapshot can help, so the replica is
+    /// stopped and the planner replaces it.
+    async fn replace_if_behind(&self, group: Group, at: Blocked, replies: Vec<Reply>) {
         let (voters, place) = (group.members().voters, self.local.view.group(group.id));
         let replicas = place.map(|place| place.replicas).unwrap_or_default();
         let (mut running, mut has_source, mut is_first) = (0, false, true);
@@ -283,7 +315,10 @@ impl Integrity {
                 Err(CallError::Unresponsive) => {}
             }
         }
-        let is_still_blocked = group.containment.blocked().is_some_and(|now| now.since == at.since);
+        let is_still_blocked = group
+            .containment
+            .blocked()
+            .is_some_and(|now| now.since == at.since && now.promised == at.promised);
         if !has_source || !is_still_blocked || at.since.elapsed() < STEP_DOWN_TIMEOUT {
             return;
         }

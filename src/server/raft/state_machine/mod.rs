@@ -8,6 +8,7 @@ mod builder;
 pub(super) mod catalog;
 pub(super) mod load;
 mod recording;
+pub(super) mod resolution;
 pub(super) mod snapshot;
 pub(super) mod unreadable;
 
@@ -117,6 +118,9 @@ pub struct GroupStateMachine {
     unreadable: Option<BatchId>,
     /// openraft applies the entries up to this one before the replica has started.
     committed_at_start: Option<LogId>,
+    /// An earlier run may have applied the entries up to this one.
+    logged_at_start: Option<LogId>,
+    resolutions: pb::Resolutions,
     apply_duration: metrics::Histogram,
     /// Cancelled to stop the replica.
     stop: CancellationToken,
@@ -130,11 +134,7 @@ impl GroupStateMachine {
     pub fn open(group: GroupId, context: GroupContext, log: GroupLog) -> io::Result<Self> {
         let state = &context.state;
         let marker = match state.applied(group).map_err(io_error)? {
-            None => codec::AppliedMarker {
-                applied: None,
-                membership: StoredMembership::default(),
-                installed: None,
-            },
+            None => codec::AppliedMarker::default(),
             Some((_, raw)) => codec::AppliedMarker::decode(&raw)?,
         };
         let (applied, membership) = (marker.applied, marker.membership);
@@ -153,6 +153,8 @@ impl GroupStateMachine {
             containment: Arc::default(),
             unreadable: None,
             committed_at_start: log.committed(),
+            logged_at_start: log.last(),
+            resolutions: marker.resolutions,
             group,
             context,
             log,
@@ -413,7 +415,12 @@ impl GroupStateMachine {
     }
 
     fn marker(&self) -> Bytes {
-        codec::encode_marker(self.applied.as_ref(), &self.membership, self.installed.as_ref())
+        codec::encode_marker(
+            self.applied.as_ref(),
+            &self.membership,
+            self.installed.as_ref(),
+            &self.resolutions,
+        )
     }
 }
 
@@ -583,6 +590,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.installed = meta.last_log_id;
+        self.resolutions.promised = None;
         let index = LogIndex::new(meta.last_log_id.map_or(0, |l| l.index));
         // A shard that is sealed for a move here, but is absent from the snapshot, has already moved to its new group
         // on the sender. Keep the shard's data, because the new group's replica on this node may not have taken it over

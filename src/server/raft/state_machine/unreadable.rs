@@ -1,11 +1,11 @@
 //! Handles a log entry that needs a batch which this replica cannot read.
 //!
 //! The entry is never applied with other data, because replicas would diverge. Its partial effects are discarded, and the
-//! replica is *blocked* until the batch has been repaired or an operator has accepted its loss. A blocked replica still
-//! votes and appends.
+//! replica is *blocked* until the batch has been repaired or all replicas [agree](super::resolution) on a resolution. A
+//! blocked replica still votes and appends.
 //!
-//! A group's only replica has no replica to repair from or to diverge from. It rejects a new entry instead, so that the
-//! group's other shards continue. It cannot reject an entry during replay, because the entry may have been acknowledged.
+//! If no replica can read the batch, a new entry is rejected, so that the group's other shards continue. An entry that is
+//! replayed may have been acknowledged, so it waits until an operator accepts the loss of the batch.
 
 use std::io;
 use std::mem::{Discriminant, discriminant};
@@ -18,10 +18,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::recording::shard_of;
+use super::resolution::ResolutionStep;
 use super::{GroupStateMachine, flush, load};
 use crate::base::blocking::run_blocking;
 use crate::group::ProposeError;
-use crate::model::{GroupId, ShardId};
+use crate::model::{GroupId, Sequence, ShardId};
 use crate::storage::{BatchId, StateBatch};
 use crate::types::{Applied, LogId};
 use crate::wire::internal as pb;
@@ -35,6 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// A rejection reloads and flushes the state. Similar proposals then fail early for this many times as long as that took.
 const REJECTION_PAUSE_FACTOR: u32 = 20;
+const REJECTION_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// A replica that waits for an unreadable batch.
 #[derive(Debug, Clone)]
@@ -43,9 +45,17 @@ pub struct Blocked {
     pub index: u64,
     pub batch: BatchId,
     pub since: Instant,
-    fails_from: Instant,
-    /// Set when an operator has accepted the loss of the batch.
-    accepted: Option<pb::DropLostBatch>,
+    /// The resolution that this replica has durably promised.
+    pub promised: Option<pb::Resolution>,
+    pub(super) round: u64,
+    /// The IDs of the group's replicas as of the entry.
+    pub(super) members: Vec<u64>,
+    /// Whether this process has proposed the entry, and has yet to respond.
+    pub(super) is_proposer: bool,
+    /// Whether the entry has arrived since the replica started, so that the replica has never applied it.
+    pub(super) is_first_attempt: bool,
+    /// The step that the state machine takes next.
+    pub(super) step: Option<ResolutionStep>,
 }
 
 #[derive(Debug)]
@@ -74,29 +84,21 @@ impl Containment {
         let _ = self.blocked.subscribe().wait_for(Option::is_some).await;
     }
 
-    /// Deletes a lost batch just before the entry at `index`, and waits until that is durable. Returns `false` unless the
-    /// replica is blocked there on that batch. The caller must do the same on every replica.
-    pub async fn drop_before(&self, index: u64, lost: pb::DropLostBatch) -> bool {
-        let is_meant =
-            |at: &Blocked| (at.index, at.batch.shard.get(), at.batch.base.get()) == (index, lost.shard_id, lost.base);
-        let is_accepted = self.blocked.send_if_modified(|blocked| match blocked {
-            Some(at) if is_meant(at) => {
-                at.accepted = Some(lost);
+    /// Makes the replica take `step`. Returns `false` if its state is no longer `seen`, on which the step was based.
+    pub fn take_step(&self, seen: &Blocked, step: ResolutionStep) -> bool {
+        self.blocked.send_if_modified(|blocked| match blocked {
+            Some(at) if (at.index, at.round, at.promised, at.step) == (seen.index, seen.round, seen.promised, None) => {
+                at.step = Some(step);
                 true
             }
             Some(_) | None => false,
-        });
-        let _ = self
-            .blocked
-            .subscribe()
-            .wait_for(|at| !at.as_ref().is_some_and(is_meant))
-            .await;
-        is_accepted
+        })
     }
 
     /// Explains why the replica serves no requests, if it has been blocked for too long.
     pub(crate) fn outage(&self) -> Option<String> {
-        let BatchId { shard, base } = self.blocked().filter(|at| at.fails_from <= Instant::now())?.batch;
+        let is_overdue = |at: &Blocked| at.members.len() == 1 || at.since.elapsed() >= REPAIR_TIMEOUT;
+        let BatchId { shard, base } = self.blocked().filter(is_overdue)?.batch;
         Some(format!(
             "it needs the damaged batch at sequence {base} of shard {shard}; run `mainstem cluster verify`"
         ))
@@ -137,6 +139,10 @@ impl Containment {
     }
 }
 
+fn describe(BatchId { shard, base }: BatchId) -> String {
+    format!("the batch at sequence {base} of shard {shard} cannot be read")
+}
+
 impl GroupStateMachine {
     pub(super) fn is_only_replica(&self) -> bool {
         self.membership.nodes().count() == 1
@@ -150,66 +156,132 @@ impl GroupStateMachine {
         mut writes: StateBatch,
         is_new: bool,
     ) -> io::Result<Applied> {
+        let mut first_failure = None;
         loop {
-            let damage_before = self.context.state.damage_found();
-            let error = match self.apply_command(id, command, writes) {
-                Ok(applied) => return Ok(applied),
-                Err(error) => error,
+            let batch = if let Some(lost) = self.resolutions.promised.and_then(|promised| promised.batch) {
+                BatchId {
+                    shard: ShardId::new(lost.shard_id),
+                    base: Sequence::new(lost.base),
+                }
+            } else {
+                let damage_before = self.context.state.damage_found();
+                let error = match self.apply_command(id, command, writes) {
+                    Ok(applied) => return Ok(applied),
+                    Err(error) => error,
+                };
+                let (unreadable, since) = (self.unreadable.take(), *first_failure.get_or_insert_with(Instant::now));
+                // Damage to an index or a table cannot be repaired, but rejecting the entry lets the node start again.
+                if unreadable.is_none() && self.context.state.damage_found() == damage_before {
+                    return Err(error);
+                }
+                self.machine = load::machine(self.group, &self.context.state, &self.context.directory)?;
+                writes = self.context.state.batch();
+                if let Some(batch) = unreadable
+                    && !self.is_unreadable(batch).await?
+                {
+                    continue;
+                }
+                if is_new && self.is_only_replica() && command.op.as_ref().and_then(shard_of).is_some() {
+                    let detail = unreadable.map_or_else(|| error.to_string(), describe);
+                    return Box::pin(self.reject(id, command, detail, since)).await;
+                }
+                unreadable.ok_or(error)?
             };
-            let (unreadable, since) = (self.unreadable.take(), Instant::now());
-            // Damage to an index or a table cannot be repaired, but rejecting the entry lets the node start again.
-            if unreadable.is_none() && self.context.state.damage_found() == damage_before {
-                return Err(error);
+            let since = *first_failure.get_or_insert_with(Instant::now);
+            // Boxed, so that the future for an ordinary entry stays small.
+            if Box::pin(self.block(id, batch, since, is_new)).await? {
+                return Box::pin(self.reject(id, command, describe(batch), since)).await;
             }
-            self.machine = load::machine(self.group, &self.context.state, &self.context.directory)?;
-            writes = self.context.state.batch();
-            if let Some(batch) = unreadable
-                && !self.is_unreadable(batch).await?
-            {
-                continue;
-            }
-            if is_new
-                && self.is_only_replica()
-                && let Some(op) = &command.op
-                && let Some(shard) = shard_of(op)
-            {
-                // The data may be readable after a restart, so the entry must never be replayed.
-                self.deviate_from_log(*id, |this| this.write_applied(id, writes))
-                    .await?;
-                let mut rejections = self.containment.rejections.lock();
-                rejections.retain(|one| one.until > since);
-                rejections.push(Rejection {
-                    shard,
-                    op: discriminant(op),
-                    detail: match unreadable {
-                        Some(batch) => format!("the batch at sequence {} of shard {shard} cannot be read", batch.base),
-                        None => error.to_string(),
-                    },
-                    until: Instant::now() + since.elapsed() * REJECTION_PAUSE_FACTOR,
-                });
-                return Ok(Applied::Done);
-            }
-            let Some(batch) = unreadable else { return Err(error) };
-            self.containment.blocked.send_replace(Some(Blocked {
-                index: id.index,
-                batch,
-                since,
-                fails_from: if self.is_only_replica() {
-                    since
-                } else {
-                    since + REPAIR_TIMEOUT
-                },
-                accepted: None,
-            }));
-            // Waiting would keep the node from starting. The registry starts the replica again without this entry.
-            if Some(*id) <= self.committed_at_start {
-                return Err(error);
-            }
-            tracing::warn!(%error, "the replica waits for a damaged batch to be repaired");
-            let waited = self.wait_for_batch(batch).await;
-            self.containment.blocked.send_replace(None);
-            waited?;
         }
+    }
+
+    /// Skips an entry durably, because the data may be readable after a restart.
+    async fn reject(
+        &mut self,
+        id: &LogId,
+        command: &pb::GroupCommand,
+        detail: String,
+        since: Instant,
+    ) -> io::Result<Applied> {
+        self.deviate_from_log(*id, |this| this.write_applied(id, this.context.state.batch()))
+            .await?;
+        if let Some(op) = &command.op
+            && let Some(shard) = shard_of(op)
+        {
+            let mut rejections = self.containment.rejections.lock();
+            rejections.retain(|one| one.until > since);
+            rejections.push(Rejection {
+                shard,
+                op: discriminant(op),
+                detail,
+                until: Instant::now() + REJECTION_PAUSE_MAX.min(since.elapsed() * REJECTION_PAUSE_FACTOR),
+            });
+        }
+        Ok(Applied::Done)
+    }
+
+    /// Waits for a repair or for one step of a resolution. Returns whether the entry must be rejected.
+    async fn block(&mut self, id: &LogId, batch: BatchId, since: Instant, is_proposer: bool) -> io::Result<bool> {
+        let earlier = self.resolutions.executed.filter(|executed| executed.index == id.index);
+        self.containment.blocked.send_replace(Some(Blocked {
+            index: id.index,
+            batch,
+            since,
+            promised: self.resolutions.promised,
+            round: earlier.map_or(0, |earlier| earlier.round + 1),
+            members: self.membership.nodes().map(|(replica, _)| *replica).collect(),
+            is_proposer,
+            is_first_attempt: Some(*id) > self.logged_at_start,
+            step: None,
+        }));
+        // Waiting would keep the node from starting. The registry starts the replica again without this entry.
+        if Some(*id) <= self.committed_at_start {
+            return Err(io::Error::other(describe(batch)));
+        }
+        if self.resolutions.promised.is_none() {
+            tracing::warn!(group = %self.group, error = describe(batch), "the replica waits for a damaged batch to be repaired");
+        }
+        let result = match self.wait_for_step(batch).await {
+            Ok(Some(step)) => self.run_step(step).await,
+            Ok(None) => Ok(false),
+            Err(error) => Err(error),
+        };
+        self.containment.blocked.send_replace(None);
+        result
+    }
+
+    /// Returns whether the entry must be rejected.
+    async fn run_step(&mut self, step: ResolutionStep) -> io::Result<bool> {
+        let previous = self
+            .applied
+            .ok_or_else(|| io::Error::other("blocked at the first entry"))?;
+        let writes = self.context.state.batch();
+        match step {
+            ResolutionStep::Withdraw => self.resolutions.promised = None,
+            ResolutionStep::Promise(resolution) => {
+                self.resolutions.promised = Some(resolution);
+                self.deviate_from_log(previous, |this| this.write_applied(&previous, writes))
+                    .await?;
+            }
+            ResolutionStep::Execute(resolution) => {
+                self.resolutions = pb::Resolutions {
+                    promised: None,
+                    executed: Some(resolution),
+                };
+                if !resolution.drops_batch {
+                    return Ok(true);
+                }
+                let command = pb::GroupCommand {
+                    feature_level: DROP_LOST_LEVEL,
+                    op: resolution.batch.map(Op::DropLostBatch),
+                };
+                self.deviate_from_log(previous, |this| {
+                    this.apply_command(&previous, &command, writes).map(drop)
+                })
+                .await?;
+            }
+        }
+        Ok(false)
     }
 
     /// Durably makes a change at `id` that replaying the log would not reproduce.
@@ -249,28 +321,17 @@ impl GroupStateMachine {
             .map_err(io::Error::other)
     }
 
-    async fn wait_for_batch(&mut self, batch: BatchId) -> io::Result<()> {
+    /// Returns `None` once the batch is readable, unless the replica is bound by a promise.
+    async fn wait_for_step(&self, batch: BatchId) -> io::Result<Option<ResolutionStep>> {
         let (mut damaged, mut orders) = (
             self.context.state.damaged_batches(),
             self.containment.blocked.subscribe(),
         );
         loop {
             let is_unreadable = self.is_unreadable(batch).await?;
-            let accepted = self.containment.blocked().and_then(|at| at.accepted);
-            if let Some((lost, previous)) = accepted.zip(self.applied) {
-                let command = pb::GroupCommand {
-                    feature_level: DROP_LOST_LEVEL,
-                    op: Some(Op::DropLostBatch(lost)),
-                };
-                let writes = self.context.state.batch();
-                return self
-                    .deviate_from_log(previous, |this| {
-                        this.apply_command(&previous, &command, writes).map(drop)
-                    })
-                    .await;
-            }
-            if !is_unreadable {
-                return Ok(());
+            let step = self.containment.blocked().and_then(|at| at.step);
+            if step.is_some() || (!is_unreadable && self.resolutions.promised.is_none()) {
+                return Ok(step);
             }
             tokio::select! {
                 _ = damaged.changed() => {}

@@ -196,6 +196,48 @@ async fn apply(machine: &mut GroupStateMachine, entries: Vec<Entry>) {
         .unwrap();
 }
 
+/// The other replicas may have executed the resolution while this one was down.
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_replica_keeps_its_promise_although_the_batch_is_readable() {
+    use crate::ResolutionStep::{Execute, Withdraw};
+    let rejection = pb::Resolution {
+        index: 5,
+        batch: Some(pb::DropLostBatch {
+            shard_id: SHARD.get(),
+            base: 1,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    for (step, added) in [(Execute(rejection), 0), (Withdraw, 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open_store(dir.path());
+        let (mut log, mut machine) = open_group(&store);
+        append(&mut log, entries(5)).await;
+        apply(&mut machine, entries(4)).await;
+        let (before, mut writes) = (stored(&store).len(), store.state().batch());
+        let resolutions = pb::Resolutions {
+            promised: Some(rejection),
+            executed: None,
+        };
+        let marker = crate::codec::encode_marker(Some(&id(4)), machine.membership(), None, &resolutions);
+        writes.set_applied(GROUP, crate::model::LogIndex::new(4), &marker);
+        store.state().write(writes).unwrap();
+        store.state().flush().unwrap();
+        log.purge(id(4)).await.unwrap();
+        let mut machine = GroupStateMachine::open(GROUP, context(&store), log).unwrap();
+        let containment = machine.containment.clone();
+        let mut applying = Box::pin(apply(&mut machine, entries(5).split_off(4)));
+        tokio::select! {
+            () = &mut applying => panic!("the entry was applied despite the promise"),
+            () = containment.until_blocked() => {}
+        }
+        assert!(containment.take_step(&containment.blocked().unwrap(), step));
+        applying.await;
+        assert_eq!(stored(&store).len(), before + added);
+    }
+}
+
 fn stored(store: &Store) -> Vec<(Sequence, Bytes)> {
     store
         .state()

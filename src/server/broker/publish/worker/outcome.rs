@@ -39,7 +39,7 @@ impl Worker {
             return;
         }
         let is_retryable = match &outcome {
-            Ok(_) => false,
+            Ok(_) | Err(PublishError::Propose(ProposeError::Damaged(_))) => false,
             Err(e) if e.retry_class() == RetryClass::MayHaveHappened => {
                 // A retry is safe only with a producer sequence.
                 waiting.uncertain = true;

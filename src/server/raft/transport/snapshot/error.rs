@@ -23,6 +23,8 @@ pub(crate) enum SendError {
     StateMismatch(LogId),
     #[error("{0} is moving to another group; the snapshot will be retried after the move")]
     ShardMoving(ShardId),
+    #[error("the replicas have yet to agree on how to handle a lost batch; the snapshot will be retried")]
+    Unresolved,
     #[error("the sender ran low on disk space; the snapshot will be retried")]
     DiskFull,
     /// The thread that reads the snapshot has stopped. Replaced by [`View`](Self::View) once that thread has returned

@@ -101,6 +101,10 @@ impl PeerConnection {
         if let Some(shard) = pin.sealed {
             return Err(SendError::ShardMoving(shard));
         }
+        // The receiver would apply the next entry without being bound by this replica's promise.
+        if pin.marker.resolutions.promised.is_some() {
+            return Err(SendError::Unresolved);
+        }
         // The snapshot's view of the state database keeps removed messages on disk, so release it immediately if the
         // receiver is down.
         self.peers()?.session(self.to, SESSION_TIMEOUT).await?;
