@@ -468,15 +468,15 @@ impl Group {
     /// Confirms that this replica is still the leader, and waits until it has applied everything committed before the
     /// call.
     pub async fn read_barrier(&self) -> Result<(), BarrierError> {
-        if let Some(reason) = self.containment.outage() {
-            return Err(BarrierError::Stopped { group: self.id, reason });
-        }
         self.read_index().await.map(|_| ())
     }
 
     /// Like [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve a
     /// linearizable read.
     pub async fn read_index(&self) -> Result<LogIndex, BarrierError> {
+        if let Some(reason) = self.containment.outage() {
+            return Err(BarrierError::Stopped { group: self.id, reason });
+        }
         let round = std::pin::pin!(self.reads.next(self.confirm_leadership()));
         self.bypass.interrupt(round).await.ok_or(BarrierError::NotLeader {
             group: self.id,

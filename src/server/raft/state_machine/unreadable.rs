@@ -115,7 +115,12 @@ impl Containment {
             && let Ok(pb::GroupCommand { op: Some(op), .. }) = pb::GroupCommand::decode(command.clone())
             && let Some(similar) = recent.find(|one| (Some(one.shard), one.op) == (shard_of(&op), discriminant(&op)))
         {
-            return Err(ProposeError::Damaged(similar.detail.clone()));
+            // This proposal may not need the damaged data, so the error must permit a retry.
+            let reason = format!(
+                "writes of this kind to the shard are paused, because {}; try again",
+                similar.detail
+            );
+            return Err(ProposeError::Stopped { group, reason });
         }
         Ok(())
     }
@@ -340,5 +345,40 @@ impl GroupStateMachine {
                 () = self.stop.cancelled() => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::RetryClass;
+
+    #[tokio::test(start_paused = true)]
+    async fn proposal_that_only_resembles_a_rejected_one_can_be_retried() {
+        let op = |shard_id| {
+            Op::Publish(pb::Publish {
+                shard_id,
+                ..Default::default()
+            })
+        };
+        let containment = Containment::default();
+        containment.rejections.lock().push(Rejection {
+            shard: ShardId::new(1),
+            op: discriminant(&op(1)),
+            detail: String::new(),
+            until: Instant::now() + REJECTION_PAUSE_MAX,
+        });
+        let admit = |shard| {
+            let command = pb::GroupCommand {
+                feature_level: 1,
+                op: Some(op(shard)),
+            };
+            containment
+                .admit(GroupId::new(7), &command.encode_to_vec().into())
+                .map_err(|error| error.retry_class())
+        };
+        assert_eq!((admit(1), admit(2)), (Err(RetryClass::DidNotHappen), Ok(())));
+        tokio::time::advance(REJECTION_PAUSE_MAX).await;
+        assert_eq!(admit(1), Ok(()));
     }
 }

@@ -42,6 +42,13 @@ async fn replayed_entry_waits_until_the_loss_is_accepted() {
     }
     cluster.start_all().await;
     until("the third replica is blocked", async || is_blocked(&cluster[2])).await;
+    for node in &cluster.nodes {
+        let api = node.api().await;
+        until("a read reports the cause", async || {
+            format!("{:?}", api.get("s", 0, 3).await).contains("needs the damaged batch")
+        })
+        .await;
+    }
     accept_loss(&cluster[1], &[2, 7]);
     let expected: Vec<_> = (1..=COUNT + 1).filter(|n| ![2, 7].contains(n)).collect();
     assert_eq!(assert_healed(cluster, &expected).await, 0);
