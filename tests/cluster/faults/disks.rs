@@ -279,7 +279,7 @@ async fn corrupt_node_keeps_running_while_needed_for_quorum() {
     }
     mainstem::storage::record_damage(busy.cluster[VICTIM].data(), "a corrupt index record").unwrap();
     busy.cluster[VICTIM].restart().await;
-    let refused = ["previous identity cannot be removed yet"];
+    let refused = ["previous identity cannot be removed yet", "mainstem node remove node-"];
     until("the cluster rejects the rebuild", async || {
         busy.cluster[VICTIM].has_logged(&refused)
     })

@@ -13,6 +13,7 @@ use super::proof::{self, Role, Transcript};
 use super::registrar::Registrar;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
 use crate::machine::MetaRejection;
+use crate::model::NodeId;
 use crate::wire::internal as pb;
 use crate::{AdminError, Control};
 use pb::join_frame::Step;
@@ -256,7 +257,10 @@ impl Inner {
                     "the node's previous identity cannot be removed yet: {refusal}; start any offline nodes. If its \
                      data was the only copy, restore it from a backup, or accept the loss with: mainstem node \
                      remove {} --force --accept-loss",
-                    former.0
+                    control
+                        .view()
+                        .node(NodeId::new(former.0))
+                        .map_or_else(|| former.0.to_string(), |node| node.name)
                 ),
                 true,
             ),

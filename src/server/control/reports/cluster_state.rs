@@ -178,16 +178,14 @@ impl<'a> ClusterState<'a> {
 
     /// Returns true if the voter currently counts towards the quorum.
     fn counts_for_quorum(&self, replica: &v1::ReplicaReport, led: bool) -> bool {
+        let fresh = self.reports.time_us.saturating_sub(micros(FOLLOWER_ACK_TIMEOUT));
+        let is_responding = replica.last_ack_us.is_some_and(|at| at >= fresh);
         match replica.state() {
             v1::ReplicaState::Current | v1::ReplicaState::Waiting => true,
-            v1::ReplicaState::Lagging => {
-                let fresh = self.reports.time_us.saturating_sub(micros(FOLLOWER_ACK_TIMEOUT));
-                !led || replica.last_ack_us.is_some_and(|at| at >= fresh)
-            }
-            v1::ReplicaState::Unspecified
-            | v1::ReplicaState::Offline
-            | v1::ReplicaState::Damaged
-            | v1::ReplicaState::NotRunning => false,
+            v1::ReplicaState::Lagging => !led || is_responding,
+            // The alarm covers the whole node, but only the replicas that need the damaged data stop.
+            v1::ReplicaState::Damaged => replica.leader || is_responding,
+            v1::ReplicaState::Unspecified | v1::ReplicaState::Offline | v1::ReplicaState::NotRunning => false,
         }
     }
 
@@ -486,6 +484,25 @@ mod tests {
             (Some(9_000), Some(900_000), Some(9_000_000))
         );
         assert!(report.under_replicated && !report.leaderless);
+    }
+
+    #[test]
+    fn running_replicas_on_damaged_nodes_count_towards_the_quorum() {
+        let leader = state(
+            11,
+            3,
+            true,
+            &[(11, 0, Some(0)), (12, 0, Some(9)), (13, 5, Some(60_000_000))],
+        );
+        let mut all = gathered(
+            vec![(1, Some(leader)), (2, Some(state(12, 3, false, &[]))), (3, None)],
+            &[],
+        );
+        for node in all.reports.values_mut() {
+            node.alarms.push("damaged".into());
+        }
+        let report = report_of(&group(), &all);
+        assert_eq!((report.quorum_have, report.under_replicated), (2, true));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::NodeReports;
 use crate::base::abbreviate_list;
+use crate::base::alarms::AlarmKind;
 use crate::model::{GroupId, NodeId};
 use crate::wire::v1::{self, ProblemKind, ReplicaState};
 
@@ -67,7 +68,11 @@ pub(crate) fn problems(
                 Some(*node),
                 None,
                 format!("node {}: {alarm}", name(*node)),
-                "check the node's log and its /v1/status endpoint for the cause",
+                if alarm == AlarmKind::DamagedMessages.as_str() {
+                    "run `mainstem cluster verify` to repair the messages and to list those that are lost"
+                } else {
+                    "check the node's log and its /v1/status endpoint for the cause"
+                },
             );
         }
     }

@@ -14,6 +14,7 @@ async fn lost_batch_does_not_block_the_other_streams_of_its_group() {
     publish(&api, "other", 100).await.unwrap();
     assert_eq!(api.read_all("other").await.unwrap().len(), 1);
     api.get("s", 0, 3).await.unwrap();
+    assert!(run(&cluster[0], "cluster health", 10).contains("mainstem cluster verify"));
     accept_loss(&cluster[1], &[2]);
     let expected: Vec<_> = (1..=COUNT).filter(|n| *n != 2).collect();
     assert_eq!(assert_healed(cluster, &expected).await, 0);
