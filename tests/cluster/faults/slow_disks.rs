@@ -123,6 +123,39 @@ async fn hung_state_disk_triggers_a_leadership_transfer() {
     assert!(cluster[leader].has_logged(&["the disk has not completed an fsync"]));
 }
 
+/// The logs keep up, so only the heartbeat responses show that the followers are as slow as the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn equally_slow_state_disks_keep_a_leader() {
+    let options = Options::faulty().flag("--storage-state-write-buffer", "4MiB");
+    let mut cluster = Cluster::start(3, options.flag("--storage-payload-min", "1GiB")).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let publisher = client.publisher("s").open().await.unwrap();
+    for node in &cluster.nodes {
+        node.faults("sync-delay-us 10000000 /state/");
+    }
+    let publish = async {
+        let (mut acks, mut terms) = (Vec::new(), Vec::new());
+        let payload = random_bytes(512 << 10);
+        for _ in 0..40 {
+            acks.push(publisher.publish(&Message::new("s", payload.clone())).await.unwrap());
+        }
+        for ack in acks {
+            terms.push(ack.await.expect("the publish must wait instead of failing").term);
+        }
+        terms
+    };
+    let recover = async {
+        tokio::time::sleep(Duration::from_secs(9)).await;
+        (0..3).for_each(|node| cluster.slow_disk(node, Duration::ZERO));
+    };
+    let (terms, ()) = tokio::join!(publish, recover);
+    let last = client.publish("s", vec![Message::new("s", "x")], None).await.unwrap()[0].term;
+    // One transfer is correct if the leader's write buffers filled up before those of both followers.
+    assert!(last <= terms[0] + 1, "{terms:?}, then {last}");
+}
+
 /// Applying an entry waits only briefly for the local payload file, and then stores the batch inline.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_payload_file_of_the_leader_does_not_stop_acks() {

@@ -137,6 +137,8 @@ struct Inner {
     laggards: Laggards,
     /// The followers whose latest heartbeat response reported a shortage of disk space.
     low_space: BTreeMap<ReplicaId, LowSpace>,
+    /// The followers whose latest heartbeat response reported a slow state database.
+    slow_states: Vec<ReplicaId>,
 }
 
 /// Tracks the part of the local log that other replicas still need.
@@ -167,6 +169,16 @@ impl PurgeHold {
             Some(space) => low.insert(follower, space),
             None => low.remove(&follower),
         };
+    }
+
+    pub(crate) fn set_state_slow(&self, follower: ReplicaId, is_slow: bool) {
+        let slow = &mut self.0.lock().slow_states;
+        slow.retain(|id| *id != follower);
+        slow.extend(is_slow.then_some(follower));
+    }
+
+    pub(crate) fn is_state_slow(&self, follower: ReplicaId) -> bool {
+        self.0.lock().slow_states.contains(&follower)
     }
 
     /// Returns the followers that are low on disk space.

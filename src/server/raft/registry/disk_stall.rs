@@ -82,6 +82,7 @@ fn is_dispensable(group: &Group) -> bool {
                 .last_ack
                 .is_some_and(|ago| ago < SLOW_WRITE_LIMIT + group.heartbeat_interval())
             && other.log_lag.time < SLOW_WRITE_LIMIT
+            && !group.hold.is_state_slow(other.replica)
     });
     fast.count() > group.members().voters.len() / 2
 }
@@ -115,6 +116,9 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
             last_progress = Instant::now();
         }
         let state_wait = last_progress.elapsed();
+        groups
+            .is_state_slow
+            .store(state_wait >= SLOW_WRITE_LIMIT, Ordering::Relaxed);
         let wait_of = |group: &Group| group.log().unsynced_for().max(state_wait);
         let is_overdue = all.iter().any(|group| wait_of(group) >= STALL_TIMEOUT);
         // Require several checks, because the first checks after a process pause also find no recent fsync.

@@ -9,7 +9,7 @@ mod space;
 pub(super) mod watcher;
 
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -60,6 +60,8 @@ pub struct Groups {
     pub(super) failures: Failures,
     /// Whether the disk has stalled: writes neither complete nor fail.
     pub(super) is_disk_stalled: AtomicBool,
+    /// Whether an operation on the state database is overdue.
+    is_state_slow: AtomicBool,
     /// Serializes starting and stopping replicas.
     changing: tokio::sync::Mutex<()>,
     this: Weak<Groups>,
@@ -107,6 +109,7 @@ impl Groups {
             events: broadcast::Sender::new(EVENTS_MAX),
             failures: Failures::default(),
             is_disk_stalled: AtomicBool::new(false),
+            is_state_slow: AtomicBool::new(false),
             changing: tokio::sync::Mutex::default(),
             this: this.clone(),
         });
@@ -610,6 +613,10 @@ impl Replicas for Groups {
 
     fn low_space(&self) -> Option<LowSpace> {
         self.own_low_space()
+    }
+
+    fn is_state_slow(&self) -> bool {
+        self.is_state_slow.load(Ordering::Relaxed)
     }
 
     fn has_space_for(&self, group: GroupId, request: &AppendEntriesRequest<Mainstem>, opens_stream: bool) -> bool {

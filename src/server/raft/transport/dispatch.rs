@@ -61,6 +61,9 @@ pub(crate) trait Replicas: Send + Sync + 'static {
     /// Returns this node's shortage of disk space, if it has one.
     fn low_space(&self) -> Option<pb::LowSpace>;
 
+    /// Returns whether an operation on this node's state database is overdue.
+    fn is_state_slow(&self) -> bool;
+
     /// Returns whether the local replica may accept `request`, given the free disk space.
     fn has_space_for(&self, group: GroupId, request: &AppendEntriesRequest<Mainstem>, opens_stream: bool) -> bool;
 }
@@ -218,6 +221,7 @@ impl Dispatch {
                     let work = async move {
                         let mut response = heartbeat(replica?, &call).await?;
                         response.low_space = replicas.low_space();
+                        response.is_state_slow = replicas.is_state_slow();
                         if matches!(response.result, Some(pb::heartbeat_answer::Result::Success(_))) {
                             let hints = LeaderHints {
                                 needed_after: call.needed_after,
@@ -386,6 +390,7 @@ async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::Heartbe
     Ok(pb::HeartbeatAnswer {
         result: Some(result),
         low_space: None,
+        is_state_slow: false,
     })
 }
 

@@ -210,6 +210,7 @@ impl PeerConnection {
             return Err(unexpected_response());
         };
         self.hold.set_low_space(self.to, response.low_space);
+        self.hold.set_state_slow(self.to, response.is_state_slow);
         match (response.result, rpc.prev_log_id) {
             (Some(pb::heartbeat_answer::Result::Success(_)), prev) => Ok(Ok(prev)),
             (Some(pb::heartbeat_answer::Result::HigherVote(vote)), _) => {
