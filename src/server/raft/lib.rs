@@ -27,6 +27,7 @@ pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Mem
 pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode};
 pub use log::lag_history::LogLag;
 pub use log::purge::LogRetention;
+pub use registry::disk_stall::reads::{DiskReadError, DiskReads};
 pub use registry::disk_stall::watch_disk_stall;
 pub use registry::watcher::GroupEvent;
 pub use registry::{Groups, GroupsOptions};

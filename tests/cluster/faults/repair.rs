@@ -1,5 +1,8 @@
 //! Damaged batches are repaired from other replicas, or contained if no replica can read them.
 
+mod hung_reads;
+mod lost;
+
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
@@ -231,23 +234,36 @@ async fn replica_is_replaced_if_its_version_of_a_batch_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_without_a_good_copy_wait_until_the_loss_is_accepted() {
-    let cluster = filled_cluster(true).await;
+async fn replayed_entry_waits_until_the_loss_is_accepted() {
+    let mut cluster = filled_cluster(true).await;
     for node in &cluster.nodes {
         damage(node, 2);
         damage(node, 7);
     }
     let api = cluster[0].api().await;
     assert_eq!(api.read_all("s").await.unwrap_err().reason, "DAMAGED");
-    // Trimming message 1 reads the next batch.
+    // The entry cannot be rejected while a replica is offline, because that replica may have a good copy.
+    stop(&mut cluster.nodes[2..]).await;
     let trimming = tokio::spawn(async move { publish(&api, "s", COUNT + 1).await });
     let is_blocked = |node: &Node| node.has_logged(&["waits for a damaged batch"]);
-    until("all replicas are blocked", async || {
-        cluster.nodes.iter().all(is_blocked)
+    until("two replicas are blocked", async || {
+        cluster.nodes[..2].iter().all(is_blocked)
     })
     .await;
-    accept_loss(&cluster[1], &[2, 7]);
     trimming.abort();
+    for node in &mut cluster.nodes[..2] {
+        node.kill9().await;
+    }
+    cluster.start_all().await;
+    until("the third replica is blocked", async || is_blocked(&cluster[2])).await;
+    for node in &cluster.nodes {
+        let api = node.api().await;
+        until("a read reports the cause", async || {
+            format!("{:?}", api.get("s", 0, 3).await).contains("needs the damaged batch")
+        })
+        .await;
+    }
+    accept_loss(&cluster[1], &[2, 7]);
     let expected: Vec<_> = (1..=COUNT + 1).filter(|n| ![2, 7].contains(n)).collect();
     assert_eq!(assert_healed(cluster, &expected).await, 0);
 }

@@ -9,7 +9,6 @@ use super::lookup::Lookups;
 use super::lookup::{Consistency, replica_unavailable};
 use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
 use super::replicas::Replicas;
-use crate::base::blocking::run_blocking;
 use crate::control::view::StreamView;
 use crate::error::ReadError;
 use crate::model::batch::BatchView;
@@ -205,7 +204,7 @@ impl PointReads {
         }
         if found.len() < wanted.len() {
             let (state, wanted) = (self.lookups.groups.state().clone(), wanted.clone());
-            let all = run_blocking(move || {
+            let all = self.lookups.groups.read_disk(shared.group(), move || {
                 let mut lookups = state.lookups(shard);
                 while bytes <= bytes_max
                     && let Some(next) = wanted.get(found.len())
@@ -224,7 +223,7 @@ impl PointReads {
                 }
                 found
             });
-            found = all.await.map_err(|error| ReadError::Storage(error.to_string()))?;
+            found = all.await?;
         }
         self.lookups.ensure_still_local(shared)?;
         Ok(found)

@@ -44,9 +44,12 @@ impl Lookups {
             return Ok(known);
         }
         let (state, shard) = (self.groups.state().clone(), shared.shard);
-        let found = tokio::task::spawn_blocking(move || scan_backwards(&state, shard, at.tail, n, SCAN_TIMEOUT))
-            .await
-            .map_err(|e| ReadError::Storage(e.to_string()))?
+        let found = self
+            .groups
+            .read_disk(shared.group(), move || {
+                scan_backwards(&state, shard, at.tail, n, SCAN_TIMEOUT)
+            })
+            .await?
             .map_err(damaged)?;
         self.ensure_still_local(shared)?;
         Ok(found.max(at.floor))

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::reader::{damaged, storage};
-use crate::base::blocking::run_blocking;
 use crate::control::view::View;
 use crate::error::ReadError;
 use crate::machine::shard::{WILDCARD_SUBJECTS_MAX, last_of_subject_now, matching_subjects, wildcard_filter};
 use crate::model::{Sequence, ShardId, TimeUs};
-use crate::raft::{Groups, Positions, ShardHandle};
+use crate::raft::{DiskReadError, Groups, Positions, ShardHandle};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
 use crate::{ShardAccess, ShardSource};
@@ -39,6 +38,15 @@ pub enum Start {
 pub struct Lookups {
     pub(super) view: Arc<View>,
     pub(crate) groups: Arc<Groups>,
+}
+
+impl From<DiskReadError> for ReadError {
+    fn from(error: DiskReadError) -> Self {
+        match error {
+            DiskReadError::Stalled => replica_unavailable(),
+            DiskReadError::Panicked(error) => Self::Storage(error.to_string()),
+        }
+    }
 }
 
 impl Lookups {
@@ -103,9 +111,10 @@ impl Lookups {
         }
         let state = self.groups.state().clone();
         let shard = shared.shard;
-        let found = run_blocking(move || state.first_batch_at_time(shard, time))
-            .await
-            .map_err(|e| ReadError::Storage(e.to_string()))?
+        let found = self
+            .groups
+            .read_disk(shared.group(), move || state.first_batch_at_time(shard, time))
+            .await?
             .map_err(storage)?;
         self.ensure_still_local(shared)?;
         Ok(found.map(|batch| batch.base.max(at.floor)))
@@ -119,8 +128,10 @@ impl Lookups {
     ) -> Result<Option<Sequence>, ReadError> {
         let state = self.groups.state().clone();
         let (of, subject) = ((shared.shard, shared.positions().floor), subject.to_owned());
-        let found = run_blocking(move || last_matching(&state, of, &subject));
-        let found = found.await.map_err(|e| ReadError::Storage(e.to_string()))?;
+        let found = self
+            .groups
+            .read_disk(shared.group(), move || last_matching(&state, of, &subject))
+            .await?;
         self.ensure_still_local(shared)?;
         found
     }

@@ -410,11 +410,13 @@ impl ShardReader {
         };
         let (state, filters) = (groups.state().clone(), filters.clone());
         let (shard, from) = (shared.shard, self.next);
-        let found = run_blocking(move || state.next_match(shard, &filters, from, SUBJECTS_MAX));
-        let found = found
-            .await
-            .map_err(|e| ReadError::Storage(e.to_string()))?
-            .map_err(storage)?;
+        let found = groups.read_disk(shared.group(), move || {
+            state.next_match(shard, &filters, from, SUBJECTS_MAX)
+        });
+        let found = match found.await {
+            Err(crate::raft::DiskReadError::Stalled) => return Ok(Some(Step::Skipped)),
+            found => found?.map_err(storage)?,
+        };
         // Read the first retained sequence after the lookup. Trimming raises it before it removes index entries, so a
         // trim that affected the lookup is always detected.
         let kept = self.kept_from();
@@ -544,7 +546,9 @@ impl ShardReader {
         match (&self.source, &ahead.holes) {
             (_, Some(holes)) => Ok(Some(holes.clone())),
             (Source::Local { shared, groups }, None) => {
-                let holes = groups.state().deleted_offsets(shared.shard, ahead.batch.base);
+                let holes = groups
+                    .disk_reads()
+                    .track(|| groups.state().deleted_offsets(shared.shard, ahead.batch.base));
                 holes.map_err(damaged)
             }
             (Source::Remote(_), None) => Ok(Some(Vec::new())),

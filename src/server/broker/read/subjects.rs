@@ -103,8 +103,7 @@ impl Lookups {
             }
             Ok::<_, ReadError>(SubjectPage { subjects, upto })
         };
-        let page = tokio::task::spawn_blocking(count).await;
-        let page = page.map_err(|error| ReadError::Storage(error.to_string()))??;
+        let page = self.groups.read_disk(shared.group(), count).await??;
         self.ensure_still_local(shared)?;
         Ok(page)
     }

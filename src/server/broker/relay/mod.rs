@@ -22,7 +22,6 @@ use super::admin::purge;
 use super::read::remote::{POLL_INTERVAL_MAX, has_advanced};
 use super::{Broker, consume};
 use crate::base::RetryClass;
-use crate::base::blocking::run_blocking;
 use crate::model::limits::ENTRY_ITEMS_MAX;
 use crate::model::{GroupId, LogIndex, NodeId, Revision, Sequence, ShardId, TimeUs, micros};
 use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
@@ -367,7 +366,8 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
     drop(broker);
     let from = Sequence::new(call.from);
     let bytes_max = usize::try_from(call.bytes_max).map_or(FILL_BYTES, |n| n.clamp(1, FILL_BYTES));
-    let read = run_blocking(move || {
+    let registry = groups.clone();
+    let read = registry.read_disk(GroupId::new(call.group_id), move || {
         let before = here.shared.positions();
         let (gone, had_schedules) = (before.removed_messages(), before.has_schedules);
         let batches = read_local(&here.shared, groups.state(), from, bytes_max)?;

@@ -102,7 +102,9 @@ impl PingHandler {
                 .map(ReplicaId::get)
                 .collect(),
             unrecoverable: self.local.unrecoverable().into_iter().map(ReplicaId::get).collect(),
-            stopping: self.local.is_stopping() || self.local.peers.as_ref().is_some_and(|peers| peers.is_isolated()),
+            stopping: self.local.is_stopping()
+                || self.local.groups.has_stalled_replica()
+                || self.local.peers.as_ref().is_some_and(|peers| peers.is_isolated()),
             ..pb::NodePong::default()
         };
         let room = || self.local.groups.state().available_bytes().unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! Detects a stalled disk, such as a detached volume, on which writes neither complete nor fail.
+//! Detects a stalled disk, such as a detached volume, on which reads or writes neither complete nor fail.
 //!
 //! A leader on a stalled disk stays the leader, because its followers form a quorum. It applies nothing, though, so no
 //! client gets a response. The node therefore transfers its leaderships. It also forwards client requests as if it had
@@ -7,6 +7,8 @@
 //!
 //! A replica is bypassed after [`BYPASS_TIMEOUT`] if the other replicas can serve its group. If their disks are slow too,
 //! that would only turn latency into errors, so the node waits for [`STALL_TIMEOUT`].
+
+pub(crate) mod reads;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,6 +46,11 @@ impl Groups {
         self.is_disk_stalled.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the disk is stalled, or a replica is bypassed because the disk is slow.
+    pub fn has_stalled_replica(&self) -> bool {
+        self.is_disk_stalled() || self.all().iter().any(Group::is_bypassed)
+    }
+
     /// Raises and clears the alarm `disk_stalled` until cancelled.
     pub async fn report_disk_stall(self: Arc<Self>, alarms: Alarms, token: CancellationToken) {
         while token
@@ -51,10 +58,10 @@ impl Groups {
             .await
             .is_some()
         {
-            if self.is_disk_stalled() || self.all().iter().any(Group::is_bypassed) {
+            if self.has_stalled_replica() {
                 alarms.raise(
                     AlarmKind::DiskStalled,
-                    "the disk has not completed an fsync for several seconds",
+                    "the disk has not completed an fsync or a read for several seconds",
                 );
             } else {
                 alarms.clear(AlarmKind::DiskStalled);
@@ -108,6 +115,7 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
     let mut stalled_checks = 0;
     let mut slow_checks: BTreeMap<GroupId, u32> = BTreeMap::new();
     let (mut written, mut last_progress) = (None, Instant::now());
+    let mut last_read_progress = last_progress;
     while token.run_until_cancelled(ticker.tick()).await.is_some() {
         let all = groups.all();
         // `state/` may be on a different disk than the log.
@@ -115,7 +123,10 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
         if written.is_none() || written != before {
             last_progress = Instant::now();
         }
-        let state_wait = last_progress.elapsed();
+        if groups.disk_reads().advance() {
+            last_read_progress = Instant::now();
+        }
+        let state_wait = last_progress.min(last_read_progress).elapsed();
         groups
             .is_state_slow
             .store(state_wait >= SLOW_WRITE_LIMIT, Ordering::Relaxed);
@@ -127,7 +138,9 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
         groups.is_disk_stalled.store(is_stalled, Ordering::Relaxed);
         if groups.peers().is_some() {
             if stalled_checks >= STALLED_CHECKS_MAX {
-                return tracing::error!("the disk has not completed an fsync for an hour; shutting down the node");
+                return tracing::error!(
+                    "the disk has not completed an fsync or a read for an hour; shutting down the node"
+                );
             }
             let earlier = std::mem::take(&mut slow_checks);
             let mut transfers = Vec::new();
@@ -144,6 +157,9 @@ pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
                 }
             }
             token.run_until_cancelled(join_all(transfers)).await;
+            if all.iter().any(Group::is_bypassed) {
+                groups.disk_reads().stalled.notify_waiters();
+            }
         }
     }
 }

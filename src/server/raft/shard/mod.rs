@@ -428,6 +428,7 @@ const APPLY_LOCKS: usize = 1_024;
 #[derive(Debug)]
 pub struct ShardDirectory {
     pub id_budget: Arc<IdBudget>,
+    pub(crate) disk_reads: Arc<crate::DiskReads>,
     shards: RwLock<HashMap<ShardId, Arc<ShardHandle>>>,
     /// Striped locks, held while a replica changes a shard, so that two groups never change it concurrently.
     apply_locks: Box<[Mutex<()>]>,
@@ -438,6 +439,7 @@ pub struct ShardDirectory {
 impl Default for ShardDirectory {
     fn default() -> Self {
         Self {
+            disk_reads: Arc::default(),
             id_budget: Arc::default(),
             shards: RwLock::default(),
             apply_locks: std::iter::repeat_with(Mutex::default).take(APPLY_LOCKS).collect(),

@@ -320,7 +320,9 @@ impl GroupStateMachine {
         if let Some(shard) = shard {
             self.check_ownership(id, shard)?;
         }
-        let (applied, entry_changes) = self.run_command(id, command, shard, &mut batch)?;
+        let (applied, entry_changes) = directory
+            .disk_reads
+            .track(|| self.run_command(id, command, shard, &mut batch))?;
         self.write_applied(id, batch)?;
         self.publish(entry_changes);
         if matches!(applied, Applied::Command(GroupOutcome::Sealed { .. })) {

@@ -1,7 +1,6 @@
 //! Fills a reader's read-ahead from memory, the state database or another node.
 
 use super::{FILL_BYTES_MIN, Prefetched, Scan, ShardReader, Source, storage};
-use crate::base::blocking::run_blocking;
 use crate::error::ReadError;
 use crate::model::Sequence;
 
@@ -35,7 +34,10 @@ impl ShardReader {
                 if has_jumped {
                     self.scan = Scan::default();
                 }
-                self.ahead = self.scan.take(self.next).await.into();
+                self.ahead = groups
+                    .await_disk(shared.group(), self.scan.take(self.next))
+                    .await?
+                    .into();
                 if self.ahead.is_empty() {
                     if let Some(recent) = shared.recent_from(self.next, fill_bytes) {
                         self.ahead = recent.into_iter().map(Prefetched::from).collect();
@@ -43,8 +45,10 @@ impl ShardReader {
                         return Ok(());
                     }
                     let (state, shard, from) = (groups.state().clone(), shared.shard, self.next);
-                    let read = run_blocking(move || state.read_batches(shard, from, fill_bytes)).await;
-                    let batches = read.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
+                    let read = groups
+                        .read_disk(shared.group(), move || state.read_batches(shard, from, fill_bytes))
+                        .await;
+                    let batches = read?.map_err(storage)?;
                     let sizes = batches.iter().map(|batch| (batch.batch.len(), batch.stored_count()));
                     self.scan.record_sizes(sizes);
                     self.ahead = batches.into_iter().map(Prefetched::from).collect();
@@ -53,7 +57,7 @@ impl ShardReader {
                 if is_sequential && let Some(filters) = &self.filters {
                     let rest = (self.end_of_ahead(), self.positions().tail);
                     self.scan
-                        .prefetch((groups.state(), shared.shard), filters, rest, fill_bytes);
+                        .prefetch((groups.as_ref(), shared.shard), filters, rest, fill_bytes);
                 }
             }
             Source::Remote(remote) => {
@@ -73,7 +77,8 @@ impl ShardReader {
 
     /// Continues with the other replicas after the local replica failed to read a batch. Returns `error` if there are none.
     pub(super) async fn read_elsewhere(&mut self, error: ReadError) -> Result<(), ReadError> {
-        if let (Source::Local { .. }, ReadError::Damaged(_) | ReadError::Storage(_)) = (&self.source, &error)
+        if let (Source::Local { .. }, ReadError::Damaged(_) | ReadError::Storage(_) | ReadError::ReplicaUnavailable) =
+            (&self.source, &error)
             && let Some(replicas) = self.replicas.upgrade()
             && let Some(source) = replicas.any_replica(self.shard())
         {

@@ -9,7 +9,8 @@ use tokio::task::JoinHandle;
 use super::Prefetched;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId};
-use crate::storage::{Selected, StateDb, StorageError};
+use crate::raft::Groups;
+use crate::storage::{Selected, StorageError};
 
 /// Number of ranges of the shard that are searched concurrently.
 const PARTS: usize = 3;
@@ -63,7 +64,7 @@ impl Scan {
     /// Starts searching the ranges between `read_to` and `until`.
     pub(super) fn prefetch(
         &mut self,
-        (state, shard): (&StateDb, ShardId),
+        (groups, shard): (&Groups, ShardId),
         filters: &Arc<FilterSet>,
         (read_to, until): (Sequence, Sequence),
         fill_bytes: usize,
@@ -75,8 +76,8 @@ impl Scan {
         while self.parts.len() < PARTS && from < until {
             let bases = from..from.plus(messages).min(until);
             from = bases.end;
-            let (state, filters) = (state.clone(), filters.clone());
-            let search = move || state.select_batches(shard, bases, &filters, fill_bytes);
+            let (state, reads, filters) = (groups.state().clone(), groups.disk_reads().clone(), filters.clone());
+            let search = move || reads.track(|| state.select_batches(shard, bases, &filters, fill_bytes));
             self.parts.push_back(tokio::task::spawn_blocking(search));
         }
         self.end = Some(from);
