@@ -7,7 +7,7 @@ use mainstem_client::{Client, ShardExport};
 
 use super::checkpoint::Checkpoint;
 use super::manifest::ShardBackup;
-use super::object::ObjectBuffer;
+use super::object::{Inventory, ObjectBuffer, REUSED_STATE_BYTES_MIN};
 use super::progress::Progress;
 use super::segment::{PendingSegment, merge_small};
 use super::store::Store;
@@ -38,6 +38,8 @@ struct Collector<'a> {
     segment: Option<PendingSegment>,
     continuation: String,
     state: ObjectBuffer,
+    /// A large piece ends its object, so that a change in one piece does not shift the later objects.
+    is_state_complete: bool,
 }
 
 impl Collector<'_> {
@@ -48,7 +50,9 @@ impl Collector<'_> {
             if let Some(segment) = self.segment.take_if(|segment| has_ended || segment.is_full()) {
                 return Some(PendingObject::Segment(segment, self.continuation.clone()));
             }
-            if self.state.is_full() || (matches!(self.outcome, Some(Ok(_))) && !self.state.is_empty()) {
+            if std::mem::take(&mut self.is_state_complete)
+                || (matches!(self.outcome, Some(Ok(_))) && !self.state.is_empty())
+            {
                 return Some(PendingObject::State(std::mem::take(&mut self.state)));
             }
             if has_ended {
@@ -74,6 +78,7 @@ impl Collector<'_> {
                 );
             } else {
                 self.state.push(piece);
+                self.is_state_complete = self.state.is_full() || piece.data.len() >= REUSED_STATE_BYTES_MIN;
             }
             self.progress.advance(piece.data.len()).await;
         }
@@ -99,6 +104,8 @@ pub(super) struct Exporter<'a> {
     pub(super) store: &'a Store,
     pub(super) progress: &'a Progress,
     pub(super) checkpoint: &'a Checkpoint<'a>,
+    /// The objects of earlier runs that this run can reuse.
+    pub(super) inventory: &'a Inventory,
 }
 
 impl Exporter<'_> {
@@ -184,6 +191,7 @@ impl Exporter<'_> {
             segment: None,
             continuation: String::new(),
             state: ObjectBuffer::default(),
+            is_state_complete: false,
         };
         collector.outcome = collector.receive().await?.map(Ok);
         let start = collector.start.ok_or(Error::ExportEnded)?;
@@ -222,11 +230,13 @@ impl Exporter<'_> {
     async fn write(&self, directory: &str, pending: PendingObject) -> Result<(), Error> {
         match pending {
             PendingObject::State(buffer) => {
-                let object = buffer.write(self.store, &format!("{directory}/state")).await?;
-                self.checkpoint.shard(directory, |shard| {
-                    shard.new_bytes += object.bytes;
-                    shard.state.push(object);
-                });
+                let (object, stored) = buffer.compress(&format!("{directory}/state")).await?;
+                if self.inventory.check(&object).is_err() {
+                    self.store.put(&object.key, stored).await?;
+                    self.checkpoint
+                        .shard(directory, |shard| shard.new_bytes += object.bytes);
+                }
+                self.checkpoint.shard(directory, |shard| shard.state.push(object));
                 Ok(())
             }
             PendingObject::Segment(segment, continuation) => {

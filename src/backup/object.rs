@@ -16,6 +16,8 @@ use super::store::Store;
 const PREFIX: &str = "data";
 /// An object is closed when its uncompressed size reaches this value.
 pub(super) const TARGET_BYTES: usize = 8 << 20;
+/// State objects of this uncompressed size are reused by the next run if their content is unchanged.
+pub(super) const REUSED_STATE_BYTES_MIN: usize = 64 << 10;
 /// Limits the allocation that a manifest can cause.
 const RAW_BYTES_MAX: usize = 256 << 20;
 /// The fastest regular zstd level.
@@ -80,6 +82,13 @@ impl ObjectBuffer {
 
     /// Compresses the content and stores it as `data/{stem}-DIGEST`.
     pub(super) async fn write(self, store: &Store, stem: &str) -> Result<ObjectRef, Error> {
+        let (object, stored) = self.compress(stem).await?;
+        store.put(&object.key, stored).await?;
+        Ok(object)
+    }
+
+    /// Returns the object's reference, and the bytes to store.
+    pub(super) async fn compress(self, stem: &str) -> Result<(ObjectRef, Bytes), Error> {
         let raw_bytes = self.0.len();
         let compressed = tokio::task::spawn_blocking(move || {
             let stored = zstd::bulk::compress(&self.0, COMPRESSION_LEVEL)?;
@@ -91,8 +100,7 @@ impl ObjectBuffer {
             bytes: stored.len() as u64,
             raw_bytes,
         };
-        store.put(&object.key, stored.into()).await?;
-        Ok(object)
+        Ok((object, stored.into()))
     }
 }
 

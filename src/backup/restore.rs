@@ -15,6 +15,9 @@ use super::store::Store;
 use super::upload::ShardUpload;
 use super::{CONCURRENCY, retrying};
 
+/// The cluster version from which the server accepts state pieces before the messages.
+const EARLY_STATE_VERSION: u32 = 4;
+
 /// Settings of a restore.
 #[derive(Debug, Default)]
 #[non_exhaustive]
@@ -122,6 +125,7 @@ impl<'a> Restorer<'a> {
         plan.objects().try_for_each(|object| inventory.check(object))?;
         let spec = self.options.target_spec(plan);
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
+        let early_state = self.client.server_info().await?.cluster_version >= EARLY_STATE_VERSION;
         let request = BeginRestoreRequest {
             spec: Some(spec),
             restore_key: plan.restore_key.clone(),
@@ -132,7 +136,7 @@ impl<'a> Restorer<'a> {
         let mut stream = begun.stream.unwrap_or_default();
         let mut warnings = plan.warnings.clone();
         if !begun.finished {
-            let filled = self.fill(&stream, plan, &begun.tails, &mut warnings).await;
+            let filled = self.fill(&stream, plan, &begun.tails, early_state, &mut warnings).await;
             stream = filled.map_err(|error| Error::PartlyRestored {
                 namespace: namespace.clone(),
                 name: name.clone(),
@@ -174,16 +178,32 @@ impl<'a> Restorer<'a> {
         stream: &Stream,
         plan: &StreamPlan,
         tails: &[u64],
+        early_state: bool,
         warnings: &mut Vec<RestoreWarning>,
     ) -> Result<Stream, Error> {
         let shards = (0..).zip(&plan.shards).zip(tails);
-        let shards = shards.map(|((index, shard), tail)| self.shard(stream, index, shard, *tail));
+        let shards = shards.map(|((index, shard), tail)| self.shard(stream, index, shard, *tail, early_state));
         let (expected, missing): (Vec<_>, Vec<_>) = future::try_join_all(shards).await?.into_iter().unzip();
         warnings.extend(missing.into_iter().flatten().map(RestoreWarning::new));
         Ok(retrying(self.store, async || {
             self.client.finish_restore(stream, expected.clone()).await
         })
         .await?)
+    }
+
+    fn upload<'s>(&'s self, stream: &'s Stream, index: u32) -> ShardUpload<'s> {
+        ShardUpload {
+            client: self.client,
+            store: self.store,
+            progress: &self.progress,
+            stream,
+            index,
+            tail: 0,
+            until_us: None,
+            reached_until: false,
+            later_from: u64::MAX,
+            deleted: 0,
+        }
     }
 
     /// Restores one shard. Also returns a warning if the later run of a point in time has deleted messages.
@@ -193,6 +213,7 @@ impl<'a> Restorer<'a> {
         index: u32,
         plan: &ShardPlan,
         tail: u64,
+        early_state: bool,
     ) -> Result<(RestoredShard, Option<String>), Error> {
         let _permit = self.transfers.acquire().await;
         let (until_us, later_from) = match plan.end {
@@ -200,17 +221,17 @@ impl<'a> Restorer<'a> {
             End::Time { at_us, later_from } => (Some(at_us), later_from),
         };
         let mut target = ShardUpload {
-            client: self.client,
-            store: self.store,
-            progress: &self.progress,
-            stream,
-            index,
             tail,
-            until_us,
-            reached_until: false,
             later_from,
-            deleted: 0,
+            ..self.upload(stream, index)
         };
+        if early_state {
+            // This pass stores only the IDs of trimmed messages, and advances the tail past those messages.
+            target.until_us = Some(0);
+            target.transfer(plan.state.iter()).await?;
+        }
+        target.until_us = until_us;
+        let tail = target.tail;
         let missing = plan.segments.iter().filter(|segment| segment.end > tail);
         target.transfer(missing.map(|segment| &segment.object)).await?;
         (target.until_us, target.reached_until) = (None, false);

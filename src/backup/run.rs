@@ -16,7 +16,7 @@ use super::checkpoint::{Checkpoint, PartialRun};
 use super::export::Exporter;
 use super::lease::{Lease, Purpose};
 use super::manifest::{Manifest, RunId, ShardBackup, StreamBackup, backup_name};
-use super::object::{Inventory, ObjectBuffer};
+use super::object::{Inventory, ObjectBuffer, REUSED_STATE_BYTES_MIN};
 use super::progress::Progress;
 use super::store::Store;
 use super::summary::RunSummary;
@@ -126,8 +126,10 @@ impl Backup {
             .into_iter()
             .flat_map(|base| &base.streams)
             .flat_map(|stream| &stream.shards);
+        let state = shards.clone().flat_map(|shard| &shard.state);
+        let state = state.filter(|object| object.raw_bytes >= REUSED_STATE_BYTES_MIN);
         let segments = shards.chain(partial.shards.values()).flat_map(|shard| &shard.segments);
-        let inventory = Inventory::of(store, segments.map(|segment| &segment.object)).await?;
+        let inventory = Inventory::of(store, segments.map(|segment| &segment.object).chain(state)).await?;
         partial
             .shards
             .retain(|_, shard| shard.segments.iter().all(|s| inventory.check(&s.object).is_ok()));
@@ -144,8 +146,9 @@ impl Backup {
             store,
             progress: &progress,
             checkpoint,
+            inventory: &inventory,
         };
-        let streams = self.copy_with_settings(&exporter, streams, base, &inventory).await?;
+        let streams = self.copy_with_settings(&exporter, streams, base).await?;
 
         // The ID must sort after the previous one, even if the clock was set back.
         let earliest_us = previous.map_or(0, |previous| previous.finished_us.saturating_add(1_000));
@@ -204,11 +207,10 @@ impl Backup {
         exporter: &Exporter<'_>,
         mut streams: Vec<Stream>,
         previous: Option<&Manifest>,
-        inventory: &Inventory,
     ) -> Result<Vec<StreamBackup>, Error> {
         let mut backups = Vec::new();
         for _ in 0..COPIES_MAX {
-            backups.extend(Self::copy_streams(exporter, &streams, previous, inventory).await?);
+            backups.extend(Self::copy_streams(exporter, &streams, previous).await?);
             let copied: BTreeMap<_, _> = streams.into_iter().map(|s| (s.stream_id, s.spec)).collect();
             streams = self.list_streams(exporter.client, exporter.store).await?;
             streams.retain(|now| copied.get(&now.stream_id).is_some_and(|spec| *spec != now.spec));
@@ -226,9 +228,8 @@ impl Backup {
         exporter: &Exporter<'_>,
         streams: &[Stream],
         previous: Option<&Manifest>,
-        inventory: &Inventory,
     ) -> Result<Vec<StreamBackup>, Error> {
-        let store = exporter.store;
+        let (store, inventory) = (exporter.store, exporter.inventory);
         let shard_count = |stream: &Stream| stream.spec.as_ref().map_or(0, |spec| spec.shards);
         let jobs = streams.iter().enumerate();
         let jobs = jobs.flat_map(|(position, stream)| (0..shard_count(stream)).map(move |i| (position, stream, i)));

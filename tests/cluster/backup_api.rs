@@ -294,7 +294,24 @@ async fn incomplete_restore_rejects_invalid_pieces_and_clients_and_can_be_resume
     let mut flipped = next.data.to_vec();
     flipped[12] ^= 1;
     let raw = |data: Bytes| v1::BackupPiece { data, range: None };
+    let without_fingerprints = rewritten(next, |piece| {
+        let block = pb::IdBlock {
+            runs: vec![2, 1 << 30],
+            ..Default::default()
+        };
+        let trimmed_ids = Some(pb::DedupPage {
+            upto: 1 << 31,
+            ids: [(2, block)].into(),
+            ..Default::default()
+        });
+        let state = pb::PieceState {
+            trimmed_ids,
+            ..Default::default()
+        };
+        piece.content = Some(pb::shard_piece::Content::State(state));
+    });
     for piece in [
+        without_fingerprints,
         raw(flipped.into()),
         raw(Bytes::new()),
         backup.messages[2].clone(),

@@ -3,6 +3,7 @@
 mod failures;
 mod golden;
 mod many_runs;
+mod message_ids;
 mod point_in_time;
 mod reporting;
 mod round_trip;

@@ -43,7 +43,7 @@ use store::{MessageStore, first_sequence};
 pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX};
 pub use epochs::Epochs;
 pub use expire::ExpiryDeadlines;
-pub use ids::deleted::dedup_page;
+pub use ids::deleted::{dedup_page, is_valid_id_page, select_ids};
 pub use ids::mirrored::{PurgesSent, known_ids};
 pub use lookup::history::{last_of_subject_now, messages_of_subject};
 pub use lookup::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};

@@ -1,13 +1,14 @@
 //! Reads the parts of a shard that a backup needs, from a snapshot or from the live shard.
 
+use bytes::Bytes;
 use prost::Message as _;
 
 use super::Part;
 use crate::consume::checkpoints::{EXPORT_BYTES, pack};
 use crate::error::ReadError;
 use crate::machine::consumer::ConsumerState;
-use crate::machine::shard::known_ids;
-use crate::mirror::mirrored;
+use crate::machine::shard::{dedup_page, known_ids, select_ids};
+use crate::mirror::{mirrored, stored_count};
 use crate::model::Sequence;
 use crate::read::reader::{FILL_BYTES, damaged, storage};
 use crate::storage::ShardSnapshot;
@@ -17,6 +18,9 @@ use crate::{Broker, Consistency, ShardAccess};
 /// Maximum number of batches and of records whose deletions are in one excerpt.
 const DELETED_BATCHES_MAX: usize = 4_096;
 const DELETED_RECORDS_MAX: usize = 100_000;
+/// The average size of a page of trimmed message IDs, and the size at which any page of IDs is full.
+const ID_PAGE_BYTES: u64 = 256 << 10;
+const ID_PAGE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
     let record = snapshot
@@ -55,9 +59,75 @@ pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<p
             let found = snapshot.batches(Sequence::new(range.from), FILL_BYTES.min(range.bytes_max as usize));
             let found = found.map_err(storage)?.into_iter();
             excerpt.batches = found.map(|(batch, deleted)| mirrored(batch, deleted)).collect();
+            excerpt.ids = deleted_ids(snapshot, record.floor, &mut excerpt.batches)?;
         }
+        Some(Part::TrimmedIdsFrom(from)) => excerpt.ids = trimmed_ids(snapshot, from, record.floor)?,
     }
     Ok(excerpt)
+}
+
+/// Reads a page of the message IDs in `from..upto`. The page also ends after a block for which `is_last` is true.
+fn id_page(
+    snapshot: &ShardSnapshot<'_>,
+    from: u64,
+    upto: u64,
+    is_last: impl Fn(&[u8]) -> bool,
+) -> Result<pb::DedupPage, ReadError> {
+    let (mut blocks, mut bytes, mut is_full, mut end) = (Vec::new(), 0, false, Sequence::new(upto));
+    let scanned = snapshot.id_blocks_from(Sequence::new(from), |at, block| {
+        if is_full || at >= end {
+            end = end.min(at);
+            return false;
+        }
+        bytes += block.len();
+        is_full = bytes >= ID_PAGE_BYTES_MAX || is_last(block);
+        blocks.push((at, Bytes::copy_from_slice(block)));
+        true
+    });
+    scanned.map_err(storage)?;
+    let range = pb::DedupRange {
+        from,
+        trimmed_upto: from,
+        upto,
+    };
+    dedup_page(range, blocks, end, &[]).map_err(damaged)
+}
+
+/// Returns the IDs of the deleted messages in `batches`. Drops the batches whose IDs do not fit in one page.
+fn deleted_ids(
+    snapshot: &ShardSnapshot<'_>,
+    floor: u64,
+    batches: &mut Vec<pb::MirroredBatch>,
+) -> Result<Option<pb::DedupPage>, ReadError> {
+    let first = batches
+        .iter()
+        .find(|batch| batch.base < floor || !batch.deleted.is_empty());
+    let Some((first, last)) = first.zip(batches.last()) else {
+        return Ok(None);
+    };
+    let page = id_page(snapshot, first.base, last.base + stored_count(last), |_| false)?;
+    batches.retain(|batch| batch.base < page.upto);
+    Ok(select_ids(&page, |sequence| {
+        let started = &batches[..batches.partition_point(|batch| batch.base <= sequence)];
+        started.last().is_some_and(|batch| {
+            sequence < floor || batch.deleted.binary_search(&((sequence - batch.base) as u32)).is_ok()
+        })
+    }))
+}
+
+/// Returns the next page of the IDs before the shard's first batch, or `None` after the last page.
+fn trimmed_ids(snapshot: &ShardSnapshot<'_>, from: u64, floor: u64) -> Result<Option<pb::DedupPage>, ReadError> {
+    // Content-defined boundaries give consecutive runs mostly identical pages, which a backup stores only once.
+    let is_last = |block: &[u8]| xxhash_rust::xxh3::xxh3_64(block) % ID_PAGE_BYTES < block.len() as u64;
+    let mut page = id_page(snapshot, from, floor, is_last)?;
+    if page.upto == floor {
+        if page.ids.is_empty() {
+            return Ok(None);
+        }
+        let first = snapshot.batches(Sequence::new(floor), 1).map_err(storage)?;
+        page.upto = first.first().map_or(floor, |(batch, _)| floor.min(batch.base.get()));
+    }
+    Ok((page.upto > from).then_some(page))
 }
 
 fn consumers(snapshot: &ShardSnapshot<'_>, after: u64) -> Result<pb::ConsumerExport, ReadError> {
@@ -89,7 +159,7 @@ impl Broker {
         let reader = |from, bytes| self.mirroring.chunk_reader(&access, from).with_chunk_bytes(bytes);
         let mut excerpt = pb::ShardExcerpt::default();
         match part {
-            None | Some(Part::Release(_)) => {}
+            None | Some(Part::Release(_) | Part::TrimmedIdsFrom(_)) => {}
             Some(Part::ConsumersAfter(after)) => {
                 excerpt.consumers = Some(self.consumers.export_consumers(&access, after).await?);
             }

@@ -102,6 +102,30 @@ impl ShardSnapshot<'_> {
         Ok(blocks)
     }
 
+    /// Like [`StateDb::id_blocks_from`].
+    pub fn id_blocks_from(
+        &self,
+        from: Sequence,
+        mut each: impl FnMut(Sequence, &[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        let floor = self.floor(&Key::IdFloor(self.shard))?;
+        let mut options = self.options();
+        options.set_iterate_lower_bound(Key::Ids(self.shard, floor).encode());
+        let mut iter = self.db.0.db.raw_iterator_opt(options);
+        let mut start = Key::Ids(self.shard, from.max(floor)).encode();
+        iter.seek_for_prev(&start);
+        self.db.0.shared.track_damage(Self::visit(iter, |key, _| {
+            start = key.to_vec();
+            Ok(false)
+        }))?;
+        self.scan((start, keys::ids_of(self.shard).1), |key, payload| {
+            let Some(Key::Ids(_, at)) = Key::decode(key) else {
+                return Err(corrupt(Area::State, key, "not a block of message IDs"));
+            };
+            Ok(each(at, payload))
+        })
+    }
+
     /// Like [`StateDb::deletions`], but also stops after `batches_max` batches.
     pub fn deletions(
         &self,

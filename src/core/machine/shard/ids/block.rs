@@ -21,7 +21,7 @@ pub(super) struct Fingerprint(u128);
 
 impl Fingerprint {
     /// The tombstone that replaces a purged message ID. No real ID has this fingerprint.
-    const PURGED: Self = Self(0x7f);
+    pub const PURGED: Self = Self(0x7f);
 
     pub fn of(id: &str) -> Self {
         let mut bytes = [0; FINGERPRINT_BYTES];
@@ -33,6 +33,10 @@ impl Fingerprint {
             bytes[0] |= 0x80;
         }
         Self(u128::from_le_bytes(bytes))
+    }
+
+    pub fn to_bytes(self) -> [u8; FINGERPRINT_BYTES] {
+        self.0.to_le_bytes()
     }
 }
 
@@ -254,7 +258,7 @@ impl Block {
         } else {
             let mut fingerprints = Vec::with_capacity(self.live * FINGERPRINT_BYTES);
             for position in self.live_positions() {
-                fingerprints.extend_from_slice(&self.ids[position].0.to_le_bytes());
+                fingerprints.extend_from_slice(&self.ids[position].to_bytes());
             }
             record.fingerprints = fingerprints.into();
             let sequences = self.live_positions().map(|position| self.sequence(position).get());

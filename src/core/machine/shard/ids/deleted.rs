@@ -1,4 +1,4 @@
-//! Transfers the deduplication state of messages that were deleted before a mirror could copy them.
+//! Transfers the deduplication state of messages that were deleted before a mirror or a backup could copy them.
 //!
 //! A mirror normally derives that state from the batches. A trimmed batch never arrives, and an erased message has lost
 //! its ID.
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::IdWindow;
-use super::block::{Fingerprint, fingerprints_of};
+use super::block::{Fingerprint, decode_runs, encode_runs, fingerprints_of};
 use crate::machine::LoadError;
 use crate::machine::shard::publish::producers::Producers;
 use crate::model::{Sequence, TimeUs};
@@ -40,6 +40,42 @@ pub fn dedup_page(
         }
     }
     Ok(page)
+}
+
+/// Returns the IDs of the selected sequences, or `None` if there are none. The result has no timestamps, so it can only
+/// accompany the batches of those sequences.
+pub fn select_ids(page: &pb::DedupPage, is_selected: impl Fn(u64) -> bool) -> Option<pb::DedupPage> {
+    let mut ids = DeletedIds::of(page).0;
+    ids.retain(|(sequence, _)| is_selected(sequence.get()));
+    let first = ids.first()?.0.get();
+    let block = pb::IdBlock {
+        fingerprints: ids.iter().flat_map(|(_, id)| id.to_bytes()).collect(),
+        runs: encode_runs(ids.iter().map(|(sequence, _)| sequence.get()..sequence.get() + 1)),
+        ..pb::IdBlock::default()
+    };
+    Some(pb::DedupPage {
+        ids: [(first, block)].into(),
+        ..pb::DedupPage::default()
+    })
+}
+
+/// Returns whether a page from an untrusted source holds only message IDs, in blocks that a shard could have stored.
+pub fn is_valid_id_page(page: &pb::DedupPage) -> bool {
+    let mut end = 0;
+    for (at, block) in &page.ids {
+        let runs = || decode_runs(&block.runs);
+        let count: u64 = runs().map(|run| run.end - run.start).sum();
+        let ids = fingerprints_of(block).filter(|(_, id)| *id != Fingerprint::PURGED);
+        let is_valid = *at >= end
+            && block.ids.is_empty()
+            && ids.count() as u64 == count
+            && runs().all(|run| run.start >= *at && u32::try_from(run.end - at).is_ok());
+        if !is_valid {
+            return false;
+        }
+        end = runs().last().map_or(*at, |run| run.end);
+    }
+    page.batches.is_empty()
 }
 
 /// The message IDs of a page, in sequence order.

@@ -107,6 +107,7 @@ impl Export<'_> {
             response.piece = match self.cursor.phase() {
                 ExportPhase::Consumers => self.consumers().await?,
                 ExportPhase::Deletions => self.deletions().await?,
+                ExportPhase::TrimmedIds => self.trimmed_ids().await?,
                 ExportPhase::State => Some(self.state().await?),
                 ExportPhase::Messages => Some(self.messages().await?),
                 ExportPhase::Unspecified | ExportPhase::Done => return Err(bad_request("the cursor is invalid")),
@@ -223,12 +224,25 @@ impl Export<'_> {
             deleted.retain(|records| records.base < self.position.end);
         }
         let Some(last) = deleted.last() else {
-            self.cursor.set_phase(ExportPhase::State);
+            self.cursor.set_phase(ExportPhase::TrimmedIds);
             return Ok(None);
         };
         self.cursor.deleted_from = last.base + 1;
         let content = Content::Deletions(pb::PieceDeletions { deleted });
         Ok(Some(self.piece(content, None)))
+    }
+
+    async fn trimmed_ids(&mut self) -> Result<Option<v1::BackupPiece>, ServiceError> {
+        let Some(page) = self.read(Some(Part::TrimmedIdsFrom(self.cursor.ids_from))).await?.ids else {
+            self.cursor.set_phase(ExportPhase::State);
+            return Ok(None);
+        };
+        self.cursor.ids_from = page.upto;
+        let state = pb::PieceState {
+            trimmed_ids: Some(page),
+            ..pb::PieceState::default()
+        };
+        Ok(Some(self.piece(Content::State(state), None)))
     }
 
     async fn state(&mut self) -> Result<v1::BackupPiece, ServiceError> {
@@ -257,6 +271,7 @@ impl Export<'_> {
         let pb::ShardExcerpt {
             mut batches,
             has_schedules,
+            ids,
             ..
         } = self.read_batches(from, self.piece_bytes).await?;
         batches.retain(|batch| batch.base < self.cursor.until);
@@ -279,6 +294,7 @@ impl Export<'_> {
         let messages = pb::PieceMessages {
             batches,
             floor: if starts_shard { self.cursor.floor } else { 0 },
+            deleted_ids: ids,
             has_ttls: self.stream.spec.allow_ttl,
             has_schedules: has_schedules || self.stream.spec.allow_schedules,
         };

@@ -11,6 +11,7 @@ use crate::base::reason;
 use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
 use crate::control::view::StreamView;
+use crate::machine::shard::{is_valid_id_page, select_ids};
 use crate::model::OF_SCHEDULE;
 use crate::model::batch::{BatchError, BatchView};
 use crate::model::limits::ENTRY_BYTES_MAX;
@@ -119,6 +120,14 @@ fn check_batch(batch: &pb::MirroredBatch) -> Result<usize, PieceError> {
     }
 }
 
+fn check_ids(page: &pb::DedupPage) -> Result<(), PieceError> {
+    if is_valid_id_page(page) && page.upto < NUMBER_MAX && page.ids.values().all(|block| block.time_us < NUMBER_MAX) {
+        Ok(())
+    } else {
+        Err(PieceError::Invalid("inconsistent message IDs"))
+    }
+}
+
 /// One step of a restore.
 pub(super) enum Step {
     Entry(Box<pb::Mirror>),
@@ -130,6 +139,8 @@ pub(super) struct Planner<'a> {
     stream: &'a StreamView,
     shard: u32,
     until_us: u64,
+    /// The shard's floor before the steps.
+    floor: u64,
     /// The shard's tail after the steps so far.
     tail: u64,
     /// The size of the batches in the last entry that has any.
@@ -140,11 +151,12 @@ pub(super) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    pub fn new(stream: &'a StreamView, shard: u32, tail: u64, until_us: Option<u64>) -> Self {
+    pub fn new(stream: &'a StreamView, shard: u32, floor: u64, tail: u64, until_us: Option<u64>) -> Self {
         Self {
             stream,
             shard,
             until_us: until_us.unwrap_or(u64::MAX),
+            floor,
             tail,
             entry_bytes: 0,
             steps: Vec::new(),
@@ -155,6 +167,12 @@ impl<'a> Planner<'a> {
     pub fn add(&mut self, data: &Bytes) -> Result<(), PieceError> {
         match decode_piece(self.stream, self.shard, data)? {
             Content::Messages(messages) => self.add_messages(messages),
+            Content::State(pb::PieceState {
+                trimmed_ids: Some(page),
+                ..
+            }) => self.add_trimmed_ids(page),
+            // All other state must follow the messages.
+            Content::Deletions(_) | Content::State(_) | Content::Consumers(_) if self.until_us == 0 => Ok(()),
             Content::Deletions(deletions) => self.add_deletions(&deletions.deleted),
             Content::State(state) => self.add_state(state),
             Content::Consumers(consumers) => {
@@ -175,7 +193,25 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Advances the shard past trimmed messages, and records their IDs. A shard accepts IDs only in sequence order.
+    fn add_trimmed_ids(&mut self, page: pb::DedupPage) -> Result<(), PieceError> {
+        check_ids(&page)?;
+        if page.upto <= self.tail {
+            return Ok(());
+        }
+        self.tail = page.upto;
+        self.push(pb::Mirror {
+            clock_us: page.ids.values().next_back().map_or(0, |block| block.time_us),
+            floor: page.upto,
+            is_empty: true,
+            dedup: Some(page),
+            ..pb::Mirror::default()
+        })
+    }
+
     fn add_messages(&mut self, messages: pb::PieceMessages) -> Result<(), PieceError> {
+        let ids = messages.deleted_ids.unwrap_or_default();
+        check_ids(&ids)?;
         let (mut floor, mut deleted_below) = (messages.floor, 0);
         if let Some(first) = messages.batches.first() {
             if self.tail == self.stream.spec.first_sequence.max(1) {
@@ -184,6 +220,9 @@ impl<'a> Planner<'a> {
             } else if self.until_us != u64::MAX && first.base <= self.tail {
                 // The floor may be from after the point in time, so it must not remove the messages of earlier pieces.
                 deleted_below = std::mem::take(&mut floor);
+            } else if self.until_us != u64::MAX && self.tail == self.floor {
+                // The run before the point in time had only message IDs, so the later run need not continue it.
+                floor = floor.max(first.base);
             }
         }
         let (mut batches, mut bytes) = (Vec::new(), 0);
@@ -199,7 +238,7 @@ impl<'a> Planner<'a> {
                 batch.deleted = (0..below).chain(others).collect();
             }
             if !batches.is_empty() && bytes + body_bytes > ENTRY_BYTES {
-                self.add_batches(std::mem::take(&mut batches), std::mem::take(&mut floor), bytes)?;
+                self.add_batches(std::mem::take(&mut batches), &ids, std::mem::take(&mut floor), bytes)?;
                 bytes = 0;
             }
             // The timers are indexed even if the stream disables them, so that they work once they are enabled.
@@ -208,11 +247,17 @@ impl<'a> Planner<'a> {
             bytes += body_bytes;
             batches.push(batch);
         }
-        self.add_batches(batches, floor, bytes)
+        self.add_batches(batches, &ids, floor, bytes)
     }
 
     /// Adds the entry for valid batches. The shard rejects the entry if it would leave a gap above `floor`.
-    fn add_batches(&mut self, batches: Vec<pb::MirroredBatch>, floor: u64, bytes: usize) -> Result<(), PieceError> {
+    fn add_batches(
+        &mut self,
+        batches: Vec<pb::MirroredBatch>,
+        ids: &pb::DedupPage,
+        floor: u64,
+        bytes: usize,
+    ) -> Result<(), PieceError> {
         let end_of = |batch: &pb::MirroredBatch| batch.base + stored_count(batch);
         if let Some(pair) = batches.windows(2).find(|pair| end_of(&pair[0]) != pair[1].base) {
             return Err(PieceError::Metadata(pair[1].base));
@@ -225,8 +270,10 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         self.tail = self.tail.max(end);
+        let dedup = select_ids(ids, |sequence| (batches[0].base..end).contains(&sequence));
         // Frequent runs produce many small pieces, which share an entry.
-        let bytes = bytes.max(batches.iter().map(Message::encoded_len).sum());
+        let bytes =
+            bytes.max(batches.iter().map(Message::encoded_len).sum()) + dedup.as_ref().map_or(0, Message::encoded_len);
         if let Some(Step::Entry(entry)) = self.steps.last_mut()
             && entry.batches.last().map(end_of) == Some(batches[0].base)
             && floor == 0
@@ -235,6 +282,9 @@ impl<'a> Planner<'a> {
             self.entry_bytes += bytes;
             entry.clock_us = clock_us;
             entry.batches.extend(batches);
+            if let Some(dedup) = dedup {
+                entry.dedup.get_or_insert_default().ids.extend(dedup.ids);
+            }
             return Ok(());
         }
         self.entry_bytes = bytes;
@@ -242,6 +292,7 @@ impl<'a> Planner<'a> {
             clock_us,
             floor: floor.min(end),
             batches,
+            dedup,
             ..pb::Mirror::default()
         })
     }

@@ -209,11 +209,18 @@ impl BackupHandler {
         })?;
         context.charge(Rate::Publish, bytes as u64);
         let access = self.broker.replicas().ready(&access, Consistency::Linearizable).await?;
-        let tail = access.positions().tail.get();
+        let at = access.positions();
+        let (floor, tail) = (at.floor.get(), at.tail.get());
         let (view, after) = (stream.clone(), request.after);
         let proposed = self.proposed_tails.of(access.place.shard);
         let planned = run_blocking(move || {
-            let mut planner = Planner::new(&view, request.shard, tail.max(after.unwrap_or(0)), request.until_us);
+            let mut planner = Planner::new(
+                &view,
+                request.shard,
+                floor,
+                tail.max(after.unwrap_or(0)),
+                request.until_us,
+            );
             request.pieces.iter().try_for_each(|piece| planner.add(&piece.data))?;
             Ok::<_, PieceError>((planner.steps, planner.reached_until))
         });

@@ -1,0 +1,75 @@
+//! A restored stream deduplicates the same message IDs as the original.
+
+use std::time::SystemTime;
+
+use mainstem::client::{Client, Message};
+
+use super::{Shell, start_node};
+
+const RUN: &str = "backup run nightly --to vault";
+
+/// Publishes one batch, and returns its sequences. All IDs except 0 share a subject.
+async fn publish(client: &Client, stream: &str, ids: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let message =
+        |id: u64| Message::new(format!("{stream}.{}", id.min(1)), "x".repeat(100)).with_message_id(format!("{id:020}"));
+    let messages: Vec<_> = ids.into_iter().map(message).collect();
+    let acks = client.publish(stream, messages, None).await.unwrap();
+    acks.iter().map(|ack| ack.sequence.unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ids_of_trimmed_and_erased_messages_are_restored() {
+    let node = start_node().await;
+    let (shell, client) = (Shell::new(&node), Client::connect(&node.client_addr()).await.unwrap());
+    let streams = [
+        ("erased", "--max-per-subject 1"),
+        ("trimmed", "--max-messages 150"),
+        ("overtaken", "--max-messages 5"),
+        ("empty", "--retention interest"),
+    ];
+    for (name, flags) in streams {
+        shell.ok(&format!("stream create {name} {flags} --duplicate-window 1h"));
+    }
+    for batch in 0..6 {
+        for (name, _) in streams {
+            publish(&client, name, batch * 50..(batch + 1) * 50).await;
+        }
+        if batch % 2 == 1 {
+            shell.ok(RUN);
+        }
+    }
+    let mut different = Vec::new();
+    for (name, _) in streams {
+        let copy = format!("{name}-copy");
+        shell.ok(&format!("backup restore {name} --from vault --as {copy}"));
+        assert_eq!(shell.messages(&copy), shell.messages(name));
+        if publish(&client, &copy, 0..=300).await != Vec::from_iter(1..=301) {
+            different.push(name);
+        }
+    }
+    assert!(different.is_empty(), "{different:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unchanged_ids_are_uploaded_once_and_apply_to_a_point_in_time() {
+    const BATCH: u64 = 17_000;
+    let node = start_node().await;
+    let (shell, client) = (Shell::new(&node), Client::connect(&node.client_addr()).await.unwrap());
+    shell.ok("stream create jobs --max-messages 1 --duplicate-window 1h");
+    // Each large batch fills a page of IDs.
+    for ids in [0..BATCH, BATCH..2 * BATCH, 2 * BATCH..2 * BATCH + 1] {
+        publish(&client, "jobs", ids).await;
+    }
+    shell.ok(RUN);
+    publish(&client, "jobs", [2 * BATCH + 1]).await;
+    let time = humantime::format_rfc3339_micros(SystemTime::now());
+    let run = shell.json(RUN);
+    assert!(
+        run["new_bytes"].as_u64().unwrap() * 100 < run["bytes"].as_u64().unwrap(),
+        "{run}"
+    );
+
+    shell.ok(&format!("backup restore jobs --from vault --as copy --at {time}"));
+    let ids = [0, BATCH - 1, BATCH, 2 * BATCH, 2 * BATCH + 1];
+    assert_eq!(publish(&client, "copy", ids).await, ids.map(|id| id + 1));
+}
