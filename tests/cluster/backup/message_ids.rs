@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use mainstem::client::{Client, Message};
+use mainstem::client::{Client, Message, Purge};
 
 use super::{Shell, start_node};
 
@@ -72,4 +72,21 @@ async fn unchanged_ids_are_uploaded_once_and_apply_to_a_point_in_time() {
     shell.ok(&format!("backup restore jobs --from vault --as copy --at {time}"));
     let ids = [0, BATCH - 1, BATCH, 2 * BATCH, 2 * BATCH + 1];
     assert_eq!(publish(&client, "copy", ids).await, ids.map(|id| id + 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn id_that_was_purged_and_reused_between_runs_is_restored() {
+    let node = start_node().await;
+    let (shell, client) = (Shell::new(&node), Client::connect(&node.client_addr()).await.unwrap());
+    shell.ok("stream create orders --duplicate-window 1h");
+    publish(&client, "orders", 0..3).await;
+    shell.ok(RUN);
+    client
+        .purge_stream("orders", Purge::matching("orders.1").unwrap())
+        .await
+        .unwrap();
+    publish(&client, "orders", [1]).await;
+    shell.ok(RUN);
+    shell.ok("backup restore orders --from vault --as copy");
+    assert_eq!(publish(&client, "copy", 0..3).await, [1, 4, 5]);
 }

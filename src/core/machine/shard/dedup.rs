@@ -296,6 +296,16 @@ impl Deduplication {
         known
     }
 
+    /// See [`IdWindow::insert_mirrored`].
+    pub fn insert_mirrored_id(&mut self, level: u32, id: &str, sequence: Sequence) {
+        self.ids.insert_mirrored(level, id, sequence);
+    }
+
+    pub fn write_superseded_ids(&mut self, sink: &mut dyn ShardSink) {
+        let shard = self.shard;
+        self.ids.write_superseded(|at, block| sink.put_ids(shard, at, block));
+    }
+
     /// Adds the ID of a mirrored message that was erased at the origin.
     pub fn insert_deleted_id(&mut self, ids: &DeletedIds, sequence: Sequence) {
         self.ids.insert_deleted(ids, sequence);

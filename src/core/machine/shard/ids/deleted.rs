@@ -89,10 +89,10 @@ impl DeletedIds {
 }
 
 impl IdWindow {
-    /// Adds the ID of the message at `sequence`, if `ids` has one and it is not a duplicate.
+    /// Like [`insert_mirrored`](Self::insert_mirrored), if `ids` has an ID for the message at `sequence`.
     pub fn insert_deleted(&mut self, ids: &DeletedIds, sequence: Sequence) {
         if let Ok(at) = ids.0.binary_search_by_key(&sequence, |(sequence, _)| *sequence) {
-            let _ = self.insert_fingerprint(ids.0[at].1, sequence);
+            self.supersede(ids.0[at].1, sequence);
         }
     }
 

@@ -14,7 +14,7 @@ mod index;
 pub(crate) mod mirrored;
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 
 use foldhash::quality::RandomState;
@@ -47,6 +47,8 @@ pub(crate) struct IdWindow {
     /// The number of IDs in `blocks`.
     stored: usize,
     fresh: Fresh,
+    /// The positions of the blocks in which the current log entry has superseded an ID.
+    superseded: BTreeSet<usize>,
     /// Describes the expired blocks of message IDs that are still on disk: the sequence below which they all start, and
     /// the timestamp of the oldest block.
     undropped: Option<(Sequence, TimeUs)>,
@@ -129,6 +131,36 @@ impl IdWindow {
         };
         self.fresh.ids.push((fingerprint, sequence));
         Ok(())
+    }
+
+    /// Adds the ID of a mirrored message. A duplicate means that the origin had forgotten the ID, for example after a
+    /// purge. From feature level 4, the ID then moves to the new message, and the caller must call
+    /// [`write_superseded`](Self::write_superseded) before any block expires.
+    pub fn insert_mirrored(&mut self, level: u32, id: &str, sequence: Sequence) {
+        if level >= 4 {
+            self.supersede(Fingerprint::of(id), sequence);
+        } else {
+            let _ = self.insert(level, id, sequence);
+        }
+    }
+
+    fn supersede(&mut self, id: Fingerprint, sequence: Sequence) {
+        if let Err(original) = self.insert_fingerprint(id, sequence)
+            && let Some(position) = self.blocks.partition_point(|block| block.at <= original).checked_sub(1)
+            && self.blocks[position].purge(std::slice::from_ref(&(original.get()..original.get() + 1))) > 0
+        {
+            self.stored -= 1;
+            self.superseded.insert(position);
+            let _ = self.insert_fingerprint(id, sequence);
+        }
+    }
+
+    /// Passes each block that has lost an ID to a newer message to `rewrite`.
+    pub fn write_superseded(&mut self, mut rewrite: impl FnMut(Sequence, &[u8])) {
+        for position in std::mem::take(&mut self.superseded) {
+            let block = &mut self.blocks[position];
+            rewrite(block.at, &block.encode());
+        }
     }
 
     /// Returns the number of IDs that the current log entry has added so far.

@@ -84,8 +84,9 @@ impl MirrorApplier<'_> {
             let stored = self.store_mirrored(view, sink, mirror, &known, subjects);
             subjects.clear();
             stored
-        })?;
-        if let Some(rejection) = stored {
+        });
+        self.dedup.write_superseded_ids(sink);
+        if let Some(rejection) = stored? {
             return Err(ViewError(format!(
                 "shard {}: a mirrored entry {rejection}",
                 self.store.shard()
@@ -191,9 +192,7 @@ impl MirrorApplier<'_> {
                 && !known.is_forgotten(next)
                 && let Ok(id) = std::str::from_utf8(id)
             {
-                // Ignore duplicates. A duplicate here means that the origin had forgotten the message ID, perhaps
-                // because its deduplication window was shorter at the time.
-                let _ = self.dedup.insert_id(self.store.level(), id, next);
+                self.dedup.insert_mirrored_id(self.store.level(), id, next);
             } else if remembers_ids && !known.is_forgotten(next) {
                 self.dedup.insert_deleted_id(&self.deleted_ids, next);
             }
