@@ -391,9 +391,18 @@ async fn restore_disables_timers_until_they_are_enabled_again() {
     .await;
     assert_eq!(messages(&client, "copy").await.len(), 1);
 
-    let spec = request(&stream, "copy", "").spec.unwrap();
-    client.update_stream(spec, begun.disabled_settings, None).await.unwrap();
-    until("the copy expires", async || messages(&client, "copy").await.is_empty()).await;
+    // A backup also keeps timers that are disabled.
+    let (copy, mut backup) = (client.get_stream("copy").await.unwrap(), Backup::default());
+    backup.run(&client, &copy).await;
+    backup.restore(&client, &copy, "second").await;
+    for name in ["copy", "second"] {
+        let spec = request(&stream, name, "").spec.unwrap();
+        client
+            .update_stream(spec, begun.disabled_settings.clone(), None)
+            .await
+            .unwrap();
+        until("the copy expires", async || messages(&client, name).await.is_empty()).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -33,6 +33,7 @@ pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<p
         tail: record.tail,
         messages: record.messages,
         bytes: record.bytes,
+        has_ttls: record.next_due_us.is_some(),
         has_schedules: record.next_delivery_us.is_some(),
         ..pb::ShardExcerpt::default()
     };

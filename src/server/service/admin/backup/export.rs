@@ -271,6 +271,7 @@ impl Export<'_> {
         let pb::ShardExcerpt {
             mut batches,
             has_schedules,
+            has_ttls,
             ids,
             ..
         } = self.read_batches(from, self.piece_bytes).await?;
@@ -295,7 +296,7 @@ impl Export<'_> {
             batches,
             floor: if starts_shard { self.cursor.floor } else { 0 },
             deleted_ids: ids,
-            has_ttls: self.stream.spec.allow_ttl,
+            has_ttls: has_ttls || self.stream.spec.allow_ttl,
             has_schedules: has_schedules || self.stream.spec.allow_schedules,
         };
         if range.end >= self.cursor.until {
