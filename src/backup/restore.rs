@@ -15,7 +15,7 @@ use super::store::Store;
 use super::upload::ShardUpload;
 use super::{CONCURRENCY, retrying};
 
-/// The cluster version from which the server accepts state pieces before the messages.
+/// The cluster version from which the server accepts state pieces before the messages, and in a dry run.
 const EARLY_STATE_VERSION: u32 = 4;
 
 /// Settings of a restore.
@@ -126,6 +126,9 @@ impl<'a> Restorer<'a> {
         let spec = self.options.target_spec(plan);
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
         let early_state = self.client.server_info().await?.cluster_version >= EARLY_STATE_VERSION;
+        if early_state {
+            self.check_permissions(plan).await?;
+        }
         let request = BeginRestoreRequest {
             spec: Some(spec),
             restore_key: plan.restore_key.clone(),
@@ -160,6 +163,20 @@ impl<'a> Restorer<'a> {
             disabled_settings: begun.disabled_settings,
             warnings,
         })
+    }
+
+    /// Fails unless the caller may restore the stream's consumers, whose deliver subjects need their own grants.
+    async fn check_permissions(&self, plan: &StreamPlan) -> Result<(), Error> {
+        let stream = &Stream {
+            stream_id: "dry-run".to_owned(),
+            spec: Some(self.options.target_spec(plan)),
+            ..Stream::default()
+        };
+        let checks = (0..).zip(&plan.shards).map(|(index, shard)| async move {
+            let _permit = self.transfers.acquire().await;
+            self.upload(stream, index).transfer(shard.state.iter()).await
+        });
+        future::try_join_all(checks).await.map(drop)
     }
 
     /// Enables the `disabled` settings of a restored stream and clears the list, if the settings are harmless now.

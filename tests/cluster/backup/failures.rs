@@ -214,3 +214,24 @@ async fn run_continues_after_a_lost_snapshot_and_after_it_was_killed() {
     assert!(shell.ok("sub copy --raw") == shell.ok("sub orders --raw"));
     assert!(shell.ok("stream info copy").contains("changed"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_without_the_grant_for_a_deliver_subject_changes_nothing() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders");
+    let push = mainstem::wire::v1::ConsumerSpec {
+        name: "push".into(),
+        metadata: [("nats.config".into(), r#"{"deliver_subject":["cmd.run",0]}"#.into())].into(),
+        ..Default::default()
+    };
+    let client = mainstem::client::Client::connect(&node.client_addr()).await.unwrap();
+    client.create_consumer("orders", push).await.unwrap();
+    shell.ok(RUN);
+    shell.ok("user create root --role admin --key-out root.key");
+    shell.ok("user create owner --manage copy --publish copy --key-out owner.key");
+    shell.ok("access close --yes --key-file root.key");
+    shell.fails(7, &format!("{RESTORE} --key-file owner.key"), "cmd.run");
+    shell.exits(3, "stream info copy --key-file root.key");
+    shell.ok(&format!("{RESTORE} --key-file root.key"));
+}

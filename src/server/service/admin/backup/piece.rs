@@ -75,7 +75,7 @@ pub(super) fn encode_piece(stream: &StreamView, shard: u32, content: Content) ->
     data.into()
 }
 
-fn decode_piece(stream: &StreamView, shard: u32, data: &Bytes) -> Result<Content, PieceError> {
+fn decode(data: &Bytes) -> Result<pb::ShardPiece, PieceError> {
     let (checksum, body) = data.split_first_chunk::<CHECKSUM_BYTES>().ok_or(PieceError::Checksum)?;
     if u32::from_le_bytes(*checksum) != crc32fast::hash(body) {
         return Err(PieceError::Checksum);
@@ -84,6 +84,19 @@ fn decode_piece(stream: &StreamView, shard: u32, data: &Bytes) -> Result<Content
     if piece.version != VERSION {
         return Err(PieceError::Version(piece.version));
     }
+    Ok(piece)
+}
+
+/// Returns the consumers in a piece of any shard.
+pub(super) fn consumers_in(data: &Bytes) -> Result<Vec<pb::ConsumerChanges>, PieceError> {
+    let Some(Content::Consumers(consumers)) = decode(data)?.content else {
+        return Ok(Vec::new());
+    };
+    Ok(consumers.changes)
+}
+
+fn decode_piece(stream: &StreamView, shard: u32, data: &Bytes) -> Result<Content, PieceError> {
+    let piece = decode(data)?;
     if piece.shard != shard || piece.shards != stream.spec.shards {
         let (shard, shards) = (piece.shard, piece.shards);
         return Err(PieceError::OtherShard { shard, shards });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use super::piece::{PieceError, Planner, Step};
+use super::piece::{PieceError, Planner, Step, consumers_in};
 use super::proposed_tails::ProposedTail;
 use super::{BackupHandler, bad_request};
 use crate::access::Rate;
@@ -24,6 +24,8 @@ use crate::raft::Positions;
 use crate::wire::{internal as pb, spec, v1};
 use crate::{Permission, RequestContext, ServiceError, Subjects, fencing_epoch};
 
+/// The `stream_id` of a request that only checks permissions.
+const DRY_RUN: &str = "dry-run";
 const RESTORE_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum size and number of the log entries that are proposed together. A larger entry is proposed alone.
 const WINDOW_BYTES: usize = 4 << 20;
@@ -77,6 +79,29 @@ fn incomplete(stream: &StreamView, why: &str) -> ServiceError {
 
 fn not_restoring(stream: &StreamView) -> ServiceError {
     bad_request(format!("stream {:?} is not being restored", stream.spec.name))
+}
+
+fn require_consumers(
+    context: &RequestContext,
+    namespace: &str,
+    changes: &pb::ConsumerChanges,
+) -> Result<(), ServiceError> {
+    let mut specs = changes
+        .checkpoints
+        .iter()
+        .filter_map(|part| part.consumer.as_ref()?.spec.as_ref());
+    specs.try_for_each(|spec| context.require_deliver_subject(namespace, spec, None))
+}
+
+async fn dry_run(context: &RequestContext, request: v1::RestoreShardRequest) -> Result<(), ServiceError> {
+    for piece in request.pieces {
+        context.charge(Rate::Publish, piece.data.len() as u64);
+        let consumers = run_blocking(move || consumers_in(&piece.data)).await;
+        for changes in consumers.map_err(|_| ServiceError::stopping())?? {
+            require_consumers(context, namespace_or_default(&request.namespace), &changes)?;
+        }
+    }
+    Ok(())
 }
 
 impl From<RestoreError> for ServiceError {
@@ -193,6 +218,10 @@ impl BackupHandler {
     ) -> Result<v1::RestoreShardResponse, ServiceError> {
         self.admit_restore(context, &request.namespace, &request.name)?;
         context.throttle(Rate::Publish).await;
+        if request.stream_id == DRY_RUN {
+            dry_run(context, request).await?;
+            return Ok(v1::RestoreShardResponse::default());
+        }
         let stream = self
             .stream_with_id(&request.namespace, &request.name, &request.stream_id)
             .await?;
@@ -227,13 +256,7 @@ impl BackupHandler {
         let (steps, reached_until) = planned.await.map_err(|_| ServiceError::stopping())??;
         for step in &steps {
             let Step::Consumers(changes) = step else { continue };
-            for spec in changes
-                .checkpoints
-                .iter()
-                .filter_map(|part| part.consumer.as_ref()?.spec.as_ref())
-            {
-                context.require_deliver_subject(&stream.spec.namespace, spec, None)?;
-            }
+            require_consumers(context, &stream.spec.namespace, changes)?;
         }
         if let Some(after) = after.filter(|after| *after > tail) {
             self.wait_for_predecessor(&access, &proposed, after).await;
