@@ -526,3 +526,62 @@ async fn export_and_restore_need_their_rights_on_all_subjects() {
         .restore(&user("restore", restore, ">").await, &stream, "copy")
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shard_that_missed_consumer_changes_keeps_their_messages() {
+    let (_cluster, client) = start(1).await;
+    let stream = create(&client, |spec| {
+        spec.shards = 2;
+        spec.set_retention(v1::RetentionPolicy::Interest);
+    })
+    .await;
+    let add = async |name: &str| {
+        let spec = v1::ConsumerSpec {
+            name: name.into(),
+            ..Default::default()
+        };
+        client.create_consumer("orders", spec).await.unwrap();
+    };
+    let fill = async |stream: &str| {
+        for key in 0..8 {
+            let messages = vec![Message::new(format!("{stream}.{key}"), "x")];
+            client.publish(stream, messages, None).await.unwrap();
+        }
+    };
+    let copy = client.begin_restore(request(&stream, "copy", "run")).await.unwrap();
+    let copy = copy.stream.unwrap();
+    let copy_shard = async |shard: u32| {
+        let (mut backup, mut export) = (Backup::default(), client.export_shard(&stream, shard, Bytes::new()));
+        backup.advance(&mut export, usize::MAX).await;
+        let pieces = [backup.messages.clone(), backup.state.clone()].concat();
+        client.restore_shard(&copy, shard, pieces, None).await.unwrap();
+        backup.expected()[0]
+    };
+    let drain = async |stream: &str, name: &str, count: usize| {
+        let mut consumer = client.consumer(stream, name).open().await.unwrap();
+        for _ in 0..count {
+            let next = tokio::time::timeout(Duration::from_secs(30), consumer.next()).await;
+            next.unwrap().unwrap().unwrap().ack_confirmed().await.unwrap();
+        }
+    };
+    add("reset").await;
+    add("slow").await;
+    fill("orders").await;
+    drain("orders", "reset", 8).await;
+    let second = copy_shard(1).await;
+    assert!(second.tail > 1);
+    client
+        .reset_consumer("orders", "reset", Some(Start::Beginning))
+        .await
+        .unwrap();
+    add("late").await;
+    let first = copy_shard(0).await;
+    client.finish_restore(&copy, vec![first, second]).await.unwrap();
+
+    client.delete_consumer("copy", "slow").await.unwrap();
+    fill("copy").await;
+    for name in ["reset", "late"] {
+        assert_eq!(messages(&client, "copy").await.len(), 16, "before {name}");
+        drain("copy", name, 16).await;
+    }
+}

@@ -1,6 +1,7 @@
 //! Backup and restore: exports shards as opaque pieces, stores such pieces in a new stream, and records successful
 //! runs. See `docs/internals/backup.md`.
 
+mod consumers;
 mod export;
 pub(crate) mod import;
 mod piece;

@@ -329,7 +329,7 @@ impl BackupHandler {
         Ok(tail.map(|tail| tail.get()))
     }
 
-    async fn restore_consumers(
+    pub(super) async fn restore_consumers(
         &self,
         stream: &StreamView,
         access: &ShardAccess,
@@ -367,6 +367,7 @@ impl BackupHandler {
             .await?;
         if stream.is_restoring() {
             self.check_complete(&stream, &request.shards).await?;
+            self.align_consumers(&stream).await?;
             let origin = context.origin(String::new());
             self.control.streams().end_restoring(&stream, origin).await?;
         }
