@@ -129,27 +129,36 @@ impl<'a> Restorer<'a> {
         if early_state {
             self.check_permissions(plan).await?;
         }
-        let request = BeginRestoreRequest {
-            spec: Some(spec),
-            restore_key: plan.restore_key.clone(),
-            // A restore can take any time, and the settings cannot change until it finishes.
-            keep_settings: self.options.keep_settings || has_harmless_settings(plan, u64::MAX),
+        let begin = |keep_settings| {
+            self.client.begin_restore(BeginRestoreRequest {
+                spec: Some(spec.clone()),
+                restore_key: plan.restore_key.clone(),
+                keep_settings,
+            })
         };
-        let mut begun = self.client.begin_restore(request).await?;
-        let mut stream = begun.stream.unwrap_or_default();
+        // A restore can take any time.
+        let begun = begin(self.options.keep_settings || has_harmless_settings(plan, u64::MAX)).await?;
+        let (mut stream, mut disabled_settings) = (begun.stream.unwrap_or_default(), begun.disabled_settings);
         let mut warnings = plan.warnings.clone();
         if !begun.finished {
-            let filled = self.fill(&stream, plan, &begun.tails, early_state, &mut warnings).await;
-            stream = filled.map_err(|error| Error::PartlyRestored {
+            let complete = async {
+                let (client, store) = (self.client, self.store);
+                let expected = self
+                    .fill(&stream, plan, &begun.tails, early_state, &mut warnings)
+                    .await?;
+                // The settings are enabled first, because a repeated command does not change a finished stream.
+                if !disabled_settings.is_empty() && has_harmless_settings(plan, client.server_info().await?.time_us) {
+                    disabled_settings = retrying(store, async || begin(true).await).await?.disabled_settings;
+                }
+                let finished = retrying(store, async || client.finish_restore(&stream, expected.clone()).await).await;
+                finished.map_err(Error::from)
+            };
+            let completed = complete.await;
+            stream = completed.map_err(|error| Error::PartlyRestored {
                 namespace: namespace.clone(),
                 name: name.clone(),
                 source: error.into(),
             })?;
-            if let Err(error) = self.enable_harmless_settings(plan, &mut begun.disabled_settings).await {
-                warnings.push(RestoreWarning::new(format!(
-                    "cannot enable the stream's settings: {error}"
-                )));
-            }
         }
         Ok(RestoredStream {
             namespace,
@@ -160,7 +169,7 @@ impl<'a> Restorer<'a> {
             stream_id: stream.stream_id,
             resumed: begun.resumed,
             already_restored: begun.finished,
-            disabled_settings: begun.disabled_settings,
+            disabled_settings,
             warnings,
         })
     }
@@ -179,17 +188,7 @@ impl<'a> Restorer<'a> {
         future::try_join_all(checks).await.map(drop)
     }
 
-    /// Enables the `disabled` settings of a restored stream and clears the list, if the settings are harmless now.
-    async fn enable_harmless_settings(&self, plan: &StreamPlan, disabled: &mut Vec<String>) -> Result<(), Error> {
-        if !disabled.is_empty() && has_harmless_settings(plan, self.client.server_info().await?.time_us) {
-            let spec = self.options.target_spec(plan);
-            self.client.update_stream(spec, disabled.clone(), None).await?;
-            disabled.clear();
-        }
-        Ok(())
-    }
-
-    /// Restores all shards, and makes the stream available.
+    /// Restores all shards, and returns their expected states.
     async fn fill(
         &self,
         stream: &Stream,
@@ -197,15 +196,12 @@ impl<'a> Restorer<'a> {
         tails: &[u64],
         early_state: bool,
         warnings: &mut Vec<RestoreWarning>,
-    ) -> Result<Stream, Error> {
+    ) -> Result<Vec<RestoredShard>, Error> {
         let shards = (0..).zip(&plan.shards).zip(tails);
         let shards = shards.map(|((index, shard), tail)| self.shard(stream, index, shard, *tail, early_state));
         let (expected, missing): (Vec<_>, Vec<_>) = future::try_join_all(shards).await?.into_iter().unzip();
         warnings.extend(missing.into_iter().flatten().map(RestoreWarning::new));
-        Ok(retrying(self.store, async || {
-            self.client.finish_restore(stream, expected.clone()).await
-        })
-        .await?)
+        Ok(expected)
     }
 
     fn upload<'s>(&'s self, stream: &'s Stream, index: u32) -> ShardUpload<'s> {

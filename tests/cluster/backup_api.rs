@@ -585,3 +585,34 @@ async fn shard_that_missed_consumer_changes_keeps_their_messages() {
         drain("copy", name, 16).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_can_be_kept_or_disabled_until_the_restore_finishes() {
+    let (_cluster, client) = start(1).await;
+    let stream = create(&client, |spec| {
+        spec.limits.get_or_insert_default().max_age_us = Some(3_600_000_000)
+    })
+    .await;
+    publish(&client, "orders", 10).await;
+    let mut backup = Backup::default();
+    backup.run(&client, &stream).await;
+    let keeps_max_age = async |keep_settings: bool| {
+        let request = v1::BeginRestoreRequest {
+            keep_settings,
+            ..request(&stream, "copy", "run")
+        };
+        client
+            .begin_restore(request)
+            .await
+            .unwrap()
+            .disabled_settings
+            .is_empty()
+    };
+    for keep in [false, true, false, true] {
+        assert_eq!(keeps_max_age(keep).await, keep);
+    }
+    backup
+        .complete(&client, &client.get_stream("copy").await.unwrap())
+        .await;
+    assert!(keeps_max_age(false).await);
+}

@@ -115,7 +115,8 @@ impl RestoreArgs {
             match result {
                 Ok(restored) => {
                     let warnings = warnings(plan, &restored);
-                    describe(plan, &restored, &warnings);
+                    describe(&restored, &warnings);
+                    warn_of_disabled_settings(plan, &restored);
                     report.streams.push(StreamReport { restored, warnings });
                 }
                 Err(error) => {
@@ -207,7 +208,7 @@ impl RestoreArgs {
 }
 
 /// Prints the result for one stream to standard error.
-fn describe(plan: &StreamPlan, restored: &RestoredStream, warnings: &[String]) {
+fn describe(restored: &RestoredStream, warnings: &[String]) {
     let name = qualified(&restored.namespace, &restored.stream);
     if restored.already_restored {
         return output::status(format_args!("{name} was already restored from {}", restored.source));
@@ -224,7 +225,10 @@ fn describe(plan: &StreamPlan, restored: &RestoredStream, warnings: &[String]) {
     for warning in warnings {
         output::warning(format_args!("{name}: {warning}"));
     }
-    let spec = &plan.spec;
+}
+
+fn warn_of_disabled_settings(plan: &StreamPlan, restored: &RestoredStream) {
+    let (name, spec) = (qualified(&restored.namespace, &restored.stream), &plan.spec);
     let duration = |us: Option<u64>| show_duration_us(us.unwrap_or(0)).replace(' ', "");
     let flags = restored.disabled_settings.iter().map(|path| match path.as_str() {
         "limits.max_age_us" => format!("--max-age {}", duration(spec.limits.and_then(|l| l.max_age_us))),

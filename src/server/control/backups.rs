@@ -77,6 +77,26 @@ impl StreamAdmin {
         changed.map(drop)
     }
 
+    /// Replaces the settings of a stream that is being restored. `spec` must be normalised.
+    pub async fn update_restoring(
+        &self,
+        stream: &StreamView,
+        spec: v1::StreamSpec,
+        origin: Origin,
+    ) -> Result<Arc<StreamView>, AdminError> {
+        let (namespace, name) = stream.key();
+        let update = pb::UpdateStream {
+            namespace: namespace.clone(),
+            name: name.clone(),
+            spec: Some(spec),
+            base_revision: stream.revision.get(),
+            stream_id: stream.id.to_string(),
+            ..pb::UpdateStream::default()
+        };
+        let outcome = self.catalog.propose_as(origin, Op::UpdateStream(update)).await?;
+        self.wait_for_outcome(&namespace, &name, outcome, |_| true).await
+    }
+
     /// Records the latest successful run of a backup.
     pub async fn record_backup(&self, backup: v1::BackupRecord, origin: Origin) -> Result<(), AdminError> {
         self.change_backups(Op::RecordBackup(backup), origin).await

@@ -180,7 +180,9 @@ impl BackupHandler {
         let namespace = namespace_or_default(&wanted.namespace).to_owned();
         let existing = self.broker.view().stream(&namespace, &wanted.name);
         let stream = match &existing {
-            Some(stream) if stream.id.get() as u64 == key_digest(&request.restore_key) => stream.clone(),
+            Some(stream) if stream.id.get() as u64 == key_digest(&request.restore_key) => {
+                self.resume(context, stream, &wanted, &disabled_settings).await?
+            }
             Some(stream) => {
                 let state = if stream.is_restoring() {
                     "is being restored from other data"
@@ -199,7 +201,6 @@ impl BackupHandler {
         };
         let stream = self.settled(&stream).await?;
         let positions = self.positions(&stream).await?;
-        // A resumed restore has the settings of its first attempt.
         let enabled = disable_settings(&mut stream.spec.clone());
         disabled_settings.retain(|path| !enabled.contains(path));
         Ok(v1::BeginRestoreResponse {
@@ -209,6 +210,28 @@ impl BackupHandler {
             resumed: existing.is_some(),
             finished: !stream.is_restoring(),
         })
+    }
+
+    /// Enables or disables the settings in `paths` as in `wanted`, unless the restore has finished.
+    async fn resume(
+        &self,
+        context: &RequestContext,
+        stream: &Arc<StreamView>,
+        wanted: &v1::StreamSpec,
+        paths: &[String],
+    ) -> Result<Arc<StreamView>, ServiceError> {
+        if paths.is_empty() || !stream.is_restoring() {
+            return Ok(stream.clone());
+        }
+        let changed = spec::apply_mask(&stream.spec, wanted, paths);
+        let changed = changed.map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        if changed == stream.spec {
+            return Ok(stream.clone());
+        }
+        self.streams.require_create(context, &changed)?;
+        let origin = context.origin(String::new());
+        let updated = self.control.streams().update_restoring(stream, changed, origin).await;
+        updated.map_err(|error| redact(context, &stream.spec.namespace, error))
     }
 
     pub async fn restore_shard(
