@@ -12,6 +12,8 @@ use super::store::Store;
 
 /// Followed by the backup's name. A run is allowed to delete only below `leases/`.
 pub(super) const KEY_PREFIX: &str = "leases/checkpoint-";
+/// Follows `STREAM_ID/SHARD` in the entry of a full copy that will replace the shard's segments.
+pub(super) const RECOPY_SUFFIX: &str = "/recopy";
 /// The checkpoint is written after this many new bytes, so that small runs write none.
 const INTERVAL_BYTES_MIN: u64 = 1 << 20;
 /// The interval is also at least this multiple of the checkpoint's size, which grows with the backup.

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use mainstem_client::proto::{ExportStart, ExportedShard, Stream, StreamSpec};
 use mainstem_client::{Client, ShardExport};
 
-use super::checkpoint::Checkpoint;
+use super::checkpoint::{Checkpoint, RECOPY_SUFFIX};
 use super::manifest::ShardBackup;
 use super::object::{Inventory, ObjectBuffer, REUSED_STATE_BYTES_MIN};
 use super::progress::Progress;
@@ -125,24 +125,28 @@ impl Exporter<'_> {
                 merged => return merged.map(|()| (shard, overtaken)),
             }
         }
-        self.checkpoint.shard(&directory, |shard| shard.continuation.clear());
-        let (mut full, overtaken) = self.copy(stream, index, &directory, None).await?;
-        // The first copy has established whether the shard continues the previous run.
+        // The full copy has its own entry in the checkpoint. After an interruption, the next run thus repeats the first
+        // copy, which establishes whether the shard continues the previous run.
+        let entry = format!("{directory}{RECOPY_SUFFIX}");
+        let (mut full, overtaken) = self.copy(stream, index, &entry, None).await?;
         full.lineage = shard.lineage;
+        full.new_bytes += shard.new_bytes;
+        self.checkpoint.shard(&entry, |shard| *shard = ShardBackup::default());
+        self.checkpoint.shard(&directory, |shard| shard.clone_from(&full));
         Ok((full, overtaken))
     }
 
-    /// Repeats the export until it yields a consistent copy.
+    /// Repeats the export until it yields a consistent copy. `entry` is its key in the checkpoint.
     async fn copy(
         &self,
         stream: &Stream,
         index: u32,
-        directory: &str,
+        entry: &str,
         base: Option<&ShardBackup>,
     ) -> Result<(ShardBackup, u64), Error> {
         let mut failure = Error::Inconsistent;
         for _ in 0..EXPORTS_MAX {
-            let continuation = self.checkpoint.shard(directory, |shard| {
+            let continuation = self.checkpoint.shard(entry, |shard| {
                 if shard.continuation.is_empty()
                     && let Some(base) = base
                 {
@@ -154,14 +158,14 @@ impl Exporter<'_> {
                 BASE64.decode(&shard.continuation).unwrap_or_default()
             });
             let export = self.client.export_shard(stream, index, continuation.into());
-            failure = match self.store_export(export, directory).await {
+            failure = match self.store_export(export, entry).await {
                 // A server without snapshots may have skipped both the old and the new value of a key.
                 Ok((shard, _)) if shard.messages.is_none() && stream.spec.as_ref().is_none_or(replaces_messages) => {
                     Error::Inconsistent
                 }
                 // Such a server does not accept its own cursors as continuations.
                 Err(Error::Client(e)) if e.reason == "BAD_BACKUP" => {
-                    self.checkpoint.shard(directory, |shard| shard.continuation.clear());
+                    self.checkpoint.shard(entry, |shard| shard.continuation.clear());
                     e.into()
                 }
                 // It rejects the cursor of a newer node with `BAD_REQUEST`.
@@ -178,7 +182,7 @@ impl Exporter<'_> {
         Err(failure)
     }
 
-    async fn store_export(&self, mut export: ShardExport, directory: &str) -> Result<(ShardBackup, u64), Error> {
+    async fn store_export(&self, mut export: ShardExport, entry: &str) -> Result<(ShardBackup, u64), Error> {
         if self.progress.is_rate_limited() {
             export = export.piece_bytes(THROTTLED_PIECE_BYTES);
         }
@@ -195,7 +199,7 @@ impl Exporter<'_> {
         };
         collector.outcome = collector.receive().await?.map(Ok);
         let start = collector.start.ok_or(Error::ExportEnded)?;
-        self.checkpoint.shard(directory, |shard| {
+        self.checkpoint.shard(entry, |shard| {
             shard.state.clear();
             if !start.incremental {
                 *shard = ShardBackup {
@@ -208,10 +212,10 @@ impl Exporter<'_> {
         let mut pending = collector.next().await;
         while let Some(object) = pending {
             let next = async { Ok::<_, Error>(collector.next().await) };
-            (pending, ()) = tokio::try_join!(next, self.write(directory, object))?;
+            (pending, ()) = tokio::try_join!(next, self.write(entry, object))?;
         }
         let done = collector.outcome.ok_or(Error::ExportEnded)??;
-        Ok(self.checkpoint.shard(directory, |shard| {
+        Ok(self.checkpoint.shard(entry, |shard| {
             shard
                 .segments
                 .retain(|segment| segment.end > done.floor || segment.first == done.floor);
@@ -227,23 +231,23 @@ impl Exporter<'_> {
         }))
     }
 
-    async fn write(&self, directory: &str, pending: PendingObject) -> Result<(), Error> {
+    async fn write(&self, entry: &str, pending: PendingObject) -> Result<(), Error> {
+        let directory = entry.trim_end_matches(RECOPY_SUFFIX);
         match pending {
             PendingObject::State(buffer) => {
                 let (object, stored) = buffer.compress(&format!("{directory}/state")).await?;
                 if self.inventory.check(&object).is_err() {
                     self.store.put(&object.key, stored).await?;
-                    self.checkpoint
-                        .shard(directory, |shard| shard.new_bytes += object.bytes);
+                    self.checkpoint.shard(entry, |shard| shard.new_bytes += object.bytes);
                 }
-                self.checkpoint.shard(directory, |shard| shard.state.push(object));
+                self.checkpoint.shard(entry, |shard| shard.state.push(object));
                 Ok(())
             }
             PendingObject::Segment(segment, continuation) => {
                 let starts_shard = segment.starts_shard;
                 let segment = segment.write(self.store, directory).await?;
                 let raw_bytes = segment.object.raw_bytes as u64;
-                self.checkpoint.shard(directory, |shard| {
+                self.checkpoint.shard(entry, |shard| {
                     if starts_shard {
                         shard.segments.clear();
                     }

@@ -72,3 +72,33 @@ async fn scheduled_runs_continue_after_a_failure_and_prune_only_their_own_backup
     shell.ok("backup restore later --from vault --name often --as copy");
     assert_eq!(shell.ok("sub copy --raw"), "x\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_recopy_keeps_the_lineage() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create values --max-per-subject 1");
+    shell.ok("pub values.constant x");
+    shell.publish("values --subject values.{n}", 400);
+    shell.ok(RUN);
+    shell.publish("values --subject values.{n}", 400);
+    shell.ok("pub values.later x");
+    let time = humantime::format_rfc3339_micros(SystemTime::now());
+
+    // A full copy ends with the same state object in any location. A directory with that name makes the write fail.
+    shell.ok(&format!("{RUN}/probe"));
+    let probed = shell.files("probe/data");
+    let mut paths = probed.iter().map(|file| file.to_str().unwrap());
+    let obstacle = paths
+        .find(|path| path.contains("/state-"))
+        .unwrap()
+        .replace("/probe/", "/");
+    std::fs::create_dir(&obstacle).unwrap();
+    shell.fails(1, RUN, "cannot write");
+    std::fs::remove_dir(&obstacle).unwrap();
+    let run = shell.json(RUN);
+    assert!(run["new_bytes"].as_u64().unwrap() < 10_000, "{run}");
+
+    shell.ok(&format!("backup restore values --from vault --as copy --at {time}"));
+    assert!(shell.messages("copy").iter().any(|line| line.contains("values.later")));
+}
