@@ -616,3 +616,36 @@ async fn settings_can_be_kept_or_disabled_until_the_restore_finishes() {
         .await;
     assert!(keeps_max_age(false).await);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_is_denied_for_a_deliver_subject_before_it_begins() {
+    let (mut cluster, client) = start(1).await;
+    cluster.secure(v1::AccessMode::Closed).await;
+    let grant = v1::Grant {
+        actions: vec![v1::Action::Manage.into()],
+        stream: "orders".into(),
+        ..Default::default()
+    };
+    let user = v1::User {
+        name: "owner".into(),
+        grants: vec![grant],
+        ..Default::default()
+    };
+    let owner = client.with_key(cluster[0].api().await.create_user(user).await).unwrap();
+    let convert = async |subject: &str| {
+        let position = serde_json::json!({"consumer_seq": 0, "stream_seq": 0});
+        let info = serde_json::json!({
+            "name": "push",
+            "created": "2026-01-01T00:00:00Z",
+            "config": {"durable_name": "push", "ack_policy": "explicit", "deliver_subject": subject},
+            "delivered": position,
+            "ack_floor": position,
+            "num_ack_pending": 0,
+        });
+        owner
+            .convert_nats_stream(r#"{"name":"orders"}"#.into(), vec![info.to_string()])
+            .await
+    };
+    convert("_INBOX.own").await.unwrap();
+    assert_eq!(reason(convert("cmd.run").await), "PERMISSION_DENIED");
+}

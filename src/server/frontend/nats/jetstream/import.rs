@@ -90,7 +90,9 @@ pub fn convert_stream(
         })
         .map_err(invalid)?;
     for info in &request.consumers {
-        consumer(&spec.namespace, &spec.name, info).map_err(invalid)?;
+        consumer(&spec.namespace, &spec.name, info)
+            .map_err(invalid)?
+            .authorize(context)?;
     }
     Ok(v1::ConvertNatsStreamResponse { spec: Some(spec) })
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::piece::encode_piece;
 use super::{BackupHandler, bad_request};
 use crate::broker::read::reader::{FILL_BYTES, Step};
-use crate::broker::{Consistency, ShardAccess};
+use crate::broker::{Consistency, ShardAccess, namespace_or_default};
 use crate::model::Sequence;
 use crate::model::batch::{BatchBuilder, Codec, RecordFields, erased_batch};
 use crate::wire::internal::shard_piece::Content;
@@ -26,6 +26,13 @@ pub struct ImportedConsumer {
     /// The first sequence to deliver, and the number of earlier deliveries.
     pub next: u64,
     pub delivered: u64,
+}
+
+impl ImportedConsumer {
+    /// Fails unless the caller may publish to the consumer's deliver subject.
+    pub fn authorize(&self, context: &RequestContext) -> Result<(), ServiceError> {
+        context.require_deliver_subject(namespace_or_default(&self.spec.namespace), &self.spec, None)
+    }
 }
 
 /// See [`v1::ImportNatsRequest`].
