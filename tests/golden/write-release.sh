@@ -3,6 +3,7 @@
 #
 # The archive holds the directory of a killed node (data/), its incremental backup (vault/), the keys of its users, and
 # the messages that it served (STREAM.jsonl). tests/cluster/backup/golden.rs reads it. A committed archive must not change.
+# The file `time` holds the Unix time at which the node was killed. BINARY must support cluster version 4.
 set -euo pipefail
 
 binary=$(realpath "$1")
@@ -32,7 +33,17 @@ fill() {
     mainstem kv put config color "$1"
     mainstem counter add hits hits.home 21
     mainstem pub logs "$1" --namespace team
+    # Cluster version 4: the IDs of trimmed and erased messages, a counted purge, and a message that a unary call holds.
+    for key in a a b c c; do
+        id=$((${id:-0} + 1))
+        mainstem pub "recent.$key" "$(seq -s- 100)" --msg-id "id-$id"
+    done
+    mainstem pub held.purged "$1"
+    mainstem stream purge held --filter held.purged --yes
+    mainstem pub held "$1"
+    mainstem consume held worker --exec "kill -KILL \$PPID" || true
     mainstem backup run nightly --to vault --all-namespaces --users
+    mainstem backup restore recent --from vault --as "recent-$1"
 }
 
 start
@@ -44,6 +55,10 @@ mainstem stream create hits --counters
 mainstem stream create timers --allow-schedules
 mainstem pub timers later --at 2100-01-01T00:00:00Z
 mainstem stream create logs --namespace team
+mainstem stream create recent --max-per-subject 1 --duplicate-window 1h
+mainstem stream create held
+mainstem consumer create held worker --ack-wait 1m
+mainstem stream create sourced --source recent
 mainstem quota set team --streams 1
 mainstem kv create config --history 5
 mainstem role create analysts --read orders
@@ -58,11 +73,13 @@ mainstem user create maria --role analysts --key-out maria.key
 export MAINSTEM_KEY_FILE=root.key
 mainstem access close --yes
 fill second
+mainstem cluster set default-replicas=3
 for stream in orders jobs hits timers KV_config; do
     mainstem sub "$stream" --jsonl | LC_ALL=C sort >"$stream.jsonl"
 done
 kill -KILL $!
 wait $! || true
+date +%s >time
 
 tar --sort=name --owner=0 --group=0 --numeric-owner --mtime=2000-01-01 --exclude=LOCK --exclude='LOG*' \
-    -czf "$archive" data vault ./*.key ./*.jsonl
+    -czf "$archive" data vault time ./*.key ./*.jsonl

@@ -1,17 +1,19 @@
-//! The data directory (format 2, cluster version 3) and the backup (format 1) of release 4385113 stay readable.
-//! `tests/golden/write-release.sh` wrote both, with the same content.
+//! The data directories (format 2) and backups (format 1) of cluster versions 3 and 4 stay readable.
+//! `tests/golden/write-release.sh` wrote each directory and its backup with the same content.
 
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
-use super::{Shell, start_node};
-use crate::harness::{Node, Options};
+use super::{Shell, wait_for_backup_support};
+use crate::harness::{Node, Options, until};
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/release-4385113.tar.gz");
+const VERSION_3: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/release-4385113.tar.gz");
+const VERSION_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/cluster-v4.tar.gz");
 
 /// Returns a shell in the unpacked archive. It has no server yet.
-fn unpack() -> Shell {
+fn unpack(archive: &str) -> Shell {
     let home = tempfile::Builder::new().prefix("mainstem-test-").tempdir().unwrap();
-    let status = Command::new("tar").args(["-xzf", ARCHIVE]).current_dir(&home).status();
+    let status = Command::new("tar").args(["-xzf", archive]).current_dir(&home).status();
     assert!(status.expect("tar is installed").success());
     Shell {
         servers: String::new(),
@@ -39,25 +41,90 @@ fn assert_content(shell: &Shell) {
     shell.exits(7, "sub orders");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn released_data_directory_is_readable_and_writable() {
-    let mut shell = unpack();
-    let mut node = Node::new("golden", Options::plain().flag("--cluster-name", "golden"));
+/// Starts a node on the archive's data directory, and checks the content that all archives have.
+async fn open(shell: &mut Shell, options: Options) -> Node {
+    let mut node = Node::new("golden", options.flag("--cluster-name", "golden"));
     node.set_data(&shell.home.path().join("data"));
     node.restart().await;
     shell.servers = node.client_addr();
-    assert_content(&shell);
+    assert_content(shell);
     assert_eq!(shell.json("backup ls --key-file root.key")[0]["name"], "nightly");
     assert_eq!(shell.json("quota ls --key-file root.key")[0]["namespace"], "team");
+    node
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn released_backup_is_restored() {
-    let mut shell = unpack();
-    let node = start_node().await;
+/// Like [`open`], but restores the archive's backup to a new node.
+async fn restore(shell: &mut Shell, options: Options) -> Node {
+    let node = Node::start(options).await;
+    wait_for_backup_support(&node).await;
     shell.servers = node.client_addr();
     shell.ok("backup verify --from vault --all");
     shell.ok("backup restore --all-namespaces --users --from vault");
     shell.ok("access close --yes --key-file root.key");
-    assert_content(&shell);
+    assert_content(shell);
+    node
+}
+
+/// Sets a node's clock to five minutes after the archive was written: past the ack deadlines, but within the
+/// deduplication window.
+fn soon_after(shell: &Shell) -> Options {
+    let written = std::fs::read_to_string(shell.home.path().join("time")).unwrap();
+    let offset = written.trim().parse::<i64>().unwrap() + 300 - UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
+    Options {
+        run: vec![format!("clock-offset-us {}", offset * 1_000_000)],
+        ..Options::faulty()
+    }
+}
+
+fn assert_deduplicates(shell: &Shell, stream: &str, ids: u64) {
+    let before = shell.messages(&format!("{stream} --key-file root.key"));
+    for id in 1..=ids {
+        shell.ok(&format!("pub {stream} again --msg-id id-{id} --key-file root.key"));
+    }
+    assert_eq!(shell.messages(&format!("{stream} --key-file root.key")), before);
+}
+
+async fn assert_version_4_content(shell: &Shell) {
+    assert_deduplicates(shell, "recent", 10);
+    assert_deduplicates(shell, "recent-first", 5);
+    let mut delivered = String::new();
+    until("the held messages are redelivered", async || {
+        delivered += &shell.ok("consume held worker --ack --raw --key-file root.key");
+        delivered.contains("first") && delivered.contains("second")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn released_data_directory_is_readable_and_writable() {
+    open(&mut unpack(VERSION_3), Options::plain()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn released_backup_is_restored() {
+    restore(&mut unpack(VERSION_3), Options::plain()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_directory_of_version_4_is_readable_and_writable() {
+    let mut shell = unpack(VERSION_4);
+    let options = soon_after(&shell);
+    let _node = open(&mut shell, options).await;
+    assert_version_4_content(&shell).await;
+    assert_deduplicates(&shell, "recent-second", 10);
+    let settings = shell.json("cluster settings --key-file root.key").to_string();
+    assert!(settings.contains(r#""default_replicas":3"#), "{settings}");
+    shell.ok("pub recent.new third --key-file root.key");
+    until("the source continues", async || {
+        shell.ok("sub sourced --raw --key-file root.key").ends_with("third\n")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_of_version_4_is_restored() {
+    let mut shell = unpack(VERSION_4);
+    let options = soon_after(&shell);
+    let _node = restore(&mut shell, options).await;
+    assert_version_4_content(&shell).await;
 }
