@@ -126,6 +126,22 @@ impl ConsumerDirectory {
         }
     }
 
+    /// Copies a consumer from the first shard to another shard. It is looked up again, because a `listed` record has no
+    /// start positions.
+    pub async fn copy_to_shard(
+        &self,
+        first: &ShardAccess,
+        access: &ShardAccess,
+        listed: &pb::ConsumerRecord,
+    ) -> Result<(), ServiceError> {
+        let query = query_by_name(&listed.spec.as_ref().ok_or_else(unexpected)?.name);
+        let found = self.query_consumers(first, query).await?.consumers.pop();
+        if let Some(consumer) = found.and_then(|found| found.consumer) {
+            self.set_in_shard(access, &consumer).await?;
+        }
+        Ok(())
+    }
+
     /// Writes a consumer's record to one shard.
     pub async fn set_in_shard(
         &self,

@@ -104,7 +104,7 @@ impl ConsumerReconciler {
             for report in page {
                 let record = report.consumer.ok_or_else(unexpected)?;
                 if !known.contains(&(record.id, record.revision)) {
-                    self.directory.set_in_shard(own, &record).await?;
+                    self.directory.copy_to_shard(first, own, &record).await?;
                 }
                 query.after = record.spec.ok_or_else(unexpected)?.name;
             }

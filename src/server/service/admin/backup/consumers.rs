@@ -28,7 +28,11 @@ impl BackupHandler {
         };
         let wanted = self.consumers_of(first).await?;
         for shards in others.chunks(CONCURRENT_SHARDS_MAX) {
-            let aligned = try_join_all(shards.iter().map(|access| self.align_shard(stream, access, &wanted)));
+            let aligned = try_join_all(
+                shards
+                    .iter()
+                    .map(|access| self.align_shard(stream, first, access, &wanted)),
+            );
             aligned.await?;
         }
         Ok(())
@@ -37,6 +41,7 @@ impl BackupHandler {
     async fn align_shard(
         &self,
         stream: &StreamView,
+        first: &ShardAccess,
         access: &ShardAccess,
         wanted: &Consumers,
     ) -> Result<(), ServiceError> {
@@ -58,7 +63,7 @@ impl BackupHandler {
         }
         for (id, consumer) in wanted {
             if !own.contains_key(id) {
-                self.directory.set_in_shard(access, consumer).await?;
+                self.directory.copy_to_shard(first, access, consumer).await?;
             }
         }
         Ok(())
