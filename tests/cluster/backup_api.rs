@@ -624,6 +624,7 @@ async fn import_is_denied_for_a_deliver_subject_before_it_begins() {
     let grant = v1::Grant {
         actions: vec![v1::Action::Manage.into()],
         stream: "orders".into(),
+        subjects: vec![">".into()],
         ..Default::default()
     };
     let user = v1::User {

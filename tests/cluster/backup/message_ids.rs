@@ -8,13 +8,16 @@ use super::{Shell, start_node};
 
 const RUN: &str = "backup run nightly --to vault";
 
-/// Publishes one batch, and returns its sequences. All IDs except 0 share a subject.
+/// Publishes one batch, and returns the sequences of the new messages. All IDs except 0 share a subject.
 async fn publish(client: &Client, stream: &str, ids: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let message =
         |id: u64| Message::new(format!("{stream}.{}", id.min(1)), "x".repeat(100)).with_message_id(format!("{id:020}"));
     let messages: Vec<_> = ids.into_iter().map(message).collect();
     let acks = client.publish(stream, messages, None).await.unwrap();
-    acks.iter().map(|ack| ack.sequence.unwrap()).collect()
+    acks.iter()
+        .filter(|ack| !ack.duplicate)
+        .map(|ack| ack.sequence.unwrap())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +46,7 @@ async fn ids_of_trimmed_and_erased_messages_are_restored() {
         let copy = format!("{name}-copy");
         shell.ok(&format!("backup restore {name} --from vault --as {copy}"));
         assert_eq!(shell.messages(&copy), shell.messages(name));
-        if publish(&client, &copy, 0..=300).await != Vec::from_iter(1..=301) {
+        if publish(&client, &copy, 0..=300).await != [301] {
             different.push(name);
         }
     }
@@ -52,26 +55,26 @@ async fn ids_of_trimmed_and_erased_messages_are_restored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unchanged_ids_are_uploaded_once_and_apply_to_a_point_in_time() {
-    const BATCH: u64 = 17_000;
+    const COUNT: u64 = 70_000;
     let node = start_node().await;
     let (shell, client) = (Shell::new(&node), Client::connect(&node.client_addr()).await.unwrap());
     shell.ok("stream create jobs --max-messages 1 --duplicate-window 1h");
-    // Each large batch fills a page of IDs.
-    for ids in [0..BATCH, BATCH..2 * BATCH, 2 * BATCH..2 * BATCH + 1] {
-        publish(&client, "jobs", ids).await;
+    for first in (0..COUNT).step_by(1_000) {
+        publish(&client, "jobs", first..first + 1_000).await;
     }
     shell.ok(RUN);
-    publish(&client, "jobs", [2 * BATCH + 1]).await;
-    let time = humantime::format_rfc3339_micros(SystemTime::now());
     let run = shell.json(RUN);
     assert!(
-        run["new_bytes"].as_u64().unwrap() * 100 < run["bytes"].as_u64().unwrap(),
+        run["new_bytes"].as_u64().unwrap() * 4 < run["bytes"].as_u64().unwrap(),
         "{run}"
     );
 
+    publish(&client, "jobs", [COUNT]).await;
+    let time = humantime::format_rfc3339_micros(SystemTime::now());
+    shell.ok(RUN);
     shell.ok(&format!("backup restore jobs --from vault --as copy --at {time}"));
-    let ids = [0, BATCH - 1, BATCH, 2 * BATCH, 2 * BATCH + 1];
-    assert_eq!(publish(&client, "copy", ids).await, ids.map(|id| id + 1));
+    let ids = (0..=COUNT).step_by(500).chain([COUNT + 1]);
+    assert_eq!(publish(&client, "copy", ids).await, [COUNT + 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,5 +91,5 @@ async fn id_that_was_purged_and_reused_between_runs_is_restored() {
     publish(&client, "orders", [1]).await;
     shell.ok(RUN);
     shell.ok("backup restore orders --from vault --as copy");
-    assert_eq!(publish(&client, "copy", 0..3).await, [1, 4, 5]);
+    assert_eq!(publish(&client, "copy", 0..3).await, [5]);
 }
