@@ -227,6 +227,11 @@ impl Bus {
         }
     }
 
+    /// Returns `true` if this node or a connected node has a NATS listener. Only nodes with a listener open links.
+    pub fn reaches_listener(&self) -> bool {
+        self.hello.has_listener || !self.table.read().links.is_empty()
+    }
+
     pub fn links(&self) -> Vec<Arc<Link>> {
         self.table.read().links.clone()
     }

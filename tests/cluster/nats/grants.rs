@@ -276,6 +276,7 @@ async fn wildcard_subscriber_receives_no_responses_for_other_users() {
 async fn stream_owner_cannot_claim_subjects_that_core_nats_uses() {
     let (cluster, admin) = start(1, AccessMode::Closed).await;
     admin.api.register(user("payments", &["read * pay.> b.>"])).await;
+    admin.api.register(user("caller", &["publish * pay.> b.>"])).await;
     let _subscriptions = (admin.subscribe("cmd.*.run").await, admin.subscribe(">").await);
     let owner = User::create(&cluster[0], "owner", &["manage a", "manage B"]).await;
     let claim = async |call: &str, name: &str, subject: &str| {
@@ -304,6 +305,26 @@ async fn stream_owner_cannot_claim_subjects_that_core_nats_uses() {
             .await;
     }
     assert!(!claim("UPDATE", "a", "pay.>").await.contains("error"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grants_that_allow_no_core_traffic_do_not_block_a_stream() {
+    for (options, grants) in [
+        (with_listener(Options::plain()), ["read * shop.>", "publish * web.>"]),
+        (Options::plain(), ["read * shop.>", "publish * shop.>"]),
+    ] {
+        let mut cluster = Cluster::start(1, options).await;
+        cluster.secure(AccessMode::Closed).await;
+        let admin = cluster[0].api().await;
+        admin.register(user("other", &grants)).await;
+        let key = admin.create_user(user("owner", &["manage orders"])).await;
+        let spec = v1::StreamSpec {
+            name: "orders".into(),
+            subjects: vec!["shop.orders.>".into(), "web.orders.>".into()],
+            ..Default::default()
+        };
+        assert_eq!(reason(admin.with_key(&key).create(spec).await), "OK", "{grants:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -93,9 +93,8 @@ impl Nats {
         }
         let subscriptions = Arc::downgrade(&bus);
         service.watch_subscriptions(move |namespace, filter| {
-            subscriptions
-                .upgrade()
-                .is_some_and(|bus| bus.has_overlap(namespace, filter))
+            let bus = subscriptions.upgrade()?;
+            bus.reaches_listener().then(|| bus.has_overlap(namespace, filter))
         });
         let nats = Arc::new(Self {
             appender: Appender::new(service.publish.clone()),

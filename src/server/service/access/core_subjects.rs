@@ -11,8 +11,9 @@ use crate::model::subject::Filter;
 use crate::wire::v1::{self, AccessMode, Action};
 use crate::{Service, ServiceError};
 
-/// Takes a namespace and a filter. Returns `true` if a NATS client subscribes to some of the filter's subjects.
-pub(super) type IsSubscribed = Box<dyn Fn(&str, &str) -> bool + Send + Sync>;
+/// Takes a namespace and a filter. Returns whether a NATS client subscribes to some of the filter's subjects, or `None`
+/// if no node has a NATS listener.
+pub(super) type IsSubscribed = Box<dyn Fn(&str, &str) -> Option<bool> + Send + Sync>;
 
 /// The metadata key under which a stream or consumer stores the settings that only the NATS frontend knows.
 pub const NATS_CONFIG_KEY: &str = "nats.config";
@@ -39,20 +40,21 @@ fn is_named_after(filter: &Filter, stream: &str) -> bool {
     }
 }
 
-/// Returns the subjects that grants for core NATS name. A filter that starts with a wildcard names none.
-fn granted_core_subjects<'a>(access: &'a AccessView, namespace: &str) -> Vec<&'a Filter> {
+/// Returns the core subjects that grants name for `action`. A filter that starts with a wildcard names none.
+fn granted_core_subjects<'a>(access: &'a AccessView, action: Action, namespace: &str) -> Vec<&'a Filter> {
     let of_users = access.users_after("").flat_map(|user| &user.grants);
     of_users
         .chain(access.roles_after("").flat_map(|role| &role.grants))
-        .filter(|grant| grant.allows(Action::Publish, namespace, "*") || grant.allows(Action::Read, namespace, "*"))
+        .filter(|grant| grant.allows(action, namespace, "*"))
         .flat_map(|grant| &grant.subjects)
         .filter(|filter| !filter.as_str().starts_with(['*', '>']))
         .collect()
 }
 
 impl Service {
-    /// Lets access control see the subscriptions of the NATS frontend. The function takes a namespace and a filter.
-    pub fn watch_subscriptions(&self, is_subscribed: impl Fn(&str, &str) -> bool + Send + Sync + 'static) {
+    /// Lets access control see the subscriptions of the NATS frontend. The function takes a namespace and a filter,
+    /// and returns `None` if no node has a NATS listener.
+    pub fn watch_subscriptions(&self, is_subscribed: impl Fn(&str, &str) -> Option<bool> + Send + Sync + 'static) {
         self.gate.is_subscribed.get_or_init(|| Box::new(is_subscribed));
     }
 }
@@ -72,13 +74,15 @@ impl RequestContext {
             let managed = granted_filters(&rights.access, user, Action::Manage, (namespace, &spec.name));
             own.extend(managed.filter(|filter| !filter.is_all()));
         }
-        let core = granted_core_subjects(&rights.access, namespace);
+        // Grants on `*` also apply to streams. They describe core traffic only if it has a sender and a receiver.
+        let ends =
+            [Action::Publish, Action::Read].map(|action| granted_core_subjects(&rights.access, action, namespace));
+        let has_both_ends = |filter: &Filter| ends.iter().all(|end| end.iter().any(|core| core.overlaps(filter)));
         let is_in_use = |filter: &Filter| {
-            core.iter().any(|core| core.overlaps(filter))
-                || gate
-                    .is_subscribed
-                    .get()
-                    .is_some_and(|is_subscribed| is_subscribed(namespace, filter.as_str()))
+            gate.is_subscribed
+                .get()
+                .and_then(|is_subscribed| is_subscribed(namespace, filter.as_str()))
+                .is_some_and(|is_subscribed| is_subscribed || has_both_ends(filter))
         };
         for (index, filter) in spec
             .subjects

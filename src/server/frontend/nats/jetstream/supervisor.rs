@@ -79,7 +79,7 @@ pub(in crate::nats) async fn supervise(nats: Arc<Nats>) {
         {
             let _ = timeout(SYNC_TIMEOUT, nats.service.catch_up()).await;
         }
-        if nats.bus.hello().has_listener || !nats.bus.links().is_empty() {
+        if nats.bus.reaches_listener() {
             running = scan(&nats, running);
         }
         for NodeMessage { reply, .. } in replies.drain(..) {
