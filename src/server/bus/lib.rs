@@ -195,17 +195,8 @@ impl Bus {
         self.table.read().subscriptions
     }
 
-    /// Returns `true` if a subscription in this cluster matches the subject.
-    pub fn has_interest(&self, namespace: &str, subject: &str) -> bool {
-        let mut is_found = false;
-        self.table.read().matching(namespace, subject, &mut |group| {
-            is_found |= group.members(Reach::Cluster) > 0
-        });
-        is_found
-    }
-
-    /// Returns `true` if this cluster has a subscription to the subject itself, without wildcards. Unless `queue` is
-    /// empty, the subscription must be in that queue group.
+    /// Returns `true` if this cluster has a subscription whose filter equals `subject`. Unless `queue` is empty, the
+    /// subscription must be in that queue group.
     pub fn has_literal_interest(&self, namespace: &str, subject: &str, queue: &str) -> bool {
         let is_wanted = |group: &Group| (queue.is_empty() || group.queue == queue) && group.members(Reach::Cluster) > 0;
         self.table.read().literal(namespace, subject).iter().any(is_wanted)

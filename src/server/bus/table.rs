@@ -90,6 +90,26 @@ impl Node {
         }
     }
 
+    /// Returns the tokens of the most specific filter in this cluster that matches a subject, in reverse order.
+    fn closest<'a>(&self, subject: &[&'a str]) -> Option<Vec<&'a str>> {
+        let Some((token, rest)) = subject.split_first() else {
+            return self
+                .groups
+                .iter()
+                .any(|group| group.members(Reach::Cluster) > 0)
+                .then(Vec::new);
+        };
+        // Skip a token that is itself a wildcard, so that no child is visited twice.
+        let mut candidates = [*token, "*", ">"]
+            .into_iter()
+            .skip(usize::from(matches!(*token, "*" | ">")));
+        candidates.find_map(|own| {
+            let mut filter = self.children.get(own)?.closest(if own == ">" { &[] } else { rest })?;
+            filter.push(own);
+            Some(filter)
+        })
+    }
+
     /// Returns the children whose token overlaps a token of a filter.
     fn overlapping(&self, token: &str) -> impl Iterator<Item = (&str, &Node)> {
         let is_wildcard = matches!(token, "*" | ">");
@@ -126,6 +146,22 @@ impl Node {
 }
 
 impl Bus {
+    /// Returns the filter with which a requester receives replies: the most specific one that matches `reply`, or else
+    /// `reply` itself. Broader filters belong to observers. Call this before the requester can unsubscribe.
+    pub fn inbox_filter(&self, namespace: &str, reply: &str) -> String {
+        let (table, tokens) = (self.table.read(), reply.split('.').collect::<Vec<_>>());
+        let Some(mut filter) = table
+            .root
+            .children
+            .get(namespace)
+            .and_then(|root| root.closest(&tokens))
+        else {
+            return reply.to_owned();
+        };
+        filter.reverse();
+        filter.join(".")
+    }
+
     /// Returns `true` if a subscription overlaps the filter. Inboxes, JetStream's own subjects and subscriptions that
     /// start with a wildcard do not count.
     pub fn has_overlap(&self, namespace: &str, filter: &str) -> bool {

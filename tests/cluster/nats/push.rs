@@ -1,4 +1,4 @@
-//! The workers and the acks of push consumers.
+//! Which subscribers count as a consumer's workers, and the acks of push consumers.
 
 use async_nats::Client;
 use serde_json::{Value, json};
@@ -97,4 +97,35 @@ async fn short_ack_subject_is_checked_beyond_its_timestamp() {
     assert_eq!(info().await["num_ack_pending"], 1);
     client.request(subject, "+ACK".into()).await.unwrap();
     assert_eq!(info().await["num_ack_pending"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn observer_does_not_keep_a_pull_request_alive() {
+    const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.jobs.w";
+    let (_node, client) = node_with_job().await;
+    let config = json!({
+        "durable_name": "w",
+        "deliver_policy": "new",
+        "ack_policy": "explicit",
+        "ack_wait": 600_000_000_000_u64,
+    });
+    let body = json!({ "stream_name": "jobs", "config": config });
+    request(&client, "$JS.API.CONSUMER.CREATE.jobs.w", body).await;
+    let _all = client.subscribe(">").await.unwrap();
+    let _inboxes = client.subscribe("in.*.*").await.unwrap();
+    let wait_for_pulls = async |count: u64| {
+        crate::harness::until("the number of waiting pull requests is right", async || {
+            request(&client, "$JS.API.CONSUMER.INFO.jobs.w", json!({})).await["num_waiting"] == count
+        })
+        .await;
+    };
+    for filter in ["in.w.1", "in.w.*", "in.w.>"] {
+        let mut worker = client.subscribe(filter).await.unwrap();
+        client.publish_with_reply(PULL, "in.w.1", "1".into()).await.unwrap();
+        wait_for_pulls(1).await;
+        worker.unsubscribe().await.unwrap();
+        request(&client, "jobs", json!(filter)).await;
+        assert_eq!(request(&client, PULL, json!(1)).await, filter);
+        wait_for_pulls(0).await;
+    }
 }

@@ -204,11 +204,12 @@ impl Acks {
         if let Some(pull) = message.payload.strip_prefix(b"+NXT")
             && let Some(address) = Address::parse(&prefix)
         {
+            let inbox = caller.nats.bus.inbox_filter(message.namespace, message.reply);
             Account {
                 nats: &caller.nats,
                 access: &caller.client.access,
             }
-            .pull(&address.stream, &address.consumer, message.reply, pull);
+            .pull(&address.stream, &address.consumer, message.reply, inbox, pull);
         } else if !message.reply.is_empty() {
             batch.replies.push(message.reply.to_owned());
         }

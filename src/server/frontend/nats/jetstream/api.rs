@@ -18,6 +18,9 @@ use crate::service::{RequestContext, Service, ServiceError, StreamView};
 /// Maximum size of a request. Parsed JSON can need many times its size in memory.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
 
+/// The start of a pull request's [`Request::call`].
+pub(super) const PULL_PREFIX: &str = "CONSUMER.MSG.NEXT.";
+
 pub(super) fn check_size(body: &[u8]) -> ApiResult<()> {
     if body.len() > BODY_BYTES_MAX {
         return Err(ApiError::bad_request(format!(
@@ -31,6 +34,8 @@ pub(super) struct Request {
     /// The subject after `$JS.API.`.
     pub call: String,
     pub reply: String,
+    /// For a pull request, the filter of the requester's subscription. Otherwise empty.
+    pub inbox: String,
     /// Truncated to one byte more than [`BODY_BYTES_MAX`].
     pub body: Vec<u8>,
 }
@@ -39,8 +44,8 @@ impl Request {
     /// Returns `true` if the request must wait for the unacknowledged writes of its connection. A pull that can wait
     /// sees them later anyway, and a direct get promises only the acknowledged ones.
     pub fn observes_writes(&self) -> bool {
-        if self.call.starts_with("CONSUMER.MSG.NEXT.") {
-            return Pull::parse(String::new(), &self.body).is_ok_and(|pull| pull.no_wait);
+        if self.call.starts_with(PULL_PREFIX) {
+            return Pull::parse(String::new(), String::new(), &self.body).is_ok_and(|pull| pull.no_wait);
         }
         !self.call.starts_with("DIRECT.GET.")
     }
@@ -113,10 +118,16 @@ impl Account<'_> {
         }
     }
 
-    pub(super) async fn handle(self, Request { call, reply, body }: Request) {
+    pub(super) async fn handle(self, request: Request) {
+        let Request {
+            call,
+            reply,
+            inbox,
+            body,
+        } = request;
         let tokens: Vec<&str> = call.split('.').collect();
         match tokens[..] {
-            ["CONSUMER", "MSG", "NEXT", stream, consumer] => self.pull(stream, consumer, &reply, &body),
+            ["CONSUMER", "MSG", "NEXT", stream, consumer] => self.pull(stream, consumer, &reply, inbox, &body),
             ["DIRECT", "GET", stream, ref subject @ ..] => {
                 self.direct_get(stream, &subject.join("."), &reply, &body).await
             }

@@ -131,6 +131,11 @@ impl Session {
             self.request = Some(Request {
                 call: call.to_owned(),
                 reply: message.reply.to_owned(),
+                inbox: if call.starts_with(api::PULL_PREFIX) {
+                    bus.inbox_filter(message.namespace, message.reply)
+                } else {
+                    String::new()
+                },
                 body: message.payload[..message.payload.len().min(api::BODY_BYTES_MAX + 1)].to_vec(),
             });
         } else if !subject.starts_with("FC.") || !message.payload.is_empty() {

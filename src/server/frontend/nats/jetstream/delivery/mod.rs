@@ -166,7 +166,7 @@ impl Nats {
 
 impl Account<'_> {
     /// Handles `CONSUMER.MSG.NEXT`.
-    pub(super) fn pull(&self, stream: &str, name: &str, reply: &str, body: &[u8]) {
+    pub(super) fn pull(&self, stream: &str, name: &str, reply: &str, inbox: String, body: &[u8]) {
         let reject = |status: &str| self.respond(reply, HeaderBlock::status(status), &[]);
         let (context, ordered) = (self.context(), self.ordered(stream, name));
         if ordered.is_none()
@@ -177,7 +177,7 @@ impl Account<'_> {
         if let Err(error) = check_size(body) {
             return reject(&format!("400 {error}"));
         }
-        let pull = match Pull::parse(reply.to_owned(), body) {
+        let pull = match Pull::parse(reply.to_owned(), inbox, body) {
             Ok(_) if reply.is_empty() => return,
             Ok(pull) => pull,
             Err(error) => return reject(&format!("400 Bad Request - {error}")),

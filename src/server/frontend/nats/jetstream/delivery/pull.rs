@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::bus::Publisher;
+use crate::bus::{Bus, Publisher};
 use crate::nats::headers::HeaderBlock;
 use crate::nats::jetstream::consumer_config::ConsumerConfig;
 use crate::nats::jetstream::error::{ApiError, ApiResult};
@@ -57,6 +57,8 @@ impl Heartbeat {
 
 pub(in crate::nats::jetstream) struct Pull {
     pub reply: String,
+    /// See [`Bus::inbox_filter`].
+    inbox: String,
     pub no_wait: bool,
     /// The messages and bytes that may still be sent.
     pub messages: u64,
@@ -72,7 +74,7 @@ pub(in crate::nats::jetstream) struct Pull {
 }
 
 impl Pull {
-    pub fn parse(reply: String, body: &[u8]) -> ApiResult<Self> {
+    pub fn parse(reply: String, inbox: String, body: &[u8]) -> ApiResult<Self> {
         let request = match serde_json::from_slice(body) {
             Ok(batch) => PullRequest {
                 batch,
@@ -88,6 +90,7 @@ impl Pull {
         }
         Ok(Self {
             reply,
+            inbox,
             no_wait: request.no_wait,
             messages: request.batch.max(1),
             bytes: request.max_bytes,
@@ -98,6 +101,11 @@ impl Pull {
             is_established: false,
             expires_ns,
         })
+    }
+
+    /// Returns `true` while the requester is subscribed. An observer with a broader filter does not count.
+    pub fn has_subscriber(&self, bus: &Bus, namespace: &str) -> bool {
+        bus.has_literal_interest(namespace, &self.inbox, "")
     }
 
     /// Returns the status with which the consumer's settings reject the request.

@@ -260,7 +260,7 @@ impl Task {
                     .respond(&self.key.namespace, &pull.reply, HeaderBlock::status(&status), &[]);
                 return false;
             }
-            let has_subscriber = self.nats.bus.has_interest(&self.key.namespace, &pull.reply);
+            let has_subscriber = pull.has_subscriber(&self.nats.bus, &self.key.namespace);
             waiting += u64::from(has_subscriber);
             if has_subscriber && !pull.publisher.is_congested() {
                 messages = messages.saturating_add(pull.messages);
@@ -392,6 +392,10 @@ impl Task {
         while let Some(index) = self.pulls.iter().position(|pull| !pull.publisher.is_congested())
             && let Some(mut pull) = self.pulls.remove(index)
         {
+            // The requester may have left since the page was claimed.
+            if !pull.has_subscriber(&self.nats.bus, message.namespace) {
+                continue;
+            }
             if pull.bytes.is_some_and(|bytes| bytes < size) {
                 end(&pull, "409 Message Size Exceeds MaxBytes");
             } else if self.nats.bus.publish_in_cluster(
