@@ -91,8 +91,7 @@ struct Address {
     failed: Mutex<Option<Instant>>,
     /// When the server was last verified to belong to the cluster.
     verified: Mutex<Option<Instant>>,
-    /// When the server last responded to a liveness probe.
-    probed: Arc<Mutex<Option<tokio::time::Instant>>>,
+    probes: Arc<liveness::Probes>,
     channel: Mutex<Option<Channel>>,
 }
 
@@ -103,7 +102,7 @@ impl Address {
             in_use: AtomicBool::new(true),
             failed: Mutex::new(None),
             verified: Mutex::new(None),
-            probed: Arc::default(),
+            probes: Arc::default(),
             channel: Mutex::new(None),
         })
     }
@@ -217,7 +216,7 @@ impl Connection {
         Ok(Channel::new(
             endpoint,
             self.destination(index),
-            Arc::clone(&address.probed),
+            Arc::clone(&address.probes),
         ))
     }
 

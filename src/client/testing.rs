@@ -73,6 +73,7 @@ pub(crate) struct State {
     /// point.
     pub(crate) fences_at_open: bool,
     pub(crate) sessions: u64,
+    pub(crate) info_requests: u64,
     /// Batches received.
     pub(crate) batches: u64,
     next_producer: u64,
@@ -455,7 +456,8 @@ impl ServerService for Service {
         _: Request<v1::GetServerInfoRequest>,
     ) -> Result<Response<v1::GetServerInfoResponse>, Status> {
         let (others, cluster_id) = {
-            let state = self.state.lock();
+            let mut state = self.state.lock();
+            state.info_requests += 1;
             (state.others.clone(), state.cluster.clone())
         };
         let nodes = others.into_iter().map(|client_address| v1::ServerNode {

@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Status, transport};
 
 use super::identity::Destination;
+use super::liveness::Probes;
 
 /// Added to a call's timeout, so that a connection attempt with the same timeout fails first. Its error proves that the
 /// request was not sent.
@@ -28,24 +27,19 @@ pub(crate) struct Channel {
     endpoint: Arc<transport::Endpoint>,
     intercepted: Intercepted,
     destination: Destination,
-    /// When the server last responded to a probe, on any connection.
-    pub(super) probed: Arc<Mutex<Option<Instant>>>,
+    pub(super) probes: Arc<Probes>,
 }
 
 impl Channel {
     /// Requires a Tokio runtime.
-    pub(super) fn new(
-        endpoint: Arc<transport::Endpoint>,
-        destination: Destination,
-        probed: Arc<Mutex<Option<Instant>>>,
-    ) -> Self {
+    pub(super) fn new(endpoint: Arc<transport::Endpoint>, destination: Destination, probes: Arc<Probes>) -> Self {
         let transport = endpoint.connect_lazy();
         Self {
             intercepted: InterceptedService::new(transport.clone(), destination.clone()),
             transport,
             endpoint,
             destination,
-            probed,
+            probes,
         }
     }
 
@@ -56,7 +50,7 @@ impl Channel {
             transport: self.transport.clone(),
             endpoint: Arc::clone(&self.endpoint),
             destination,
-            probed: Arc::clone(&self.probed),
+            probes: Arc::clone(&self.probes),
         }
     }
 
@@ -65,7 +59,7 @@ impl Channel {
         Self::new(
             Arc::clone(&self.endpoint),
             self.destination.clone(),
-            Arc::clone(&self.probed),
+            Arc::clone(&self.probes),
         )
     }
 }

@@ -8,6 +8,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::{Code, Response, Status, Streaming};
@@ -32,6 +33,19 @@ const BUSY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a probe may wait behind other data on its connection, if the server responds on a new connection.
 const CONGESTED_PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 
+/// The probes of one server, which all calls and sessions of a client share.
+#[derive(Debug, Default)]
+pub(super) struct Probes {
+    last_response: Mutex<Option<Instant>>,
+    in_flight: tokio::sync::Mutex<()>,
+}
+
+impl Probes {
+    fn response_after(&self, since: Instant) -> Option<Instant> {
+        self.last_response.lock().filter(|at| *at > since)
+    }
+}
+
 /// Sends a probe. Returns `false` if the connection fails. A rejection is a response.
 fn probe(channel: Channel) -> BoxFuture<'static, bool> {
     Box::pin(async move {
@@ -45,22 +59,26 @@ fn probe(channel: Channel) -> BoxFuture<'static, bool> {
 
 /// Returns `false` if the server is silent. A broken connection does not count, because it fails its calls itself.
 async fn is_responsive(channel: Channel) -> bool {
+    let started = Instant::now();
+    let has_responded = || channel.probes.response_after(started).is_some();
+    let response = async {
+        // Wait for a probe in flight, but not for long, because its connection may be congested or dead.
+        let _in_flight = timeout(CALL_PROBE_DELAY, channel.probes.in_flight.lock()).await;
+        if !has_responded() && probe(channel.clone()).await {
+            *channel.probes.last_response.lock() = Some(Instant::now());
+        }
+    };
     let silent = async {
         sleep(CALL_PROBE_DELAY).await;
         let deadline = Instant::now() + (BUSY_PROBE_TIMEOUT - CALL_PROBE_DELAY);
-        if timeout_at(deadline, probe(channel.reconnected())).await == Ok(true) {
+        if timeout_at(deadline, probe(channel.reconnected())).await == Ok(true) || has_responded() {
             sleep(CONGESTED_PROBE_TIMEOUT).await;
         }
         sleep_until(deadline).await;
     };
     tokio::select! {
         biased;
-        has_responded = probe(channel.clone()) => {
-            if has_responded {
-                *channel.probed.lock() = Some(Instant::now());
-            }
-            true
-        }
+        () = response => true,
         () = silent => false,
     }
 }
@@ -70,11 +88,10 @@ async fn is_responsive(channel: Channel) -> bool {
 async fn probe_due(channel: &Channel, mut since: Instant, delay: Duration) {
     loop {
         sleep_until(since + delay.mul_f64(rand::random_range(0.8..1.0))).await;
-        let probed = *channel.probed.lock();
-        match probed {
-            Some(at) if at > since => since = at,
-            Some(_) | None => return,
-        }
+        let Some(at) = channel.probes.response_after(since) else {
+            return;
+        };
+        since = at;
     }
 }
 
@@ -225,6 +242,26 @@ impl<T: Send + 'static> Inbox<T> {
                     self.probe = Some(tokio::spawn(is_responsive(self.channel.clone())));
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::MockServer;
+
+    #[tokio::test]
+    async fn sessions_that_are_due_together_share_one_probe() {
+        let server = MockServer::start(1).await;
+        let client = server.client();
+        let started = Instant::now();
+        let checks = (0..20).map(|_| is_responsive(client.connection.channel(0).expect("a good address")));
+        let results = futures_util::future::join_all(checks).await;
+        // On a stalled machine, each session rightly probes its own connection.
+        if started.elapsed() < CALL_PROBE_DELAY {
+            assert_eq!(results, [true; 20]);
+            assert_eq!(server.state.lock().info_requests, 1);
         }
     }
 }
