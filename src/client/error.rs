@@ -221,6 +221,13 @@ impl ClientError {
         self.code == Code::NotFound
     }
 
+    /// Returns whether the server may be too old for the call. This includes a denial by a linked cluster, which denies
+    /// the methods that it does not know.
+    #[doc(hidden)]
+    pub fn may_be_unknown_method(&self) -> bool {
+        self.code == Code::Unimplemented || self.reason == "REMOTE_DENIED"
+    }
+
     /// Returns whether a precondition of the publish failed.
     pub fn is_expectation_failed(&self) -> bool {
         self.reason == reason::EXPECTATION_FAILED

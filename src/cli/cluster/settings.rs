@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
+use crate::client::Client;
 use crate::client::model::micros;
 use crate::client::proto::{ClusterSettings, SettingValues, UpdateSettingsRequest};
-use crate::client::{Client, ClientError};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
 use crate::units::{self, show_duration_us};
@@ -87,10 +87,6 @@ fn request(changes: &[Change]) -> Result<SettingValues, Failure> {
     Ok(request)
 }
 
-fn is_unknown_method(error: &ClientError) -> bool {
-    matches!(error.reason.as_str(), "METHOD_UNKNOWN" | "UNIMPLEMENTED")
-}
-
 /// Converts the settings of a server that has no `SettingsService`.
 fn from_older_server(settings: ClusterSettings) -> SettingValues {
     let mut values = SettingValues::default();
@@ -140,7 +136,7 @@ impl SettingsArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let both = match client.settings().await {
             Ok(response) => [response.settings, response.defaults],
-            Err(error) if is_unknown_method(&error) => {
+            Err(error) if error.may_be_unknown_method() => {
                 let cluster = client.cluster().await?;
                 [cluster.settings, cluster.default_settings].map(|settings| settings.map(from_older_server))
             }
@@ -162,7 +158,7 @@ impl SetArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let changes = request(&self.changes)?;
         let now = match client.set_settings(changes).await {
-            Err(error) if is_unknown_method(&error) && changes.default_replicas.is_none() => {
+            Err(error) if error.may_be_unknown_method() && changes.default_replicas.is_none() => {
                 let request = UpdateSettingsRequest {
                     meta_voters_max: changes.meta_voters_max,
                     replace_after_us: changes.replace_after_us,

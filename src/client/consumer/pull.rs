@@ -83,11 +83,6 @@ fn deliveries(channel: Channel) -> DeliveryServiceClient<Channel> {
     DeliveryServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
 }
 
-/// Returns whether the server may have only the `Consume` call. A linked cluster denies methods that it does not know.
-fn may_be_older(error: &ClientError) -> bool {
-    error.code == tonic::Code::Unimplemented || error.reason == "REMOTE_DENIED"
-}
-
 impl Client {
     /// Fetches between 1 and `max_messages` messages of a consumer, or none if there are none within `wait`. The limits
     /// are 1,000 messages and 30 seconds. Acknowledge the messages with [`settle`](Self::settle).
@@ -122,7 +117,7 @@ impl Client {
             deliveries(c).pull(call).await
         };
         let response = self.connection.call(Idempotency::Safe, call).await;
-        if response.as_ref().is_err_and(may_be_older) {
+        if response.as_ref().is_err_and(ClientError::may_be_unknown_method) {
             return self.pull_by_consume(request).await;
         }
         let pulled = |one: v1::PulledMessage| Pulled::new(one.delivery.unwrap_or_default(), one.ack_token);
@@ -179,7 +174,7 @@ impl Client {
             } else {
                 self.send_settle(&acks[start..end]).await
             };
-            if !is_older && found.as_ref().is_err_and(may_be_older) {
+            if !is_older && found.as_ref().is_err_and(ClientError::may_be_unknown_method) {
                 is_older = true;
                 continue;
             }
