@@ -280,6 +280,7 @@ impl ConsumeArgs {
         let mut signals = Signals::watch()?;
         let bounds_retries = !self.follow && spec.max_deliver == 0;
         let mut failures: HashMap<(u32, u64), u32> = HashMap::new();
+        let mut resets = 0;
         while self.count.is_none_or(|count| done.messages < count) {
             let left = self.count.map_or(u64::MAX, |count| count - done.messages);
             let next = tokio::select! {
@@ -290,6 +291,13 @@ impl ConsumeArgs {
                 done.is_drained = true;
                 break;
             };
+            if taken.resets() > resets {
+                resets = taken.resets();
+                output::warning(format!(
+                    "consumer {} was reset, so the acks of earlier deliveries had no effect",
+                    self.name
+                ));
+            }
             let position = (taken.message.shard, taken.message.sequence);
             if failures
                 .get(&position)

@@ -49,6 +49,16 @@ pub(super) struct Received {
     handle: Handle,
 }
 
+impl Received {
+    /// See [`Delivered::resets`]. Always 0 for unary calls, whose stale acks fail instead.
+    pub(super) fn resets(&self) -> u64 {
+        match &self.handle {
+            Handle::Call(_) => 0,
+            Handle::Session(delivered) => delivered.resets(),
+        }
+    }
+}
+
 impl<'a> Source<'a> {
     pub(super) fn calls(client: &'a Client, (stream, name): (&'a str, &'a str), page_max: u32) -> Self {
         Source::Calls(Calls {

@@ -364,6 +364,12 @@ impl Delivered {
         self.attempt
     }
 
+    /// Returns how many resets of the consumer this session had seen before the delivery. When the number increases,
+    /// the acks of all earlier deliveries have no effect.
+    pub fn resets(&self) -> u64 {
+        self.resets
+    }
+
     /// Returns the message, giving up the ability to acknowledge it.
     pub fn into_message(self) -> StoredMessage {
         self.message

@@ -98,6 +98,18 @@ async fn command_line_reports_a_stale_ack() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn following_command_line_reports_a_reset() {
+    let (node, _client) = node_with_job().await;
+    let mut consume = cli(&node.client_addr(), node.place(), "consume jobs c --follow -n 2 --exec");
+    let reset = format!("{:?} consumer reset jobs c --yes", consume.get_program());
+    let output = consume.arg(reset).output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("had no effect"),
+        "{output:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn repeated_release_does_not_affect_the_next_holder() {
     let (_node, client) = node_with_job().await;
     let release = [TokenAck::new(pull(&client).await.ack_token, AckKind::Unused)];
