@@ -113,6 +113,7 @@ async fn observer_does_not_keep_a_pull_request_alive() {
     request(&client, "$JS.API.CONSUMER.CREATE.jobs.w", body).await;
     let _all = client.subscribe(">").await.unwrap();
     let _inboxes = client.subscribe("in.*.*").await.unwrap();
+    let mut successor = client.subscribe("next").await.unwrap();
     let wait_for_pulls = async |count: u64| {
         crate::harness::until("the number of waiting pull requests is right", async || {
             request(&client, "$JS.API.CONSUMER.INFO.jobs.w", json!({})).await["num_waiting"] == count
@@ -125,7 +126,8 @@ async fn observer_does_not_keep_a_pull_request_alive() {
         wait_for_pulls(1).await;
         worker.unsubscribe().await.unwrap();
         request(&client, "jobs", json!(filter)).await;
-        assert_eq!(request(&client, PULL, json!(1)).await, filter);
+        client.publish_with_reply(PULL, "next", "1".into()).await.unwrap();
+        assert_eq!(next(&mut successor).await.payload, json!(filter).to_string());
         wait_for_pulls(0).await;
     }
 }
