@@ -96,6 +96,9 @@ class BackupServiceServicer(object):
     def RestoreShard(self, request, context):
         """Stores pieces in one shard: first all pieces with messages in order, and then all state pieces in order. Messages
         that the shard already has are skipped, so the call can be retried.
+
+        From cluster version 4, also send the state pieces before the messages, with `until_us` = 0. That restores the IDs of
+        messages that retention has removed, and nothing else.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
