@@ -36,6 +36,7 @@ pub struct GroupSnapshot {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a group has few snapshots at a time")]
 pub(crate) enum Content {
     /// Refers to this node's durable state and carries no data.
     Local,
