@@ -144,6 +144,17 @@ fn damage_anywhere_in_data_blocks_is_contained_and_repaired() {
 }
 
 #[test]
+fn read_of_a_lost_batch_names_the_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    fill(&store, 1, 1..161);
+    overwrite((find(dir.path(), "<1/000041>").0, 0), 36_000);
+    let store = salvage(store, dir.path());
+    let error = store.state().read_batches(s(1), q(1), 1).unwrap_err().to_string();
+    assert!(error.contains("damaged table block"), "{error}");
+}
+
+#[test]
 fn store_recovers_after_a_compaction_reads_the_block() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());

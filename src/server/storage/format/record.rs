@@ -17,6 +17,10 @@ pub enum Layout {
 /// Size of the header (version and CRC) that precedes the payload of a stored value.
 pub const FRAME_BYTES: usize = 5;
 
+/// The value that stands for batches that were lost with a table block. It is followed by a record if a possibly
+/// outdated version of the batch has survived.
+pub const MARKER: &[u8] = b"\0lost";
+
 /// Builds a stored value with its version and CRC header. The `payload` closure appends the payload to the buffer.
 pub fn frame(key: &[u8], payload_bytes: usize, payload: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::with_capacity(FRAME_BYTES + payload_bytes);
@@ -67,6 +71,7 @@ pub fn unframe_any<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<(Layou
     let layout = match head[0] {
         1 => Layout::Inline,
         2 => Layout::External,
+        _ if head == MARKER => return Err(corrupt(area, key, "it was in a damaged table block")),
         unknown => return Err(corrupt(area, key, format!("unknown frame version {unknown}"))),
     };
     let stored = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);

@@ -13,7 +13,7 @@ use crate::damage::BatchId;
 use crate::damage::copies::ERASED_SUBJECT;
 use crate::engine;
 use crate::error::{Area, StorageError};
-use crate::format::record::corrupt;
+use crate::format::record::{MARKER, corrupt};
 use crate::format::{envelope, offsets};
 use crate::keys::{self, Key};
 use crate::model::batch::BatchView;
@@ -22,8 +22,6 @@ use crate::model::{Sequence, ShardId, StoredBatch};
 use crate::shared::read_error;
 use crate::state::StateDb;
 
-/// The value of a marker. It is followed by a record if a possibly outdated version of the batch has survived.
-const MARKER: &[u8] = b"\0lost";
 /// The state machine never rewrites a smaller batch.
 const REWRITTEN_BYTES_MIN: usize = 128;
 
