@@ -55,7 +55,7 @@ FIGURE ?=
 OPTIONS ?=
 
 .PHONY: help deps env python build build-dev install dist demo demo-regions check tidy fix bench torture clean-data
-.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-dist test-upgrade
+.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-dist test-kubernetes test-upgrade
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -108,8 +108,8 @@ demo: $(if $(PROGRAM),,build-dev) ## Publish a file to three nodes and kill the 
 	@deploy/demo.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
 	$(NEXT_STEPS)
 
-demo-regions: $(if $(PROGRAM),,build-dev) ## Mirror a stream, lose a region and fail back; PROGRAM=file uses another binary
-	@deploy/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
+demo-regions: $(if $(PROGRAM),,build-dev) python ## Deploy two secure regions, lose one and fail back; PROGRAM=file uses another binary
+	@PYTHON="$$(src/python/venv.sh --bin)/python" deploy/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
 	$(NEXT_STEPS)
 
 # The Python tests use the development binary, or PROGRAM=file.
@@ -122,10 +122,10 @@ test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests 
 	@deploy/deps.sh python
 	@$(RUN_TESTS) quick $(ONLY)
 
-test-all: ## Run every test, including those that need further tools
+test-all: ## Run every test of CI, including those that need further tools
 test-rest: ## Run the tests that `make test` omits
 test-all test-rest: test-%: build-dev
-	@deploy/deps.sh python console monitoring deb dist-test || echo 'The tests that need these tools will fail.'
+	@deploy/deps.sh python console monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
 	@$(RUN_TESTS) $* $(ONLY)
 
 test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client and the manual
@@ -145,8 +145,12 @@ test-backup: $(if $(PROGRAM),,build-dev) ## Test backups with a local S3 server
 	$(PYTEST) tests/backup
 
 test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in temporary directories, and run the demo with them
-	@deploy/deps.sh python deb dist-test
+	@deploy/deps.sh python deb dist-test helm
 	$(PYTEST) tests/dist
+
+test-kubernetes: $(if $(PROGRAM),,build-dev) ## Install, scale and repair the Helm chart on a private Kubernetes control plane
+	@deploy/deps.sh python network helm kubernetes
+	$(TESTED) src/python/venv.sh python tests/kubernetes/isolated.py
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
 RELEASED ?= 3a0114e 3f70641 4385113

@@ -8,12 +8,12 @@
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem cluster health --exit-when-healthy --nodes 3
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem gateway ls
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem stream create orders
-#   docker compose -f deploy/compose/supercluster.yml exec us1 mainstem mirror create orders --from eu
+#   docker compose -f deploy/compose/supercluster.yml exec us1 mainstem region protect --from eu '*/*'
 #
-# Both clusters are closed, and admin.key is the key of the user `admin` in each. A call that crosses the link needs a
-# user in the other cluster. For example, this command lets the administrator of us read `orders` in eu:
+# Both clusters are closed, and admin.key is the key of the user `admin` in each. The links share names and users, so
+# the key of this user works in both regions:
 #
-#   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem user create us/admin --read orders
+#   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem user create shop --publish orders
 #
 # `docker compose ... kill eu1 eu2 eu3` simulates the loss of a region, and `up -d` restarts it;
 # docs/operate/multi-region.md describes the failover. Links between the regions are encrypted. Client and peer traffic
@@ -31,6 +31,7 @@ x-node: &node
 
 x-environment: &environment
   MAINSTEM_DEFAULT_REPLICAS: "3"
+  MAINSTEM_REJOIN: "true"
   MAINSTEM_TOKEN_FILE: /run/secrets/token
   MAINSTEM_ADMIN_KEY_FILE: /run/secrets/admin_key
   MAINSTEM_LISTEN: 0.0.0.0:7411
@@ -38,7 +39,9 @@ x-environment: &environment
   MAINSTEM_MONITOR_LISTEN: 0.0.0.0:7413
   MAINSTEM_GATEWAY_LISTEN: 0.0.0.0:7414
   MAINSTEM_GATEWAY_CA: /certs/ca.pem
-  MAINSTEM_GATEWAY_REMOTES: eu eu1:7414 allow=read,publish,mirror,take-over; us us1:7414 allow=read,publish,mirror,take-over
+  MAINSTEM_GATEWAY_REMOTES: >-
+    eu eu1:7414 allow=read,publish,mirror,take-over share=names,users;
+    us us1:7414 allow=read,publish,mirror,take-over share=names,users
   MAINSTEM_INSECURE: "true"
   # Commands that `docker compose exec` starts run as the administrator.
   MAINSTEM_KEY_FILE: /run/secrets/admin_key

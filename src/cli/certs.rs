@@ -5,15 +5,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
-};
 
+use super::authority::{self, Authority, Subject};
 use super::failure::{Exit, Failure};
 use super::output;
 
-/// Generate TLS certificates for testing gateways; in production, use your own CA
+/// Generate TLS certificates for testing gateways; in production, use `mainstem deploy`
 #[derive(Debug, Args)]
 pub struct CertsArgs {
     /// Cluster names, separated by commas
@@ -44,61 +41,11 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
         .map_err(|e| failed(&format!("cannot write {shown}"), e))
 }
 
-/// Loads the certificate authority from `dir`, or creates one there.
-fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, Failure> {
-    let (certificate, key) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
-    let unusable = |e: rcgen::Error| failed("cannot use the certificate authority", e);
-    if key.exists() {
-        let read = |path: &Path| {
-            std::fs::read_to_string(path).map_err(|e| failed(&format!("cannot read {}", path.display()), e))
-        };
-        let signing = KeyPair::from_pem(&read(&key)?).map_err(unusable)?;
-        return Issuer::from_ca_cert_pem(&read(&certificate)?, signing).map_err(unusable);
-    }
-    let made = KeyPair::generate().and_then(|signing| {
-        let mut params = CertificateParams::new(Vec::new())?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.distinguished_name = DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(DnType::CommonName, "Mainstem trial authority");
-        let own = params.self_signed(&signing)?;
-        Ok((own.pem(), signing.serialize_pem(), Issuer::new(params, signing)))
-    });
-    let (pem, key_pem, issuer) = made.map_err(unusable)?;
-    write(&certificate, &pem, 0o644)?;
-    write(&key, &key_pem, 0o600)?;
-    Ok(issuer)
-}
-
-/// Returns a certificate for the cluster, and its key.
-fn certificate(
-    authority: &Issuer<'static, KeyPair>,
-    cluster: &str,
-    hosts: &[String],
-) -> Result<(String, String), rcgen::Error> {
-    let mut params = CertificateParams::new(hosts.to_vec())?;
-    params
-        .subject_alt_names
-        .push(SanType::URI(format!("mainstem://{cluster}").try_into()?));
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, cluster);
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    // Strict verification requires it, and is the default from Python 3.13.
-    params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
-    let certificate = params.signed_by(&key, authority)?;
-    Ok((certificate.pem(), key.serialize_pem()))
-}
-
 impl CertsArgs {
     pub(super) fn run(self) -> Result<(), Failure> {
         let out = self.out.display();
         std::fs::create_dir_all(&self.out).map_err(|e| failed(&format!("cannot create {out}"), e))?;
-        let authority = authority(&self.out)?;
-        let mut hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
-        hosts.extend(self.hosts);
+        let authority = Authority::open(&self.out)?;
         for cluster in &self.clusters {
             let (pem, key) = (
                 self.out.join(format!("{cluster}.pem")),
@@ -111,10 +58,17 @@ impl CertsArgs {
                 output::line(format!("{cluster}: {flags} (existing files kept)"))?;
                 continue;
             }
-            let (certificate, secret) = certificate(&authority, cluster, &hosts)
-                .map_err(|e| failed(&format!("cannot create a certificate for {cluster:?}"), e))?;
+            let subject = Subject {
+                name: cluster,
+                cluster,
+                hosts: &self.hosts,
+            };
+            let secret = authority::generate_key()?;
+            let certificate = authority
+                .sign(&subject, &secret, None)
+                .map_err(|e| e.context(cluster))?;
             write(&pem, &certificate, 0o644)?;
-            write(&key, &secret, 0o600)?;
+            write(&key, &secret.serialize_pem(), 0o600)?;
             output::line(format!("{cluster}: {flags}"))?;
         }
         Ok(())

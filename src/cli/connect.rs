@@ -35,6 +35,10 @@ pub struct Globals {
     /// File that contains an API key
     #[arg(id = "global_key_file", long = "key-file", value_name = "FILE")]
     pub(super) key_file: Option<PathBuf>,
+
+    /// Send the API key even without TLS
+    #[arg(id = "global_insecure_key", long = "insecure-key")]
+    pub(super) insecure_key: bool,
 }
 
 impl Globals {
@@ -42,7 +46,9 @@ impl Globals {
     pub fn given(&self) -> Option<&'static str> {
         if self.server.is_empty() {
             let context = self.context.as_ref().map(|_| "--context");
-            context.or(self.key_file.as_ref().map(|_| "--key-file"))
+            context
+                .or(self.key_file.as_ref().map(|_| "--key-file"))
+                .or(self.insecure_key.then_some("--insecure-key"))
         } else {
             Some("--server")
         }
@@ -270,6 +276,7 @@ impl Connect {
         }
         connect.context = connect.context.or_else(|| globals.context.clone());
         connect.key_file = connect.key_file.or_else(|| globals.key_file.clone());
+        connect.insecure_key |= globals.insecure_key;
         connect
     }
 

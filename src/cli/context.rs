@@ -249,6 +249,49 @@ fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<
     put().map_err(|e| Failure::from(e).context(format!("cannot write {}", path.display())))
 }
 
+/// Saves the context of a generated region, and returns its name. Never replaces an unrelated context, the key of an
+/// existing context, or the choice of the current context.
+pub(super) fn save_generated(region: &str, servers: Vec<String>, ca: &Path, key: &ApiKey) -> Result<String, Failure> {
+    let home = config_dir()?;
+    // The description identifies the context in later runs, even if the output directory has moved.
+    let description = Some(format!("region {region} of deployment {}", key.id()));
+    let names = names_in(&home)?;
+    let mut contexts = names
+        .iter()
+        .filter_map(|name| Some((name.clone(), load_in(&home, name).ok()?)));
+    let existing = contexts.find(|(_, context)| context.description == description);
+    let (name, mut context) = existing.unwrap_or_else(|| {
+        let (mut name, mut number) = (region.to_owned(), 1);
+        while names.contains(&name) {
+            number += 1;
+            name = format!("{region}-{number}");
+        }
+        (
+            name,
+            Context {
+                description,
+                key: Some(key.clone()),
+                ..Context::default()
+            },
+        )
+    });
+    context.servers = servers;
+    context.tls.get_or_insert_default().ca = Some(ca.to_owned());
+    replace(&path_of(&home, &name)?, |new| {
+        api_key::create_private(new, &context.to_toml())
+    })?;
+    if name != region {
+        output::warning(format!(
+            "the context of region {region} is named {name}, because the name {region} was taken"
+        ));
+    }
+    if names.is_empty() {
+        write(&home.join("current-context"), &name)?;
+        print_current(&name, &context);
+    }
+    Ok(name)
+}
+
 /// Asks for confirmation if the context holds a key, which may be the only copy.
 fn confirm_dropping_key(home: &Path, name: &str, yes: bool, action: &str) -> Result<(), Failure> {
     match load_in(home, name).ok().and_then(|context| context.key) {
@@ -262,8 +305,12 @@ fn confirm_dropping_key(home: &Path, name: &str, yes: bool, action: &str) -> Res
 
 impl ContextArgs {
     pub(super) fn run(mut self, globals: &Globals) -> Result<(), Failure> {
-        if let ContextCommand::Add { key_file, .. } = &mut self.command {
+        if let ContextCommand::Add {
+            key_file, insecure_key, ..
+        } = &mut self.command
+        {
             *key_file = key_file.take().or_else(|| globals.key_file.clone());
+            *insecure_key |= globals.insecure_key;
         }
         self.run_in(&config_dir()?)
     }

@@ -12,7 +12,7 @@ use super::scheduled::now_us;
 use super::units::{show_age_us, show_latency_us};
 use crate::client::Client;
 use crate::client::proto::{
-    GatewayLink, LinkState, ListRemotesResponse, RefusedCaller, Remote, RemoteRight, RemoteStatus,
+    GatewayLink, LinkPolicy, LinkState, ListRemotesResponse, RefusedCaller, Remote, RemoteRight, RemoteStatus, Sharing,
 };
 
 /// Maximum time that `add`, `pause` and `resume` wait for the link to change state.
@@ -61,6 +61,17 @@ impl Right {
     }
 }
 
+/// An option that two linked clusters can agree on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Share {
+    /// A stream or bucket name refers to the same stream in both clusters
+    Names,
+    /// Region policies carry the users of the streams that they protect
+    Users,
+    /// Share nothing
+    None,
+}
+
 #[derive(Debug, Subcommand)]
 enum GatewayCommand {
     /// Create or update a link. The other cluster must also link to this one
@@ -75,6 +86,10 @@ enum GatewayCommand {
         /// unchanged]
         #[arg(long, value_enum, value_name = "RIGHT", value_delimiter = ',')]
         allow: Option<Vec<Right>>,
+        /// Sharing options of the link, separated by commas; both clusters must set an option [default: none
+        /// for a new link, otherwise unchanged]
+        #[arg(long, value_enum, value_name = "OPTION", value_delimiter = ',')]
+        share: Option<Vec<Share>>,
         /// Accept a new cluster id, after the other cluster was rebuilt
         #[arg(long)]
         renew: bool,
@@ -151,6 +166,29 @@ fn rights(remote: &Remote) -> String {
     }
 }
 
+/// Returns the options of each link. Servers of earlier releases have none.
+async fn link_policies(client: &Client) -> Result<Vec<LinkPolicy>, Failure> {
+    match client.link_policies().await {
+        Err(error) if error.may_be_unknown_method() => Ok(Vec::new()),
+        result => Ok(result?),
+    }
+}
+
+/// Returns the names of the sharing options that this cluster has set on a link.
+fn shared(policies: &[LinkPolicy], cluster: &str) -> Vec<&'static str> {
+    let link = policies.iter().find(|link| link.cluster == cluster);
+    let sharing = link.and_then(|link| link.sharing).unwrap_or_default();
+    let options = [sharing.names.then_some("names"), sharing.users.then_some("users")];
+    options.into_iter().flatten().collect()
+}
+
+fn describe_sharing(policies: &[LinkPolicy], cluster: &str) -> String {
+    match shared(policies, cluster).as_slice() {
+        [] => "nothing".to_owned(),
+        options => options.join(", "),
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct LinkJson {
     node: String,
@@ -187,11 +225,12 @@ struct StatusJson {
     addresses: Vec<String>,
     paused: bool,
     allow: Vec<String>,
+    share: Vec<&'static str>,
     state: &'static str,
     links: Vec<LinkJson>,
 }
 
-fn status_json(status: &RemoteStatus) -> StatusJson {
+fn status_json(status: &RemoteStatus, policies: &[LinkPolicy]) -> StatusJson {
     let remote = remote_of(status);
     StatusJson {
         name: remote.name.clone(),
@@ -199,6 +238,7 @@ fn status_json(status: &RemoteStatus) -> StatusJson {
         addresses: remote.addresses.clone(),
         paused: remote.paused,
         allow: remote.rights().map(RemoteRight::word).collect(),
+        share: shared(policies, &remote.name),
         state: representative_link(status).map_or("unknown", |link| state_name(link.state())),
         links: status.links.iter().map(link_json).collect(),
     }
@@ -230,11 +270,15 @@ struct ReportJson {
     silent_nodes: Vec<String>,
 }
 
-fn report_json(report: &ListRemotesResponse) -> ReportJson {
+fn report_json(report: &ListRemotesResponse, policies: &[LinkPolicy]) -> ReportJson {
     ReportJson {
         cluster: report.cluster.clone(),
         cluster_id: report.cluster_id.clone(),
-        remotes: report.remotes.iter().map(status_json).collect(),
+        remotes: report
+            .remotes
+            .iter()
+            .map(|status| status_json(status, policies))
+            .collect(),
         refused: report.refused.iter().map(rejected_json).collect(),
         silent_nodes: report.silent_nodes.clone(),
     }
@@ -310,9 +354,9 @@ async fn await_link_state(client: &Client, name: &str, paused: bool) -> Result<R
     }
 }
 
-fn print_outcome(status: &RemoteStatus, format: FormatArg) -> Result<(), Failure> {
+fn print_outcome(status: &RemoteStatus, policies: &[LinkPolicy], format: FormatArg) -> Result<(), Failure> {
     if format.format == Format::Json {
-        return output::json(&status_json(status));
+        return output::json(&status_json(status, policies));
     }
     let remote = remote_of(status);
     let text = match representative_link(status) {
@@ -320,7 +364,11 @@ fn print_outcome(status: &RemoteStatus, format: FormatArg) -> Result<(), Failure
         Some(link) => format!("{}: {}", state_name(link.state()), link.reason),
         None => "no node has reported yet".to_owned(),
     };
-    output::line(format!("{}: {text}; rights here: {}", remote.name, rights(&remote)))
+    let mut line = format!("{}: {text}; rights here: {}", remote.name, rights(&remote));
+    if !shared(policies, &remote.name).is_empty() {
+        line += &format!("; shares: {}", describe_sharing(policies, &remote.name));
+    }
+    output::line(line)
 }
 
 impl GatewayArgs {
@@ -331,6 +379,7 @@ impl GatewayArgs {
                 name,
                 url,
                 allow,
+                share,
                 renew,
                 format,
             } => {
@@ -349,7 +398,11 @@ impl GatewayArgs {
                     remote.rights = allow.into_iter().filter_map(Right::to_proto).map(i32::from).collect();
                 }
                 client.set_remote(remote, renew).await?;
-                print_outcome(&await_link_state(&client, &name, false).await?, format)
+                if let Some(share) = share {
+                    set_sharing(&client, &name, &share).await?;
+                }
+                let status = await_link_state(&client, &name, false).await?;
+                print_outcome(&status, &link_policies(&client).await?, format)
             }
             GatewayCommand::Rm { name } => {
                 find(&client, &name).await?;
@@ -357,11 +410,12 @@ impl GatewayArgs {
                 output::status(format!("removed the link to {name}"));
                 Ok(())
             }
-            GatewayCommand::Ls { format } => list(&client.remotes().await?, format),
+            GatewayCommand::Ls { format } => list(&client.remotes().await?, &link_policies(&client).await?, format),
             GatewayCommand::Info { name, format } => {
                 let status = find(&client, &name).await?;
+                let policies = link_policies(&client).await?;
                 if format.format == Format::Json {
-                    return output::json(&status_json(&status));
+                    return output::json(&status_json(&status, &policies));
                 }
                 let remote = remote_of(&status);
                 output::data(
@@ -369,6 +423,7 @@ impl GatewayArgs {
                         ("cluster", format!("{} ({})", remote.name, remote.cluster_id)),
                         ("addresses", remote.addresses.join(", ")),
                         ("rights here", rights(&remote)),
+                        ("shares", describe_sharing(&policies, &name)),
                     ])
                     .as_bytes(),
                 )?;
@@ -376,11 +431,24 @@ impl GatewayArgs {
                     status.links.iter().map(|link| (remote.name.as_str(), link)),
                 ))
             }
-            GatewayCommand::Report { format } => report(&client.remotes().await?, format),
+            GatewayCommand::Report { format } => {
+                report(&client.remotes().await?, &link_policies(&client).await?, format)
+            }
             GatewayCommand::Pause { name } => pause(&client, &name, true).await,
             GatewayCommand::Resume { name } => pause(&client, &name, false).await,
         }
     }
+}
+
+async fn set_sharing(client: &Client, name: &str, share: &[Share]) -> Result<(), Failure> {
+    let mut sharing = Sharing::default();
+    sharing.names = share.contains(&Share::Names);
+    sharing.users = share.contains(&Share::Users);
+    client.set_link_sharing(name, sharing).await.map_err(|error| {
+        let mut failure = Failure::from(error).context("cannot apply --share");
+        failure.outcome = "the link's addresses and rights were stored".into();
+        failure
+    })
 }
 
 async fn pause(client: &Client, name: &str, paused: bool) -> Result<(), Failure> {
@@ -389,13 +457,14 @@ async fn pause(client: &Client, name: &str, paused: bool) -> Result<(), Failure>
     client.set_remote(remote, false).await?;
     print_outcome(
         &await_link_state(client, name, paused).await?,
+        &link_policies(client).await?,
         FormatArg { format: Format::Table },
     )
 }
 
-fn list(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> {
+fn list(report: &ListRemotesResponse, policies: &[LinkPolicy], format: FormatArg) -> Result<(), Failure> {
     if format.format == Format::Json {
-        return output::json(&report_json(report));
+        return output::json(&report_json(report, policies));
     }
     warn_of_unresponsive_nodes(report);
     if report.remotes.is_empty() {
@@ -405,7 +474,16 @@ fn list(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> 
         ));
         return Ok(());
     }
-    let mut table = output::table(&["REMOTE", "STATE", "NODES", "RTT", "RIGHTS HERE", "ADDRESSES", "REASON"]);
+    let mut table = output::table(&[
+        "REMOTE",
+        "STATE",
+        "NODES",
+        "RTT",
+        "RIGHTS HERE",
+        "SHARES",
+        "ADDRESSES",
+        "REASON",
+    ]);
     for status in &report.remotes {
         let remote = remote_of(status);
         let up = status.links.iter().filter(|link| link.state() == LinkState::Up).count();
@@ -416,6 +494,7 @@ fn list(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> 
             format!("{up}/{}", status.links.len()),
             round_trip(&best),
             rights(&remote),
+            describe_sharing(policies, &remote.name),
             remote.addresses.join(", "),
             best.reason,
         ]);
@@ -423,9 +502,9 @@ fn list(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> 
     output::line(table)
 }
 
-fn report(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> {
+fn report(report: &ListRemotesResponse, policies: &[LinkPolicy], format: FormatArg) -> Result<(), Failure> {
     if format.format == Format::Json {
-        return output::json(&report_json(report));
+        return output::json(&report_json(report, policies));
     }
     warn_of_unresponsive_nodes(report);
     let links = report.remotes.iter().flat_map(|status| {

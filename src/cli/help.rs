@@ -7,7 +7,7 @@ use clap::{Arg, Command};
 
 /// The top-level commands, by task.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Server commands", &["dev", "server"]),
+    ("Server commands", &["dev", "server", "deploy"]),
     ("Messaging commands", &["stream", "pub", "sub", "consumer", "consume"]),
     ("Key-value commands", &["kv", "counter", "lock"]),
     ("Cluster commands", &["info", "cluster", "node", "shard"]),

@@ -4,6 +4,7 @@ mod access;
 mod annotations;
 mod api_key;
 mod arguments;
+mod authority;
 mod backup;
 mod bench;
 mod certs;
@@ -15,6 +16,7 @@ mod consumer;
 mod context;
 mod copy_progress;
 mod counter;
+mod deploy;
 mod failure;
 mod flag_names;
 mod gateway;
@@ -108,6 +110,7 @@ pub enum Command {
     Access(access::AccessArgs),
     /// Limit the streams and bytes of a namespace
     Quota(access::QuotaArgs),
+    Deploy(deploy::DeployArgs),
     /// Generate TLS certificates for testing gateways
     Certs(certs::CertsArgs),
     /// Measure publish and read performance
@@ -158,6 +161,7 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::HelpMarkdown => output::data(markdown::reference(&mut tree).as_bytes()),
         Command::HelpMan { directory } => man::write_pages(tree, &directory),
         Command::Context(args) => args.run(globals),
+        Command::Deploy(args) => args.run(),
         Command::Certs(args) => args.run(),
         Command::Stream(args) => block_on(args.run(globals)),
         Command::Import(args) => block_on(args.run(globals)),

@@ -7,12 +7,17 @@ use super::error::ClientError;
 use super::{ApiKey, Client};
 use crate::wire::v1;
 use crate::wire::v1::access_service_client::AccessServiceClient;
+use crate::wire::v1::shared_user_service_client::SharedUserServiceClient;
 
 /// Number of users or roles per page. One user can have many grants, so a page of 1,000 could exceed the message limit.
 const PAGE_SIZE: u32 = 200;
 
 fn access(channel: Channel) -> AccessServiceClient<Channel> {
     AccessServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+}
+
+fn shared_users(channel: Channel) -> SharedUserServiceClient<Channel> {
+    SharedUserServiceClient::new(channel)
 }
 
 /// Builds the credential that registers a key for a user. It contains the key's ID and hash, but not the key.
@@ -112,6 +117,33 @@ impl Client {
         let request = v1::GetUserRequest { name: name.to_owned() };
         let call = async |c| access(c).get_user(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.user)
+    }
+
+    /// Lists the users that would lose access if this cluster replaced the cluster `from` as the writer of `streams`,
+    /// each given as `NAMESPACE/NAME`. With `forced`, the clients of `from` are assumed to connect to this cluster.
+    pub async fn failover_lockouts(
+        &self,
+        from: &str,
+        streams: Vec<String>,
+        forced: bool,
+    ) -> Result<v1::ListLockoutsResponse, ClientError> {
+        let cluster = from.to_owned();
+        let request = v1::ListLockoutsRequest {
+            cluster,
+            streams,
+            forced,
+        };
+        let call = async |c| shared_users(c).list_lockouts(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Creates the users that the linked cluster `from` still carries from before this cluster was rebuilt.
+    pub async fn restore_users(&self, from: &str) -> Result<v1::RestoreUsersResponse, ClientError> {
+        let request = v1::RestoreUsersRequest {
+            cluster: from.to_owned(),
+        };
+        let call = async |c| shared_users(c).restore_users(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Lists all users, fetching every page.

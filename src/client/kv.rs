@@ -168,6 +168,23 @@ impl Bucket {
         Ok(self.last(key).await?.map(|message| self.entry(message)))
     }
 
+    /// Like [`last_entry`](Self::last_entry), after a failed write has reported the revision `actual`. Reads from the
+    /// bucket's writer if a mirror has not received that revision yet.
+    pub(crate) async fn last_entry_since(&self, key: &str, actual: Option<u64>) -> Result<Option<Entry>, ClientError> {
+        let last = self.last_entry(key).await?;
+        if last.as_ref().map_or(0, |entry| entry.revision) >= actual.unwrap_or(0) {
+            return Ok(last);
+        }
+        match Box::pin(self.client.get_stream(&self.stream)).await {
+            Ok(stream) if !stream.written_in.is_empty() => {
+                let writer = self.client.of_cluster(&stream.written_in)?.bucket(&self.name);
+                writer.last_entry(key).await
+            }
+            // The revision has expired or was purged.
+            Ok(_) | Err(_) => Ok(last),
+        }
+    }
+
     /// Returns the current value of a key, or `None` if it has no value.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, ClientError> {
         Ok(self.last_entry(key).await?.filter(|entry| entry.value.is_some()))
@@ -214,7 +231,7 @@ impl Bucket {
                 Err(error) if error.is_expectation_failed() => error,
                 result => return result,
             };
-            let last = self.last_entry(key).await?;
+            let last = self.last_entry_since(key, error.actual).await?;
             let current = last.as_ref().map_or(0, |entry| entry.revision);
             // The marker that caused the conflict may be gone already, so only a repeated conflict ends the loop.
             let repeated = conflict.replace((revision, error.actual)) == Some((current, error.actual));

@@ -72,9 +72,10 @@ impl Bucket {
         let mine = lock_value(lease);
         // The last observed revision, and when it was first observed.
         let mut seen: Option<(u64, Instant)> = None;
+        let mut actual = None;
         loop {
             let renewed = Instant::now();
-            let entry = self.last_entry(name).await?;
+            let entry = self.last_entry_since(name, actual).await?;
             let free_at = match entry.as_ref().map(|entry| (entry, lease_of(entry))) {
                 // This client wrote the value in the previous iteration, but the response arrived too late.
                 Some((entry, Some(_))) if entry.value.as_ref() == Some(&mine) => None,
@@ -104,7 +105,10 @@ impl Bucket {
                     Ok((revision, Some(epoch))) => {
                         return Ok(Some(self.hold((name, mine, revision), epoch, lease, renewed)));
                     }
-                    Err(error) if error.is_expectation_failed() => continue,
+                    Err(error) if error.is_expectation_failed() => {
+                        actual = error.actual;
+                        continue;
+                    }
                     Err(error) => return Err(error),
                 }
             }
@@ -191,7 +195,7 @@ impl LeaseKeeper {
                 Err(error) if error.is_expectation_failed() => {
                     // An earlier renewal may have been stored although its response was lost. Other clients measure the
                     // lease from that renewal, so renew again.
-                    let now = self.bucket.last_entry(&self.name).await?;
+                    let now = self.bucket.last_entry_since(&self.name, error.actual).await?;
                     match now.filter(|now| now.value.as_ref() == Some(&self.value)) {
                         Some(now) => self.revision = now.revision,
                         None => return Ok(false),

@@ -383,6 +383,8 @@ fn printed_tour_works_with_regions() {
         &["--listen", ANY_PORT, "--regions", "eu,us"],
         &place.path().join("data"),
     );
+    let links = dev.run_in_shell(&format!("{}mainstem gateway ls", dev.exports), place.path());
+    assert!(links.contains("names") && links.contains("users"), "{links}");
     assert!(!dev.tour.is_empty());
     for line in dev.tour.iter().map(|line| format!("mainstem {line}")) {
         let typed = format!("{}timeout 120 sh -c \"$(cat <<'END'\n{line}\nEND\n)\"", dev.exports);

@@ -265,26 +265,42 @@ def reserve_port(owner: object) -> int:
 
 
 class Hosts:
-    """The three machines of deploy.md, as local processes. Takes the place of `systemctl` and `sudo`."""
+    """The machines of deploy.md, as local processes. Takes the place of DNS, `scp`, `systemctl` and `sudo`."""
 
-    def __init__(self, terminal: Terminal) -> None:
+    def __init__(self, terminal: Terminal, nodes: tuple[str, ...]) -> None:
+        """Generates the guide's deployment with only the given nodes, and starts them."""
         self.terminal = terminal
-        names = [f"{node}:{port}" for node in NODES for port in (7411, 7412)]
+        names = [f"n{number}:{port}" for number in range(1, 7) for port in (4222, 7411, 7412, 7414)]
         self.addresses = {name: f"127.0.0.1:{reserve_port(self)}" for name in names}
         self.running: dict[str, subprocess.Popen[bytes]] = {}
-        self.admin_key_file = "admin.key"
         self.not_run = {block.location for page in GUIDES for block in blocks(page) if block.marker == "hosts"}
+        self.region_size = len(set(nodes) & set(NODES))
+
+        text = next(block.text for block in blocks("docs/operate/deploy.md") if block.language == "toml")
+        text = re.sub(r'"(n\d)"(, )?', lambda match: match[0] if match[1] in nodes else "", text)
+        (terminal.home / "shop.toml").write_text(re.sub(r".*\nnodes = \[]", "", text))
+        self.run("deploy", "Configure the nodes")
+        for node in nodes:
+            self.install(node, "*")
+            self.start(node)
+
+    def config_dir(self, node: str) -> Path:
+        return self.terminal.home / "etc" / node
 
     def localise(self, text: str, node: str = "") -> str:
-        text = text.replace("0.0.0.0:", f"{node}:").replace("/etc/mainstem", str(self.terminal.home))
+        text = text.replace("0.0.0.0:", f"{node}:").replace("/etc/mainstem", str(self.config_dir(node)))
         text = text.replace("/var/lib/mainstem", str(self.terminal.home / node))
+        text = text.replace("--nodes 3", f"--nodes {self.region_size}")
         return re.sub(r"\bn\d:\d+", lambda match: self.addresses[match[0]], text)
 
+    def install(self, node: str, files: str) -> None:
+        """Copies generated files to a machine, and points its configuration and the contexts to the local ports."""
+        self.terminal.shell(f"install -D -m 640 -t etc/{node} shop/nodes/{node}/{files}")
+        for path in (self.config_dir(node) / "mainstem.toml", *self.terminal.home.glob(".config/mainstem/contexts/*")):
+            path.write_text(self.localise(path.read_text(), node))
+
     def start(self, node: str) -> None:
-        (template,) = (block.text for block in blocks("docs/operate/deploy.md") if block.language == "toml")
-        lines = [line if line.startswith("join") else line.replace("n1", node) for line in template.splitlines()]
-        config = self.terminal.home / f"{node}.toml"
-        config.write_text(self.localise("\n".join(lines).replace("admin.key", self.admin_key_file), node))
+        config = self.config_dir(node) / "mainstem.toml"
         command = [program(), "server", "--config", str(config), "--monitor-listen", "127.0.0.1:0"]
         self.running[node], _, _ = self.terminal.start(*command)
 
@@ -298,6 +314,7 @@ class Hosts:
         self.start(node)
 
     def reload(self, node: str) -> None:
+        self.install(node, "node.pem")
         self.running[node].send_signal(signal.SIGHUP)
 
     def lose_disk(self, node: str) -> None:
@@ -342,18 +359,28 @@ class Hosts:
             self.terminal.shell(self.localise(command, node), location)
 
 
+def test_deployed_regions_protect_streams_and_users(terminal: Terminal) -> None:
+    hosts = Hosts(terminal, ("n1", "n4"))
+    hosts.run("deploy", "Connect")
+    us = "mainstem --context us"
+    terminal.shell(f"until {us} --key-file checkout.key user whoami && {us} mirror status orders; do sleep 0.2; done")
+    terminal.shell(f"until {us} sub orders --raw | grep Python; do sleep 0.2; done")
+
+    hosts.lose_disk("n1")
+    terminal.shell(f"{us} region failover --from eu --force --yes")
+    terminal.shell(f"{us} --key-file checkout.key pub orders.us again")
+    assert terminal.shell(f"{us} sub orders --raw") == "hello\nhello from Python\nagain\n"
+
+
 def test_deployment_and_recovery(terminal: Terminal) -> None:
-    hosts = Hosts(terminal)
+    hosts = Hosts(terminal, NODES)
     messages = "hello\nhello from Python\n"
 
-    hosts.run("deploy", "Create the secrets and certificates")
-    for node in NODES:
-        hosts.start(node)
     hosts.run("deploy", "Connect")
-    without_key = "XDG_CONFIG_HOME=$PWD/empty mainstem stream ls --server n1:7411 --tls-ca ca.pem # exit code 7"
+    without_key = "XDG_CONFIG_HOME=$PWD/empty mainstem stream ls --server n1:7411 --tls-ca shop/ca.pem # exit code 7"
     terminal.shell(hosts.localise(without_key))
     # The guide deletes the nodes' copies of the key.
-    hosts.admin_key_file = "deleted.key"
+    terminal.shell("rm etc/*/admin.key")
 
     hosts.run("security", "Renew a certificate")
     hosts.wait_until_healthy()
@@ -409,8 +436,8 @@ def unknown_word(command: str) -> str | None:
         if re.match(r"--?[a-zA-Z]", word):
             if word.partition("=")[0] not in flags:
                 return word
-            if subcommands:
-                next(words, None)  # Each flag before a subcommand has a value.
+            if subcommands and word != "--insecure-key":
+                next(words, None)  # Every other flag before a subcommand has a value.
         elif word in subcommands:
             path += (word,)
         elif subcommands:
@@ -437,7 +464,10 @@ def test_unknown_commands_are_detected() -> None:
 def test_configuration_examples_are_valid(terminal: Terminal) -> None:
     for block in (block for page in GUIDES for block in blocks(page) if block.language == "toml"):
         (terminal.home / "example.toml").write_text(block.text)
-        terminal.shell("mainstem server --config example.toml --data-dir data --print-config", block.location)
+        if "[regions." in block.text:
+            terminal.shell("mainstem deploy example.toml && rm -r example", block.location)
+        else:
+            terminal.shell("mainstem server --config example.toml --data-dir data --print-config", block.location)
 
 
 @functools.cache

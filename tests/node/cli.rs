@@ -4,6 +4,7 @@ mod access;
 pub(super) mod arguments;
 pub(super) mod consume;
 mod consume_safety;
+mod deploy;
 mod edits;
 pub(super) mod input;
 pub(super) mod kv;

@@ -170,5 +170,10 @@ async fn revoke(client: &Client, id: &str, yes: bool, format: Format) -> Result<
     }
     check_propagation(propagation, Change::Restricts)?;
     output::status(format!("key {id} of user {} is revoked", user.name));
+    if let Some((home, _)) = user.name.split_once('/') {
+        output::warning(format!(
+            "the key still works through cluster {home}; revoke it there too"
+        ));
+    }
     Ok(())
 }

@@ -61,6 +61,17 @@ enum UserCommand {
         #[command(flatten)]
         format: FormatArg,
     },
+    /// Recreate the users of a rebuilt cluster from the copies in a linked cluster
+    ///
+    /// Users keep their keys, certificates and stream grants. Roles become grants, and no user becomes an administrator
+    /// or an operator. Existing users are not changed.
+    Restore {
+        /// The linked cluster that shares users with this one
+        #[arg(long, value_name = "CLUSTER")]
+        from: String,
+        #[command(flatten)]
+        format: FormatArg,
+    },
     /// Show the user that this command runs as, and its effective grants
     Whoami(FormatArg),
 }
@@ -169,9 +180,33 @@ impl UserArgs {
                 output::status(format!("user {name} is removed"));
                 Ok(())
             }
+            UserCommand::Restore { from, format } => restore(&client, &from, format.format).await,
             UserCommand::Whoami(format) => describe_caller(&client.who_am_i().await?, format.format),
         }
     }
+}
+
+async fn restore(client: &Client, from: &str, format: Format) -> Result<(), Failure> {
+    let response = client.restore_users(from).await?;
+    if format == Format::Json {
+        output::json(&json!({ "restored": response.restored, "failures": response.failures }))?;
+    }
+    for name in &response.restored {
+        output::status(format!("user {name} is restored"));
+    }
+    for (name, why) in &response.failures {
+        output::warning(format!("cannot restore user {name:?}: {why}"));
+    }
+    if !response.failures.is_empty() {
+        return Err(Failure::new(
+            Exit::Failed,
+            format!("some users were not restored from {from}"),
+        ));
+    }
+    if response.restored.is_empty() {
+        output::status(format!("cluster {from} has no users that are missing here"));
+    }
+    Ok(())
 }
 
 fn certificate(name: &str, template: &Credential) -> Credential {
@@ -365,8 +400,13 @@ impl EditArgs {
     }
 }
 
-fn status(user: &User) -> &'static str {
-    if user.disabled { "disabled" } else { "enabled" }
+fn status(user: &User) -> String {
+    let status = if user.disabled { "disabled" } else { "enabled" };
+    match split_user_name(&user.name).0 {
+        // A user of another cluster has credentials here only if a policy carries it.
+        Some(home) if !user.credentials.is_empty() => format!("{status}, carried from {home}"),
+        Some(_) | None => status.to_owned(),
+    }
 }
 
 fn list(users: &[User], format: Format) -> Result<(), Failure> {
@@ -381,7 +421,7 @@ fn list(users: &[User], format: Format) -> Result<(), Failure> {
     for user in users {
         table.add_row([
             user.name.clone(),
-            status(user).to_owned(),
+            status(user),
             user.roles.join(", "),
             user.credentials.len().to_string(),
             user.grants.iter().map(show::grant).collect::<Vec<_>>().join("; "),
@@ -393,7 +433,7 @@ fn list(users: &[User], format: Format) -> Result<(), Failure> {
 fn describe(user: &User) -> Result<(), Failure> {
     let mut pairs = vec![
         ("user", user.name.clone()),
-        ("status", status(user).to_owned()),
+        ("status", status(user)),
         ("roles", show::list(user.roles.clone(), ", ")),
         ("grants", show::list(user.grants.iter().map(show::grant), "\n")),
         (

@@ -127,8 +127,14 @@ impl CreateArgs {
             marker_ttl: self.marker_ttl,
             max_value_bytes: self.max_value_size.filter(|size| *size > 0),
         };
+        let duplicate = crate::stream::warnings::for_duplicate(client, &settings.stream_spec(bucket).name).await;
         let error = match client.create_bucket(bucket, settings.clone()).await {
-            Ok(()) => return output::line(format!("bucket {bucket} is ready")),
+            Ok(()) => {
+                if let Some(warning) = duplicate {
+                    output::warning(warning);
+                }
+                return output::line(format!("bucket {bucket} is ready"));
+            }
             Err(error) if error.reason == "STREAM_DIFFERS" => error,
             Err(error) => return Err(failure(bucket, error)),
         };

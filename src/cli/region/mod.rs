@@ -1,5 +1,6 @@
 //! `mainstem region`.
 
+mod lockouts;
 mod plan;
 mod status;
 mod switch;
@@ -9,13 +10,15 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 
 use self::plan::{Mode, Selection};
+use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg};
 use super::units;
 use crate::client::Client;
 use crate::client::proto::{
-    GetRegionStatusRequest, ProtectRegionRequest, RegionStatus, RegionStream, RegionStreamState, UnprotectRegionRequest,
+    GetProtectionResponse, GetRegionStatusRequest, ProtectRegionRequest, RegionStatus, RegionStream, RegionStreamState,
+    UnprotectRegionRequest,
 };
 
 /// Interval at which the status is polled while a command waits.
@@ -56,7 +59,7 @@ enum RegionCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show the policies, the lag, and the streams that are not protected
+    /// Show the policies in both directions, the lag, and the streams that are not protected
     Status {
         /// Show only this cluster [default: all linked clusters]
         #[arg(long, value_name = "CLUSTER")]
@@ -80,10 +83,21 @@ enum RegionCommand {
     },
     /// Move streams back to this cluster after a failover
     ///
-    /// Without patterns, moves the streams that were created in this cluster, and lists the others. Each stream rejoins,
-    /// catches up and is promoted. Exits with 10 unless every selected stream is written here, and can be repeated after
-    /// an interruption.
+    /// Without patterns, reverses the last failover: moves the streams that failed over, those that were created during
+    /// the failover, and any others that belong to this cluster. Each stream rejoins, catches up and is promoted. Exits
+    /// with 10 unless every selected stream is written here, and can be repeated after an interruption.
     Failback(SwitchArgs),
+    /// End a failover without failing back; the streams stay in this cluster
+    ///
+    /// Existing mirrors are kept. The other cluster then mirrors new streams only if it has a policy.
+    Adopt {
+        /// Cluster from which the streams failed over
+        #[arg(long, value_name = "CLUSTER")]
+        from: String,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -151,10 +165,22 @@ fn qualify(namespace: &str, patterns: &[String]) -> Vec<String> {
 
 /// Returns a stream's name, with its namespace unless that is the default one.
 fn display_name(stream: &RegionStream) -> String {
-    if stream.namespace == "default" {
-        stream.name.clone()
+    qualified_name(&stream.namespace, &stream.name)
+}
+
+fn qualified_name(namespace: &str, name: &str) -> String {
+    if namespace == "default" {
+        name.to_owned()
     } else {
-        format!("{}/{}", stream.namespace, stream.name)
+        format!("{namespace}/{name}")
+    }
+}
+
+/// Returns how a linked cluster protects this cluster. Servers of earlier releases report nothing.
+async fn protection(client: &Client, cluster: &str) -> Result<GetProtectionResponse, Failure> {
+    match client.protection(cluster).await {
+        Err(error) if error.may_be_unknown_method() => Ok(GetProtectionResponse::default()),
+        result => Ok(result?),
     }
 }
 
@@ -172,7 +198,7 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         offline: false,
     };
     if args.dry_run {
-        status::print(&[fetch(client, &query).await?], true, args.format)?;
+        status::print(&[fetch(client, &query).await?], &[], true, args.format)?;
         output::status("dry run: nothing was changed");
         return Ok(());
     }
@@ -202,7 +228,7 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    status::print(std::slice::from_ref(&region), false, args.format)?;
+    status::print(std::slice::from_ref(&region), &[], false, args.format)?;
     let missing =
         status::count(&region, RegionStreamState::Pending) + status::count(&region, RegionStreamState::Unprotected);
     let incomplete = if !region.problem.is_empty() {
@@ -257,7 +283,24 @@ impl RegionArgs {
                 if !response.silent_nodes.is_empty() {
                     output::status(format!("no response from {}", response.silent_nodes.join(", ")));
                 }
-                return status::print(&response.regions, all, format);
+                let requests = response
+                    .regions
+                    .iter()
+                    .map(|region| protection(&client, &region.cluster));
+                let protections = futures_util::future::try_join_all(requests).await?;
+                return status::print(&response.regions, &protections, all, format);
+            }
+            RegionCommand::Adopt { from, yes } => {
+                confirm(
+                    yes,
+                    &format!("End the failover from {from}, and keep its streams in this cluster?"),
+                )?;
+                client.end_failover(&from).await?;
+                output::status(format!(
+                    "no failover from {from} is in effect; to protect new streams, run `mainstem region protect` in \
+                     {from}"
+                ));
+                return Ok(());
             }
             RegionCommand::Failover { switch, force } => (switch, if force { Mode::Forced } else { Mode::Planned }),
             RegionCommand::Failback(switch) => (switch, Mode::Failback),

@@ -172,7 +172,7 @@ impl Selection {
         }
         let why = match self.mode {
             Mode::Planned | Mode::Forced => "do not match the policy",
-            Mode::Failback => "were not created in this cluster",
+            Mode::Failback => "are not part of a failover from this cluster",
         };
         output::warning(format!(
             "these streams stay in {} because they {why}: {}. To move them too, pass their names or a pattern",

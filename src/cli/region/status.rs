@@ -2,8 +2,10 @@
 
 use serde::Serialize;
 
-use super::display_name;
-use crate::client::proto::{RegionPolicy, RegionStatus, RegionStream, RegionStreamState as State};
+use super::{display_name, qualified_name};
+use crate::client::proto::{
+    GetProtectionResponse, RegionPolicy, RegionStatus, RegionStream, RegionStreamState as State,
+};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
 use crate::units::{show_age_us, show_count, show_quantity, show_time_us};
@@ -82,10 +84,43 @@ struct RegionJson<'a> {
     listed_us: Option<u64>,
     problem: &'a str,
     streams: Vec<StreamJson<'a>>,
+    /// How the linked cluster protects this cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    standby: Option<StandbyJson<'a>>,
 }
 
-fn region_json(region: &RegionStatus) -> RegionJson<'_> {
+#[derive(Debug, Serialize)]
+struct StandbyJson<'a> {
+    policy: Option<PolicyJson<'a>>,
+    problem: &'a str,
+    streams: Vec<ProtectedJson<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct ProtectedJson<'a> {
+    namespace: &'a str,
+    stream: &'a str,
+    mirrored: bool,
+    in_failover: bool,
+}
+
+fn standby_json(protection: &GetProtectionResponse) -> StandbyJson<'_> {
+    let streams = protection.streams.iter().map(|stream| ProtectedJson {
+        namespace: &stream.namespace,
+        stream: &stream.name,
+        mirrored: stream.mirrored,
+        in_failover: stream.in_failover,
+    });
+    StandbyJson {
+        policy: protection.policy.as_ref().map(policy_json),
+        problem: &protection.problem,
+        streams: streams.collect(),
+    }
+}
+
+fn region_json<'a>(region: &'a RegionStatus, protection: Option<&'a GetProtectionResponse>) -> RegionJson<'a> {
     RegionJson {
+        standby: protection.map(standby_json),
         cluster: &region.cluster,
         policy: region.policy.as_ref().map(policy_json),
         listed_us: region.listed_us,
@@ -127,12 +162,72 @@ pub(super) fn describe_listing(region: &RegionStatus) -> String {
     }
 }
 
-fn print_region(region: &RegionStatus, all: bool) -> Result<(), Failure> {
-    output::line(format!(
-        "{}: {}",
-        region.cluster,
-        describe_policy(region.policy.as_ref())
-    ))?;
+/// Prints how `cluster` protects the streams that this cluster writes.
+fn print_standby(cluster: &str, protection: &GetProtectionResponse, all: bool) -> Result<(), Failure> {
+    let streams = &protection.streams;
+    if let Some(policy) = &protection.policy {
+        output::line(format!(
+            "{cluster} is a standby of this cluster, {}",
+            describe_policy(Some(policy))
+        ))?;
+    }
+    let held = streams.iter().filter(|stream| stream.in_failover).count() as u64;
+    if held > 0 {
+        output::line(format!(
+            "a failover from {cluster} is in effect for {}",
+            show_quantity(held, "stream")
+        ))?;
+    }
+    if streams.is_empty() {
+        return Ok(());
+    }
+    let total = show_quantity(streams.len() as u64, "local stream");
+    let is_known = protection.problem.is_empty();
+    output::line(if is_known {
+        let mirrored = streams.iter().filter(|stream| stream.mirrored).count() as u64;
+        format!("{cluster} mirrors {} of {total}", show_count(mirrored))
+    } else {
+        format!(
+            "{total} may be unprotected; cannot check the mirrors in {cluster}: {}",
+            protection.problem
+        )
+    })?;
+    let listed: Vec<_> = streams
+        .iter()
+        .filter(|stream| all || (is_known && !stream.mirrored))
+        .collect();
+    if listed.is_empty() {
+        return Ok(());
+    }
+    let mut table = output::table(&["LOCAL STREAM", "STATE THERE"]);
+    for stream in listed {
+        let state = if stream.mirrored {
+            State::Mirrored
+        } else if is_known {
+            State::Unprotected
+        } else {
+            State::Unspecified
+        };
+        table.add_row([
+            qualified_name(&stream.namespace, &stream.name),
+            state_name(state).to_owned(),
+        ]);
+    }
+    output::line(table)
+}
+
+fn print_region(region: &RegionStatus, is_standby: bool, all: bool) -> Result<(), Failure> {
+    if region.policy.is_some() || !is_standby {
+        output::line(format!(
+            "{}: {}",
+            region.cluster,
+            describe_policy(region.policy.as_ref())
+        ))?;
+    } else if region.streams.is_empty() && region.problem.is_empty() {
+        return Ok(());
+    } else {
+        output::line(format!("{}:", region.cluster))?;
+    }
     if !region.problem.is_empty() {
         let (cluster, listing) = (&region.cluster, describe_listing(region));
         output::warning(format!(
@@ -177,12 +272,29 @@ fn print_region(region: &RegionStatus, all: bool) -> Result<(), Failure> {
 }
 
 /// Prints each region. Unless `all` is set, a table lists only the streams that need attention.
-pub(super) fn print(regions: &[RegionStatus], all: bool, format: FormatArg) -> Result<(), Failure> {
+/// `protections` is empty or has one entry for each region.
+pub(super) fn print(
+    regions: &[RegionStatus],
+    protections: &[GetProtectionResponse],
+    all: bool,
+    format: FormatArg,
+) -> Result<(), Failure> {
     if format.format == Format::Json {
-        return output::json(&regions.iter().map(region_json).collect::<Vec<_>>());
+        let json = regions
+            .iter()
+            .enumerate()
+            .map(|(at, region)| region_json(region, protections.get(at)));
+        return output::json(&json.collect::<Vec<_>>());
     }
     if regions.is_empty() {
         output::status("no linked clusters; link one with `mainstem gateway add`");
     }
-    regions.iter().try_for_each(|region| print_region(region, all))
+    for (at, region) in regions.iter().enumerate() {
+        let protection = protections.get(at);
+        print_region(region, protection.is_some_and(|theirs| theirs.policy.is_some()), all)?;
+        if let Some(protection) = protection {
+            print_standby(&region.cluster, protection, all)?;
+        }
+    }
+    Ok(())
 }

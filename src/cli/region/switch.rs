@@ -9,10 +9,13 @@ use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
+use super::lockouts::{self, Lockout};
 use super::plan::{Action, Mode, Selection, Step};
 use super::status::{StreamJson, describe_lag, stream_json};
 use super::{POLL_INTERVAL, PROGRESS_INTERVAL, SwitchArgs, display_name, fetch};
-use crate::client::proto::{CreateMirrorRequest, RegionStatus, RegionStream, RejoinMirrorResponse};
+use crate::client::proto::{
+    CreateMirrorRequest, QualifiedStreamName, RecordFailoverRequest, RegionStatus, RegionStream, RejoinMirrorResponse,
+};
 use crate::client::{Client, ClientError};
 use crate::confirm::confirm;
 use crate::failure::{Exit, Failure};
@@ -27,6 +30,10 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of failed requests for one stream.
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of streams in one `RecordFailover` request.
+const RECORD_BATCH: usize = 256;
+/// Maximum number of patterns and exclusions in one request.
+const PATTERNS_MAX: usize = 64;
 
 /// The namespace and name of a stream.
 type StreamKey = (String, String);
@@ -156,6 +163,44 @@ async fn send(
     }
 }
 
+/// Records the streams that are about to be promoted, so that a failback can reverse the failover.
+async fn record(
+    client: &Client,
+    selection: &Selection,
+    region: &RegionStatus,
+    streams: &[StreamKey],
+) -> Result<(), ClientError> {
+    let mut request = RecordFailoverRequest::default();
+    request.cluster.clone_from(&region.cluster);
+    request.patterns.clone_from(&selection.query.patterns);
+    request.exclusions.clone_from(&selection.query.exclusions);
+    // Without patterns and without a policy, the selected streams are those that failed over from this cluster.
+    request.failback = selection.mode == Mode::Failback || (request.patterns.is_empty() && region.policy.is_none());
+    if request.patterns.is_empty()
+        && let Some(policy) = &region.policy
+    {
+        request.patterns.clone_from(&policy.patterns);
+        request.exclusions.splice(..0, policy.exclusions.iter().cloned());
+        // Omitting an exclusion only protects more new streams, whereas a rejected request would stop the failover.
+        request
+            .exclusions
+            .truncate(PATTERNS_MAX.saturating_sub(request.patterns.len()));
+    }
+    let name_of = |key: &StreamKey| {
+        let mut name = QualifiedStreamName::default();
+        (name.namespace, name.name) = key.clone();
+        name
+    };
+    for batch in streams.chunks(RECORD_BATCH) {
+        request.streams = batch.iter().map(name_of).collect();
+        match client.record_failover(request.clone()).await {
+            Err(error) if error.may_be_unknown_method() => break,
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
 /// Returns the current status. Unless the failover is forced, the other cluster must respond.
 async fn initial_status(client: &Client, selection: &Selection) -> Result<RegionStatus, Failure> {
     let started = Instant::now();
@@ -193,7 +238,9 @@ async fn execute(
     let mut tasks: BTreeMap<StreamKey, Task> = BTreeMap::new();
     let mut requests = FuturesUnordered::new();
     let (started, mut last_report) = (Instant::now(), Instant::now());
+    let mut finished_at: Option<Instant> = None;
     loop {
+        let mut ready = Vec::new();
         let is_overdue = started.elapsed() > args.wait;
         let mut unlisted = std::mem::take(&mut tasks);
         for stream in &region.streams {
@@ -205,24 +252,41 @@ async fn execute(
             };
             task.stream = stream.clone();
             if let Some(action) = task.advance(selection.next_step(stream), is_overdue) {
-                if !clients.contains_key(&key.0) {
-                    clients.insert(key.0.clone(), client_in(&key.0)?);
-                }
-                let (client, key) = (clients[&key.0].clone(), key.clone());
-                requests.push(async move {
-                    let _permit = permits.acquire().await;
-                    let result = send(&client, selection, &key.1, action).await;
-                    (key, action, result)
-                });
+                ready.push((key.clone(), action));
             }
             tasks.insert(key, task);
+        }
+        let promoted = ready.iter().filter(|(_, action)| *action == Action::Promote);
+        let promoted: Vec<StreamKey> = promoted.map(|(key, _)| key.clone()).collect();
+        let recorded = record(client, selection, region, &promoted).await;
+        for (key, action) in ready {
+            if let (Action::Promote, Err(error)) = (action, &recorded) {
+                tasks.entry(key).or_default().finish_request(action, Err(error.clone()));
+                continue;
+            }
+            if !clients.contains_key(&key.0) {
+                clients.insert(key.0.clone(), client_in(&key.0)?);
+            }
+            let client = clients[&key.0].clone();
+            requests.push(async move {
+                let _permit = permits.acquire().await;
+                let result = send(&client, selection, &key.1, action).await;
+                (key, action, result)
+            });
         }
         for (key, mut task) in unlisted {
             task.advance(Step::Blocked("the stream is no longer listed".to_owned()), is_overdue);
             tasks.insert(key, task);
         }
         if tasks.values().all(Task::is_finished) {
-            return Ok(tasks.into_values().collect());
+            // A stream can join the failover until the last promotion, so a failback needs one later status.
+            let is_final = finished_at.is_some_and(|at| region.problem.is_empty() || at.elapsed() > LINK_TIMEOUT);
+            if is_final || selection.mode != Mode::Failback {
+                return Ok(tasks.into_values().collect());
+            }
+            finished_at.get_or_insert_with(Instant::now);
+        } else {
+            finished_at = None;
         }
         if last_report.elapsed() >= PROGRESS_INTERVAL {
             last_report = Instant::now();
@@ -243,6 +307,7 @@ async fn execute(
         match polled {
             Ok(current) => *region = current,
             Err(failure) => {
+                region.problem = format!("the status is unavailable: {}", failure.message);
                 while let Some((key, action, result)) = requests.next().await {
                     tasks.entry(key).or_default().finish_request(action, result);
                 }
@@ -298,6 +363,7 @@ struct ReportJson<'a, T> {
     dry_run: bool,
     streams: Vec<T>,
     not_selected: Vec<StreamJson<'a>>,
+    locked_out: &'a [Lockout],
 }
 
 fn print_json<T: Serialize>(
@@ -305,16 +371,24 @@ fn print_json<T: Serialize>(
     region: &RegionStatus,
     dry_run: bool,
     streams: Vec<T>,
+    locked_out: &[Lockout],
 ) -> Result<(), Failure> {
     output::json(&ReportJson {
         cluster: &region.cluster,
         dry_run,
+        locked_out,
         streams,
         not_selected: selection.left_behind(region).into_iter().map(stream_json).collect(),
     })
 }
 
-fn report_result(selection: &Selection, region: &RegionStatus, tasks: &[Task], format: Format) -> Result<(), Failure> {
+fn report_result(
+    selection: &Selection,
+    region: &RegionStatus,
+    tasks: &[Task],
+    locked_out: &[Lockout],
+    format: Format,
+) -> Result<(), Failure> {
     let failed: Vec<_> = tasks.iter().filter(|task| task.phase != Phase::Done).collect();
     if format == Format::Json {
         let results = tasks.iter().map(|task| ResultJson {
@@ -325,7 +399,7 @@ fn report_result(selection: &Selection, region: &RegionStatus, tasks: &[Task], f
             aside: &task.rejoined.aside,
             aside_messages: task.rejoined.aside_messages,
         });
-        print_json(selection, region, false, results.collect())?;
+        print_json(selection, region, false, results.collect(), locked_out)?;
     } else {
         let (done, all) = ((tasks.len() - failed.len()) as u64, tasks.len() as u64);
         output::line(format!(
@@ -343,6 +417,13 @@ fn report_result(selection: &Selection, region: &RegionStatus, tasks: &[Task], f
     }
     selection.warn_of_left_behind(region);
     if failed.is_empty() {
+        if selection.mode == Mode::Failback && !region.problem.is_empty() {
+            let message = format!(
+                "cannot confirm that no stream remains in {}: {}",
+                region.cluster, region.problem
+            );
+            return Err(Failure::new(Exit::Unhealthy, message).hint("repeat the command"));
+        }
         return Ok(());
     }
     let message = format!("{} could not be moved", show_quantity(failed.len() as u64, "stream"));
@@ -368,13 +449,16 @@ pub(super) async fn run(
         let message = format!("no stream of {} is selected, nothing was changed", args.from);
         return Err(Failure::new(Exit::NotFound, message).hint(hint));
     }
+    let mut movable = selected.clone();
+    movable.retain(|stream| !matches!(selection.next_step(stream), Step::Done | Step::Impossible(_)));
     if args.dry_run {
+        let locked_out = lockouts::warn(client, selection, &movable).await;
         if args.format.format == Format::Json {
             let planned = selected.iter().map(|stream| PlannedJson {
                 stream: stream_json(stream),
                 plan: selection.describe(stream),
             });
-            print_json(selection, &region, true, planned.collect())?;
+            print_json(selection, &region, true, planned.collect(), &locked_out)?;
         } else {
             output::line(selection.table(&selected))?;
         }
@@ -383,16 +467,16 @@ pub(super) async fn run(
         output::status("dry run: nothing was changed");
         return Ok(());
     }
-    let is_movable = |stream: &RegionStream| !matches!(selection.next_step(stream), Step::Done | Step::Impossible(_));
-    let movable = selected.iter().filter(|stream| is_movable(stream)).count();
-    if movable > 0 {
+    let mut locked_out = Vec::new();
+    if !movable.is_empty() {
         if !args.yes {
             output::status(selection.table(&selected));
         }
         output::status(selection.risk(&region, &selected));
-        let streams = show_quantity(movable as u64, "stream");
+        locked_out = lockouts::warn(client, selection, &movable).await;
+        let streams = show_quantity(movable.len() as u64, "stream");
         confirm(args.yes, &format!("Move {streams} from {} to this cluster?", args.from))?;
     }
     let tasks = execute(client, client_in, selection, args, &mut region).await?;
-    report_result(selection, &region, &tasks, args.format.format)
+    report_result(selection, &region, &tasks, &locked_out, args.format.format)
 }

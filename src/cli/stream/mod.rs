@@ -14,7 +14,7 @@ mod roles;
 mod show;
 mod spec;
 mod subjects;
-mod warnings;
+pub(super) mod warnings;
 
 use std::time::Duration;
 
@@ -161,14 +161,21 @@ impl StreamArgs {
         match self.command {
             StreamCommand::Create(args) => {
                 let (spec, format) = args.spec()?;
+                let duplicate = warnings::for_duplicate(&client, &spec.name).await;
                 let (stream, existed) = client.create_stream(spec.clone()).await.map_err(flag_names::failure)?;
+                if !existed && let Some(warning) = duplicate {
+                    output::warning(warning);
+                }
                 warnings::about_limits(&spec);
                 warnings::about_sources(&client, &spec.sources).await;
                 if format == Format::Json {
                     return output::json(&serde_json::json!({ "existed": existed, "stream": stream_json(&stream) }));
                 }
                 let name = stream.spec.as_ref().map(|s| s.name.clone()).unwrap_or_default();
-                output::status(if existed {
+                output::status(if existed && !stream.written_in.is_empty() {
+                    let cluster = &stream.written_in;
+                    format!("stream {name} already exists with these settings in cluster {cluster}")
+                } else if existed {
                     format!("stream {name} already exists with these settings")
                 } else {
                     format!("stream {name} is created")
@@ -218,11 +225,13 @@ impl StreamArgs {
                     tokio::join!(client.get_stream(&name), client.cluster_report(Some(&name), Vec::new()))
                 };
                 let (mut stream, mut report) = fetch(&client).await;
-                if let Some(cluster) = stream
-                    .as_ref()
-                    .err()
-                    .and_then(|error| error.cluster().map(str::to_owned))
-                {
+                let remote = match (&stream, &report) {
+                    (Err(error), _) => error.cluster(),
+                    // The server has described a shared stream of which this cluster has no copy.
+                    (Ok(stream), Err(error)) if error.is_not_found() => Some(stream.written_in.as_str()),
+                    (Ok(_), _) => None,
+                };
+                if let Some(cluster) = remote.filter(|name| !name.is_empty()).map(str::to_owned) {
                     output::status(format!("{name} is in cluster {cluster}"));
                     client = client.of_cluster(&cluster)?;
                     (stream, report) = fetch(&client).await;

@@ -1,9 +1,30 @@
 //! Warnings about stream settings that are valid, but probably do not do what the user expects.
 
+use std::time::Duration;
+
 use super::messages::explain_unmatched_filters;
 use crate::client::Client;
 use crate::client::proto::{DiscardPolicy, RetentionPolicy, StreamSource, StreamSpec};
 use crate::{output, suggest};
+
+/// Time that a command spends on a lookup that it needs only for a warning.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the warning to show after creating the stream `name`, if a linked cluster that does not share names has it.
+pub(crate) async fn for_duplicate(client: &Client, name: &str) -> Option<String> {
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, client.get_stream(name)).await;
+    let error = lookup.ok()?.err().filter(|error| error.is_not_found())?;
+    let owner = match error.cluster() {
+        Some(cluster) => format!("cluster {cluster} also has"),
+        // If several clusters have the name, only the text of the error says so.
+        None if error.message.ends_with(" --cluster") => "several linked clusters also have".to_owned(),
+        None => return None,
+    };
+    Some(format!(
+        "{owner} a stream {name}; the new stream is separate, and shares no messages, keys or locks. To use one stream, \
+         remove the new one, and run `mainstem gateway add CLUSTER --share names` in both clusters"
+    ))
+}
 
 /// Warns about limits that delete messages, if the retention or discard policy would lead the user to expect that no
 /// message is lost.

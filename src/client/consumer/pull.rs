@@ -88,8 +88,7 @@ impl Client {
     /// are 1,000 messages and 30 seconds. Acknowledge the messages with [`settle`](Self::settle).
     ///
     /// This suits programs that poll occasionally. A [`Consumer`](crate::Consumer) has higher throughput. If a response
-    /// is lost, the call is retried and receives the same messages. At a mirror it fails with `STREAM_IS_MIRROR`, and
-    /// [`ClientError::cluster`] names the writer.
+    /// is lost, the call is retried and receives the same messages. A mirror forwards the call to the writer.
     pub async fn pull(
         &self,
         stream: &str,

@@ -7,6 +7,9 @@ use prost::Message;
 
 /// Maximum number of acks in one `Settle` request.
 pub const SETTLE_ACKS_MAX: usize = 1_000;
+/// Maximum length of a token in a `Settle` request, which is decoded before authorization. The longest valid tokens are
+/// those that a client builds from an older server's resume token, which holds the writer epochs of every shard.
+pub const TOKEN_TEXT_BYTES_MAX: usize = 256 << 10;
 
 /// Identifies one delivery. It is not authenticated, because using it requires the right to consume.
 #[derive(Clone, PartialEq, Message)]
@@ -34,6 +37,9 @@ pub struct AckToken {
 
 impl AckToken {
     pub fn parse(text: &str) -> Option<Self> {
+        if text.len() > TOKEN_TEXT_BYTES_MAX {
+            return None;
+        }
         let token = Self::decode(Bytes::from(URL_SAFE_NO_PAD.decode(text).ok()?)).ok()?;
         (token.sequence > 0).then_some(token)
     }

@@ -195,7 +195,7 @@ reasons! {
         single-shard stream, or a partitioning that keeps them together.";
     STALE_EPOCH: Aborted, DidNotHappen, "The request was based on outdated state. Read the current state and retry.";
     STALE_INCARNATION: FailedPrecondition, CannotWork, "The cluster has seen a later start of this node, so its disk is stale or a copy.";
-    STOPPING: Unavailable, DidNotHappen, "The node is shutting down. Reconnect.";
+    STOPPING: Unavailable, DidNotHappen, "The node is shutting down, was removed, or is waiting to join its cluster. Reconnect, preferably to another node.";
     STORAGE_FAILED: Internal, DidNotHappen, "A read from storage failed. Check the node's log.";
     STORE_TAKEN: FailedPrecondition, CannotWork, "This data directory has already joined as another node, so this disk is a copy.";
     STREAM_CHANGED: Unavailable, DidNotHappen, "The stream was removed or its subjects changed during the request. Refresh the stream's metadata and retry.";

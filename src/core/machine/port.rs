@@ -208,7 +208,7 @@ pub enum MetaKind {
     Stream = 4,
     /// Responses to recent requests, by request ID.
     Request = 5,
-    /// The access mode.
+    /// The access mode under the empty key, and the users of linked clusters under their names.
     Access = 6,
     User = 7,
     Role = 8,
@@ -216,11 +216,13 @@ pub enum MetaKind {
     /// The counters of the queue of audit events.
     Audit = 10,
     AuditEvent = 11,
+    /// The streams of linked clusters, and claims on names.
+    Directory = 12,
 }
 
 impl MetaKind {
     /// Every kind. A replica loads only the records of the kinds in this list.
-    pub const ALL: [MetaKind; 11] = [
+    pub const ALL: [MetaKind; 12] = [
         MetaKind::Cluster,
         MetaKind::Node,
         MetaKind::Group,
@@ -232,5 +234,6 @@ impl MetaKind {
         MetaKind::NamespaceQuota,
         MetaKind::Audit,
         MetaKind::AuditEvent,
+        MetaKind::Directory,
     ];
 }

@@ -11,13 +11,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, TypedDict
 
+from mainstem import rpc
 from mainstem.admin import NewStreamSettings
 from mainstem.connection import Connection, Repeat, after_all
-from mainstem.errors import ExpectationFailed, MainstemError, Retry, Truncated, closed, invalid
+from mainstem.errors import ExpectationFailed, MainstemError, MessageNotFound, Retry, Truncated, closed, invalid
 from mainstem.lock import Lock
 from mainstem.messages import Ack, Bytes, Rollup, Span, StartAt, StoredMessage, time_of
 from mainstem.reader import Reader, Sequential
-from mainstem.v1 import read_pb2
+from mainstem.v1 import admin_pb2, read_pb2
 
 if TYPE_CHECKING:
     from mainstem.aio import Client
@@ -133,6 +134,25 @@ class Bucket:
         message = await self._client.get_last(self.stream, self._subject(key))
         return None if message is None else self._entry(message)
 
+    async def _last_entry_since(self, key: str, actual: int | None) -> Entry | None:
+        """Like `last_entry`, but reads from the writer if a mirror has not received the revision `actual` yet."""
+        entry = await self.last_entry(key)
+        if (entry.revision if entry else 0) >= (actual or 0):
+            return entry
+        namespace = self._client._namespace
+        describe = admin_pb2.GetStreamRequest(namespace=namespace, name=self.stream)
+        writer = (await self._connection.call(rpc.GET_STREAM, describe)).stream.written_in
+        if not writer:
+            # The revision has expired or was purged.
+            return entry
+        by = read_pb2.GetLastBySubject(subject=self._subject(key))
+        request = read_pb2.GetRequest(namespace=namespace, stream=self.stream, last_by_subject=by)
+        try:
+            response = await self._connection.linked(writer).call(rpc.GET, request)
+        except MessageNotFound:
+            return None
+        return self._entry(StoredMessage.from_proto(response.message))
+
     async def get(self, key: str) -> Entry | None:
         """Returns the current value of a key, or None."""
         entry = await self.last_entry(key)
@@ -150,7 +170,7 @@ class Bucket:
                 return await self._write(key, value, revision, ttl=ttl)
             except ExpectationFailed as error:
                 # The key may have a delete marker, which can expire at any time.
-                entry = await self.last_entry(key)
+                entry = await self._last_entry_since(key, error.actual)
                 if error.retry is Retry.MAY_HAVE_HAPPENED or (entry and entry.value is not None):
                     raise
                 revision = entry.revision if entry else 0

@@ -204,6 +204,11 @@ class Connection(Live):
         follows = path in _REDIRECTED_METHODS or (path in _CONSUMER_METHODS and error.reason == "STREAM_IS_MIRROR")
         if not cluster or not follows or self._is_redirect or self._closed:
             return None
+        return self.linked(cluster)
+
+    def linked(self, cluster: str) -> Connection:
+        """Returns a connection whose calls are forwarded to a linked cluster."""
+        self._check_usable()
         if cluster not in self._linked:
             # Retries start from this connection, because the stream may move again.
             config = replace(self.config, cluster=cluster, learn=False, retry_for=0.0)

@@ -78,9 +78,10 @@ class Lock(Live):
         end = math.inf if seconds is None else time.monotonic() + seconds
         record = f"lease_ms={self._lease_ms} by={uuid.uuid4().hex}".encode()
         seen_revision, free_at = 0, 0.0
+        actual: int | None = None
         while True:
             begun = time.monotonic()
-            entry = await self._bucket.last_entry(self.name)
+            entry = await self._bucket._last_entry_since(self.name, actual)
             if entry is None or entry.value is None or entry.value == record:
                 free_at = 0.0
             elif not (match := _RECORD.fullmatch(entry.value)):
@@ -95,7 +96,8 @@ class Lock(Live):
                 continue
             try:
                 ack = await self._bucket._publish(self.name, record, entry.revision if entry else 0)
-            except ExpectationFailed:
+            except ExpectationFailed as error:
+                actual = error.actual
                 continue
             # After a slow response, another client may already count the lease as over.
             if ack.sequence and time.monotonic() < begun + self._lease * _VALID:
@@ -143,9 +145,9 @@ class Lock(Live):
                 else:
                     self._revision = await self._bucket.update(self.name, record, self._revision)
                 return True
-            except ExpectationFailed:
+            except ExpectationFailed as error:
                 # An earlier renewal may have been stored although its response was lost.
-                entry = await self._bucket.last_entry(self.name)
+                entry = await self._bucket._last_entry_since(self.name, error.actual)
                 if entry is None or entry.value != self._record:
                     return False
                 self._revision = entry.revision

@@ -12,7 +12,7 @@ import pytest
 import mainstem
 from mainstem import Client
 
-from .conftest import Server, program
+from .conftest import Server, program, until
 
 Regions = tuple[Server, Server]
 
@@ -140,3 +140,35 @@ def test_unary_publishes_survive_promotions(regions: Regions, stream: str) -> No
             thread.join()
         assert "written here" in command(us, "mirror ls").split(stream)[1].splitlines()[0]
         assert [int(message.payload) for message in client.read(stream)] == list(range(sent))
+
+
+def test_buckets_and_consumers_use_the_writer_behind_a_lagging_mirror(regions: Regions, stream: str) -> None:
+    eu, us = regions
+    with Client(eu.address) as there, Client(us.address) as here:
+        there.create_stream(stream)
+        there.create_bucket(stream)
+        far, near = there.bucket(stream), here.bucket(stream)
+        far.put("k", "mirrored")
+        here.create_mirror(f"KV_{stream}", "eu")
+        until(lambda: near.get("k"))
+        try:
+            # Without the `mirror` right, the mirror stops receiving changes.
+            command(eu, "gateway add us --allow read,publish")
+            far.delete("k")
+            revision = near.create("k", "latest")
+            with far.lock("lock"):
+                assert not near.lock("lock").acquire(timeout=0)
+
+            command(eu, "gateway add us --share names")
+            command(us, "gateway add eu --share names")
+            until(lambda: (entry := near.get("k")) and entry.revision == revision)
+            near.purge("k")
+            assert near.get("k") is None
+            here.create_consumer(stream, "c")
+            here.publish(stream, "job")
+            with here.consumer(stream, "c") as consumer:
+                next(consumer).ack(confirm=True)
+            assert here.consumer_info(stream, "c").pending == 0
+        finally:
+            command(eu, "gateway add us --allow read,publish,admin,mirror,take-over --share none")
+            command(us, "gateway add eu --share none")

@@ -3,6 +3,7 @@
 //! A message goes to the local subscribers, and once over each link whose other end has a matching subscription. See
 //! `docs/internals/nats.md`.
 
+mod envelope;
 mod frame;
 mod link;
 mod outbox;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
+pub use self::envelope::{Envelope, EnvelopeKind};
 pub use self::link::{Link, LinkKind, LinkReceiver, Traffic, yield_after};
 pub use self::outbox::{Outbox, PendingBytes};
 use self::table::{Group, Table};
@@ -79,6 +81,8 @@ pub trait Subscriber: Send + Sync {
 pub struct Publisher {
     /// The client whose own subscriptions must not receive the messages.
     pub no_echo: Option<u64>,
+    /// The client whose grants for the messages have been checked by another cluster.
+    pub authorized: Option<u64>,
     congested: Option<Arc<Outbox>>,
     /// The number of deliveries since the last pause.
     deliveries: usize,

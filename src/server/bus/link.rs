@@ -85,10 +85,7 @@ impl Bus {
     /// Creates a link. The transport must send the returned chunks, and pass the peer's chunks to the receiver.
     pub fn open_link(self: &Arc<Self>, kind: LinkKind) -> (BoxStream<'static, Bytes>, LinkReceiver) {
         let outbox = self.new_outbox();
-        let chunks = stream::unfold(outbox.clone(), |outbox| async { Some((outbox.next().await?, outbox)) });
-        let chunks = stream::iter([self.hello.encode_to_vec()])
-            .chain(chunks)
-            .map(Bytes::from);
+        let chunks = stream::iter([Bytes::from(self.hello.encode_to_vec())]).chain(outbox.chunks());
         let receiver = LinkReceiver {
             bus: self.clone(),
             kind,

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -141,6 +143,16 @@ impl Outbox {
             }
             self.filled.notified().await;
         }
+    }
+
+    /// Returns the results of [`next`](Self::next) as a stream.
+    pub fn chunks(self: &Arc<Self>) -> BoxStream<'static, Bytes> {
+        let chunks = stream::unfold(self.clone(), |outbox| async { Some((outbox.next().await?, outbox)) });
+        chunks.map(Bytes::from).fuse().boxed()
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.closed.is_cancelled()
     }
 
     /// Accepts no more frames. The queued frames can still be read.

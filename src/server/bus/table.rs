@@ -146,6 +146,21 @@ impl Node {
 }
 
 impl Bus {
+    /// Returns the queue groups of this cluster's subscriptions whose filter is `token` and one more token.
+    pub fn queues_below(&self, namespace: &str, token: &str) -> Vec<String> {
+        let table = self.table.read();
+        let parent = table
+            .root
+            .children
+            .get(namespace)
+            .and_then(|root| root.children.get(token));
+        let nodes = parent.into_iter().flat_map(|parent| parent.children.values());
+        let groups = nodes
+            .flat_map(|node| &node.groups)
+            .filter(|group| group.members(Reach::Cluster) > 0);
+        groups.map(|group| group.queue.clone()).collect()
+    }
+
     /// Returns the filter with which a requester receives replies: the most specific one that matches `reply`, or else
     /// `reply` itself. Broader filters belong to observers. Call this before the requester can unsubscribe.
     pub fn inbox_filter(&self, namespace: &str, reply: &str) -> String {

@@ -56,11 +56,17 @@ impl AccessAdmin {
         self.denials.get_or_init(|| Box::new(source));
     }
 
-    /// Commits an access command, and waits until every node has confirmed it or has failed to respond.
-    pub async fn change(&self, origin: Origin, op: Op) -> Result<(pb::AccessChange, v1::Propagation), AdminError> {
+    /// Commits an access command without waiting for the other nodes.
+    pub async fn commit(&self, origin: Origin, op: Op) -> Result<Arc<pb::AccessChange>, AdminError> {
         let MetaOutcome::AccessChanged(change) = self.propose(origin, op).await? else {
             return Err(unexpected_response());
         };
+        Ok(change)
+    }
+
+    /// Commits an access command, and waits until every node has confirmed it or has failed to respond.
+    pub async fn change(&self, origin: Origin, op: Op) -> Result<(pb::AccessChange, v1::Propagation), AdminError> {
+        let change = self.commit(origin, op).await?;
         let revision = change.revision;
         let call = pb::AccessCall {
             revision,

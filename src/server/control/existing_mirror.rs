@@ -1,5 +1,5 @@
-//! Makes the creation of a stream idempotent in a cluster that mirrors the stream, so that a program which creates its
-//! streams at startup can run in either region.
+//! Makes the creation of a stream idempotent in a cluster that does not write the stream, so that a program which creates
+//! its streams at startup can run in either region.
 
 use std::sync::Arc;
 
@@ -21,7 +21,34 @@ impl StreamAdmin {
         let Some(copy) = stream.copy.as_ref().filter(is_mirror) else {
             return Ok(None);
         };
-        let current = &stream.spec;
+        self.check_settings(requested, &stream.spec, &copy.cluster)?;
+        Ok(Some(stream))
+    }
+
+    /// Compares the settings in the same way for a stream that exists only in the cluster `writer`.
+    pub fn check_remote(
+        &self,
+        requested: &v1::StreamSpec,
+        theirs: &v1::StreamSpec,
+        writer: &str,
+    ) -> Result<(), AdminError> {
+        let view = &self.local.view;
+        let requested = spec::normalise(requested).and_then(|spec| spec::for_level(spec, view.feature_level()));
+        let requested = requested.map_err(|e| AdminError::Invalid(e.to_string()))?;
+        let own = view.cluster().unwrap_or_default().cluster_name;
+        let current = v1::StreamSpec {
+            sources: localize_sources(theirs, (writer, &own)),
+            ..theirs.clone()
+        };
+        self.check_settings(&requested, &current, writer)
+    }
+
+    fn check_settings(
+        &self,
+        requested: &v1::StreamSpec,
+        current: &v1::StreamSpec,
+        writer: &str,
+    ) -> Result<(), AdminError> {
         let mut comparable = v1::StreamSpec {
             replicas: current.replicas,
             placement: current.placement.clone(),
@@ -31,10 +58,10 @@ impl StreamAdmin {
         if comparable.sources != current.sources {
             // The program may name its sources as seen from the writer.
             let own = self.local.view.cluster().unwrap_or_default().cluster_name;
-            comparable.sources = localize_sources(requested, (&copy.cluster, &own));
+            comparable.sources = localize_sources(requested, (writer, &own));
         }
         match spec::difference(current, &comparable) {
-            None => Ok(Some(stream)),
+            None => Ok(()),
             Some(difference) => Err(AdminError::Refused(MetaRejection::Differs {
                 name: requested.name.clone(),
                 difference,

@@ -14,6 +14,7 @@ mod backups;
 mod catalog;
 mod clocks;
 mod current_rules;
+pub mod directory;
 mod error;
 mod eviction;
 mod executor;

@@ -2,6 +2,7 @@
 
 use super::catalog::Catalog;
 use super::operations::{OperationError, outcome_error};
+use super::region::ConfiguredLink;
 use super::view::View;
 use super::{AdminError, Origin};
 use crate::machine::MetaOutcome;
@@ -35,6 +36,11 @@ impl<'a> RemoteAdmin<'a> {
             let what = "the right `messages` needs cluster version 3; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }
+        let has_options = matches!(&op, Op::SetRemote(set) if set.sharing.is_some() || !set.protect.is_empty());
+        if (has_options || matches!(op, Op::UpdateLink(_))) && self.view.feature_level() < 4 {
+            let what = "link options and failover records need cluster version 4; see `mainstem cluster upgrade`";
+            return Err(AdminError::NotReady(what.into()).into());
+        }
         let outcome = self.catalog.propose_as(origin, op).await?;
         if let MetaOutcome::ClusterChanged(cluster) = &outcome {
             return Ok(pb::ClusterRecord::clone(cluster));
@@ -43,7 +49,8 @@ impl<'a> RemoteAdmin<'a> {
     }
 
     /// Adds a link from this node's configuration, unless it has been added before.
-    pub async fn add_configured(&self, remote: v1::Remote) -> Result<pb::ClusterRecord, OperationError> {
+    pub async fn add_configured(&self, link: ConfiguredLink) -> Result<pb::ClusterRecord, OperationError> {
+        let remote = link.remote;
         let done = |cluster: &pb::ClusterRecord| cluster.configured_remotes.contains(&remote.name);
         if let Some(cluster) = self.view.cluster().filter(done) {
             return Ok(cluster);
@@ -52,8 +59,15 @@ impl<'a> RemoteAdmin<'a> {
             remote: Some(remote),
             renew: false,
             configured: true,
+            sharing: link.sharing,
+            protect: link.protect,
         };
         self.change(Origin::default(), Op::SetRemote(set)).await
+    }
+
+    /// Changes the settings that are stored beside a link.
+    pub async fn update(&self, update: pb::UpdateLink, origin: Origin) -> Result<(), OperationError> {
+        self.change(origin, Op::UpdateLink(update)).await.map(drop)
     }
 
     /// Records the id of the first cluster that responded on a link, so that a different cluster with the same name is

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog::Catalog;
+use super::directory::DroppedClaims;
 use super::local::LocalNode;
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
@@ -105,11 +106,16 @@ pub(super) fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, O
 pub struct StreamAdmin {
     pub(super) local: Arc<LocalNode>,
     pub(super) catalog: Arc<Catalog>,
+    pub(super) dropped_claims: Arc<DroppedClaims>,
 }
 
 impl StreamAdmin {
     pub(super) fn new(local: Arc<LocalNode>, catalog: Arc<Catalog>) -> Self {
-        Self { local, catalog }
+        Self {
+            local,
+            catalog,
+            dropped_claims: Arc::default(),
+        }
     }
 
     fn rejection_error(namespace: &str, name: &str, refusal: MetaRejection) -> AdminError {
@@ -367,6 +373,7 @@ impl StreamAdmin {
             spec.replicas = current.spec.replicas;
         }
         self.check_feature_level(&spec)?;
+        self.check_added_subjects(&current.spec, &spec)?;
         Ok(pb::UpdateStream {
             namespace: namespace.to_owned(),
             name: requested.name.clone(),

@@ -10,6 +10,7 @@ use super::link::LinkSet;
 use super::local::LocalCluster;
 use super::version::{self, VersionMismatch};
 use crate::base::Principal;
+use crate::service::LinkOperation;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
 
@@ -38,16 +39,8 @@ pub(super) enum AccessError {
     NotLinked { own: String, caller: String },
     #[error("cluster {own:?} has paused its link to {caller:?}")]
     Paused { own: String, caller: String },
-    #[error(
-        "cluster {own:?} does not allow {caller:?} to {action}: run `mainstem gateway add {caller} --allow {rights}` in \
-         that cluster"
-    )]
-    MissingRight {
-        own: String,
-        caller: String,
-        action: &'static str,
-        rights: String,
-    },
+    #[error("{0}")]
+    Denied(String),
     #[error("the other cluster has paused or removed the link, or has revoked a right")]
     Revoked,
     #[error("this node of {0:?} has not loaded its catalog yet")]
@@ -124,27 +117,18 @@ impl AccessControl {
         }
     }
 
-    /// Checks that `caller` has been granted `right`. Returns a token that is cancelled when the caller's calls must
+    /// Checks that `caller` may perform `operation`. Returns a token that is cancelled when the caller's calls must
     /// end, for example because it has lost a right.
-    pub(super) fn authorize(&self, caller: &str, right: RemoteRight) -> Result<CancellationToken, AccessError> {
+    pub(super) fn authorize(
+        &self,
+        caller: &str,
+        operation: impl Into<LinkOperation>,
+    ) -> Result<CancellationToken, AccessError> {
         // Lock before reading the rights, so that a revocation after the check still cancels the token.
         let mut calls = self.calls.lock();
-        let record = self.local.record();
-        let rights = &self.linked(&record, caller)?.rights;
-        // The mirror right implies the read right.
-        let is_implied = right == RemoteRight::Read && rights.contains(&RemoteRight::Mirror.into());
-        if rights.contains(&right.into()) || is_implied {
-            return Ok(calls.entry(caller.to_owned()).or_default().clone());
-        }
-        // `--allow` replaces all rights, so the suggested command must include the existing ones.
-        let all = rights.iter().filter_map(|right| RemoteRight::try_from(*right).ok());
-        let all: Vec<String> = all.chain([right]).map(RemoteRight::word).collect();
-        Err(AccessError::MissingRight {
-            own: self.local.cluster_name.clone(),
-            caller: caller.to_owned(),
-            action: name_of(right),
-            rights: all.join(","),
-        })
+        let checked = operation.into().check(&self.local.record(), caller);
+        checked.map_err(|error| AccessError::Denied(error.message))?;
+        Ok(calls.entry(caller.to_owned()).or_default().clone())
     }
 
     /// Returns true if `cluster` has been granted `right`.
@@ -271,17 +255,6 @@ impl AccessControl {
     /// Returns the most recently rejected callers, newest first.
     pub(super) fn rejected_callers(&self) -> Vec<v1::RefusedCaller> {
         self.rejected.lock().iter().cloned().collect()
-    }
-}
-
-fn name_of(right: RemoteRight) -> &'static str {
-    match right {
-        RemoteRight::Read => "read",
-        RemoteRight::Publish => "publish",
-        RemoteRight::Admin | RemoteRight::Unspecified => "admin",
-        RemoteRight::Mirror => "mirror",
-        RemoteRight::TakeOver => "take over",
-        RemoteRight::Messages => "exchange NATS messages",
     }
 }
 

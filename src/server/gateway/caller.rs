@@ -3,12 +3,16 @@
 //! The first value of the `mainstem-passed-on` header is the name of the calling cluster. The second value is `link`
 //! for the cluster's own requests, or `user NAME MODE` for a forwarded request. Earlier releases replace all values of
 //! the header when they forward, so their clients cannot forge the second value. They also ignore it when they receive.
+//!
+//! `NAME` is the name in the calling cluster, so it has the form `HOME/NAME` for a carried user.
 
 use http::{HeaderMap, HeaderValue};
 
 use super::access::AccessError;
+use super::link::Link;
 use crate::base::{ForwardedCaller, ForwardedMode};
 use crate::model::access::{ANONYMOUS, check_user_name};
+use crate::service::{Permission, RequestContext, ServiceError};
 use crate::wire::PASSED_ON_HEADER;
 
 const LINK: &str = "link";
@@ -21,6 +25,25 @@ fn mode_name(mode: ForwardedMode) -> &'static str {
         ForwardedMode::Watched => "watched",
         ForwardedMode::Closed => "closed",
     }
+}
+
+/// Decides how a caller is presented to another cluster. Fails if that cluster could not restrict the caller.
+pub(super) fn present(context: &RequestContext, link: &Link, cluster: &str) -> Result<ForwardedCaller, ServiceError> {
+    if link.enforces_users() {
+        return Ok(context.forwarded());
+    }
+    context.hold(Permission::Admin).map_err(|error| ServiceError {
+        message: format!(
+            "cluster {cluster:?} is older than cluster version 3 and cannot check the grants of user {:?}, so this \
+             closed cluster forwards only the requests of its administrators; upgrade cluster {cluster:?}, and \
+             check it with `mainstem cluster upgrade` there",
+            context.user()
+        ),
+        ..error
+    })?;
+    // The other cluster cannot have users yet, so its upgraded nodes would deny everything in a stricter mode.
+    let (name, mode) = (context.user().to_owned(), ForwardedMode::Open);
+    Ok(ForwardedCaller::User { name, mode })
 }
 
 /// Sets the caller of an outgoing request, replacing any values that a client has sent.
@@ -54,7 +77,7 @@ pub(super) fn read(headers: &HeaderMap, is_internal: bool) -> Result<ForwardedCa
     match (words.next(), words.next(), words.next()) {
         (Some(LINK), ..) => Ok(ForwardedCaller::Link),
         (Some(USER), ..) if is_internal => Err(AccessError::InternalMethod),
-        (Some(USER), Some(name), Some(mode)) if !name.contains('/') && check_user_name(name).is_ok() => {
+        (Some(USER), Some(name), Some(mode)) if check_user_name(name).is_ok() => {
             let mode = MODES.into_iter().find(|known| mode_name(*known) == mode);
             Ok(ForwardedCaller::User {
                 name: name.to_owned(),
@@ -109,7 +132,7 @@ mod tests {
             "user",
             "user anna",
             "user anna ajar",
-            "user ap/anna open",
+            "user ap/eu/anna open",
             "user  open",
         ] {
             assert!(read(&headers(&["eu", value]), false).is_err(), "{value:?}");

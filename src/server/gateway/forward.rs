@@ -17,10 +17,10 @@ use tower::{Service as _, ServiceExt as _};
 
 use super::body::{RequestBody, ResponseBody, is_session};
 use super::error::LinkDown;
-use super::link::{Lane, Link};
+use super::link::Lane;
 use super::{Gateway, caller};
 use crate::base::retry::cause;
-use crate::base::{ForwardedCaller, ForwardedMode, error_chain, metric_names as names, reason};
+use crate::base::{error_chain, metric_names as names, reason};
 use crate::service::{Credentials, Permission, RequestContext, Service, ServiceError, drained};
 use crate::wire::v1::AccessMode;
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER};
@@ -51,39 +51,9 @@ pub async fn forward(State(forwarder): State<Forwarder>, request: Request, next:
         .unwrap_or_else(|refusal| refusal.into_status().into_http())
 }
 
-/// Decides how a caller is presented to the other cluster. Fails if that cluster could not restrict the caller.
-fn identify(
-    context: &RequestContext,
-    mode: AccessMode,
-    link: &Link,
-    cluster: &str,
-) -> Result<ForwardedCaller, ServiceError> {
-    let mode = if link.enforces_users() {
-        match mode {
-            AccessMode::Open => ForwardedMode::Open,
-            AccessMode::Watched => ForwardedMode::Watched,
-            AccessMode::Closed | AccessMode::Unspecified => ForwardedMode::Closed,
-        }
-    } else {
-        context.hold(Permission::Admin).map_err(|error| ServiceError {
-            message: format!(
-                "cluster {cluster:?} is older than cluster version 3 and cannot check the grants of user {:?}, so this \
-                 closed cluster forwards only the requests of its administrators; upgrade cluster {cluster:?}, and \
-                 check it with `mainstem cluster upgrade` there",
-                context.user()
-            ),
-            ..error
-        })?;
-        // The other cluster cannot have users yet, so its upgraded nodes would deny everything in a stricter mode.
-        ForwardedMode::Open
-    };
-    let name = context.user().to_owned();
-    Ok(ForwardedCaller::User { name, mode })
-}
-
 /// Waits until a call that was forwarded in `mode` must end: either the caller has lost access in this cluster, or the
 /// mode has become stricter than the one that the other cluster applies to the call.
-async fn access_ended(
+pub(super) async fn access_ended(
     context: RequestContext,
     mode: AccessMode,
     is_session: bool,
@@ -164,7 +134,7 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
     })?;
     let (mut channel, silent) = link.channel_for(lane).map_err(|LinkDown(why)| unreachable(why))?;
     let mode = context.mode();
-    let caller = identify(&context, mode, &link, cluster)?;
+    let caller = caller::present(&context, &link, cluster)?;
     metrics::counter!(names::GATEWAY_FORWARDED_REQUESTS_TOTAL).increment(1);
     let is_session = is_session(request.uri().path());
     let headers = request.headers_mut();

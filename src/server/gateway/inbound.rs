@@ -14,7 +14,7 @@ use super::access::{AccessError, CertifiedNames};
 use super::body::{ResponseBody, is_session};
 use super::{Gateway, caller, feed};
 use crate::base::{Principal, reason};
-use crate::service::ServiceError;
+use crate::service::{LinkOperation, ServiceError};
 use crate::wire::internal::gateway_server;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{CLUSTER_HEADER, PASSED_ON_HEADER, internal as pb, v1};
@@ -22,21 +22,29 @@ use crate::wire::{CLUSTER_HEADER, PASSED_ON_HEADER, internal as pb, v1};
 const INTERNAL_PATH_PREFIX: &str = "/mainstem.internal.";
 const HELLO_PATH: &str = "/mainstem.internal.v1.Gateway/Hello";
 
-/// Returns the right that a gRPC method requires.
-fn required_right(path: &str) -> RemoteRight {
+/// Classifies a gRPC method by the right that it requires.
+pub(super) fn operation_of(path: &str) -> LinkOperation {
     let mut parts = path.trim_start_matches('/').split('/');
     let (service, method) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    match (service.rsplit('.').next().unwrap_or_default(), method) {
+    let right = match (service.rsplit('.').next().unwrap_or_default(), method) {
         ("PublishService", _) => RemoteRight::Publish,
-        ("Gateway", "ListNames") | ("AccessService", "WhoAmI") => RemoteRight::Read,
+        ("Gateway", "ListNames" | "Declare" | "ShareUsers") | ("AccessService", "WhoAmI") => RemoteRight::Read,
         ("Gateway", "Follow" | "CompareCopies") => RemoteRight::Mirror,
         ("Gateway", "HandOver") => RemoteRight::TakeOver,
+        ("GatewayBus", "JetStreamSession") => return LinkOperation::Session,
+        ("GatewayBus", "JetStreamSubjects") => RemoteRight::Read,
         ("GatewayBus", _) => RemoteRight::Messages,
         ("DeliveryService", "Pull" | "Settle") => RemoteRight::Read,
         ("ConsumerService", "Consume" | "ConsumeSession" | "GetConsumer" | "ListConsumers") => RemoteRight::Read,
         ("ReadService", _) | ("StreamService", "GetStream" | "ListStreams") | ("ServerService", _) => RemoteRight::Read,
+        ("ConsumerService", "CreateConsumer" | "UpdateConsumer" | "DeleteConsumer" | "ListDeadLetters") => {
+            return LinkOperation::DeclareConsumer;
+        }
+        // The frontend checks the right again when it has decoded the request.
+        ("StreamService", "PurgeStream") => return LinkOperation::PurgeKey,
         _ => RemoteRight::Admin,
-    }
+    };
+    LinkOperation::Needs(right)
 }
 
 /// Middleware that rejects calls for which the calling cluster does not have the right, and sets the principal. The
@@ -62,18 +70,22 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
         }
     };
     let path = request.uri().path();
-    let (right, is_session) = (required_right(path), is_session(path));
+    let (operation, is_session) = (operation_of(path), is_session(path));
     let admitted = cluster.ok_or(AccessError::NotACluster).and_then(|name| {
         certified.check(&name)?;
-        let revoked = gateway.access.authorize(&name, right)?;
-        let caller = caller::read(request.headers(), path.starts_with(INTERNAL_PATH_PREFIX))?;
+        let revoked = gateway.access.authorize(&name, operation)?;
+        let is_internal = path.starts_with(INTERNAL_PATH_PREFIX) && operation != LinkOperation::Session;
+        let caller = caller::read(request.headers(), is_internal)?;
         Ok((Principal::Cluster { name, caller }, revoked))
     });
     let (principal, revoked) = match admitted {
         Ok(admitted) => admitted,
         Err(error) => return reject(error).into_status().into_http(),
     };
-    let uses_messages = matches!(right, RemoteRight::Publish | RemoteRight::Read);
+    let uses_messages = match operation {
+        LinkOperation::Needs(right) => matches!(right, RemoteRight::Publish | RemoteRight::Read),
+        LinkOperation::DeclareConsumer | LinkOperation::PurgeKey | LinkOperation::Session => true,
+    };
     if uses_messages && !gateway.startup_check_done.load(Ordering::Acquire) {
         let why = "this node has just started and is checking whether its streams have failed over";
         return ServiceError::new(reason::NOT_READY, why).into_status().into_http();
@@ -102,6 +114,14 @@ impl gateway_server::Gateway for LinkService {
         Ok(Response::new(self.0.access.welcome(request.get_ref(), &certified)))
     }
 
+    async fn share_users(
+        &self,
+        request: Call<pb::ShareUsersRequest>,
+    ) -> Result<Response<pb::ShareUsersResponse>, Status> {
+        let caller = caller_of(&request)?;
+        Ok(Response::new(self.0.share_users(&caller, request.into_inner()).await?))
+    }
+
     type FollowStream = BoxStream<'static, Result<pb::FollowFrame, Status>>;
 
     async fn follow(&self, request: Call<pb::FollowRequest>) -> Result<Response<Self::FollowStream>, Status> {
@@ -114,6 +134,9 @@ impl gateway_server::Gateway for LinkService {
         request: Call<pb::CompareCopiesRequest>,
     ) -> Result<Response<pb::CompareCopiesResponse>, Status> {
         let caller = caller_of(&request)?;
+        if let Some(version) = request.get_ref().protection_version {
+            return Ok(Response::new(self.0.policies.reports.respond(&caller, version).await?));
+        }
         Ok(Response::new(
             self.0.compare_copies(&caller, request.into_inner()).await,
         ))
@@ -127,7 +150,15 @@ impl gateway_server::Gateway for LinkService {
     }
 
     async fn list_names(&self, request: Call<pb::ListNamesRequest>) -> Result<Response<pb::ListNamesResponse>, Status> {
-        Ok(Response::new(self.0.names.own_names(request.get_ref())))
+        let (caller, draining) = (caller_of(&request)?, self.0.draining.clone());
+        let response = self.0.names.list(&caller, request.into_inner(), draining).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn declare(&self, request: Call<pb::DeclareRequest>) -> Result<Response<pb::DeclareResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let response = self.0.names.handle_declaration(&caller, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 }
 
@@ -161,7 +192,7 @@ mod tests {
             ("/mainstem.internal.v1.Gateway/something", RemoteRight::Admin),
             ("/something.else", RemoteRight::Admin),
         ] {
-            assert_eq!(required_right(path), right, "{path}");
+            assert_eq!(operation_of(path), LinkOperation::Needs(right), "{path}");
         }
     }
 }

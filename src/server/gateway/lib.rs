@@ -10,6 +10,7 @@
 mod access;
 mod body;
 mod caller;
+mod carried_users;
 mod error;
 mod failover;
 mod feed;
@@ -24,9 +25,11 @@ mod messages;
 mod mirror;
 mod names;
 mod policy;
+mod protection;
 mod retention;
 mod retry;
 mod source;
+mod tunnel;
 mod version;
 
 use mainstem_broker as broker;
@@ -127,6 +130,7 @@ impl Gateway {
     pub fn start(self: &Arc<Self>, tasks: &Tasks) {
         tasks.spawn("links", self.clone().follow_catalog(tasks.clone(), tasks.token()));
         tasks.spawn("mirrors", self.mirrors.clone().run(tasks.clone(), tasks.token()));
+        tasks.spawn("carried users", self.clone().run_user_copies(tasks.token()));
         tasks.spawn("sources", self.sources.clone().run(tasks.clone(), tasks.token()));
         tasks.spawn("copies", self.clone().run_state_exchange(tasks.token()));
         tasks.spawn("failovers", self.clone().run_failovers(tasks.clone(), tasks.token()));
@@ -190,8 +194,12 @@ impl Links for Gateway {
         self.uncommitted_writer(stream)
     }
 
-    fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
-        self.names.clusters_with(namespace, name)
+    fn declare<'a>(
+        &'a self,
+        cluster: &'a str,
+        stream: &'a pb::DirectoryEntry,
+    ) -> BoxFuture<'a, Result<pb::DeclareResponse, LinkError>> {
+        Box::pin(async move { Ok(self.names.declare(cluster, stream).await?) })
     }
 
     fn remote_streams<'a>(&'a self, cluster: &'a str, refresh: bool) -> BoxFuture<'a, RemoteStreams> {
@@ -200,6 +208,17 @@ impl Links for Gateway {
                 self.names.refresh(cluster).await
             } else {
                 self.names.cached(cluster)
+            }
+        })
+    }
+
+    fn protection<'a>(&'a self, cluster: &'a str, refresh: bool) -> BoxFuture<'a, control::region::Protection> {
+        let reports = &self.policies.reports;
+        Box::pin(async move {
+            if refresh {
+                reports.refresh(cluster).await
+            } else {
+                reports.cached(cluster)
             }
         })
     }
@@ -219,6 +238,14 @@ impl Links for Gateway {
 
     fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), LinkError>> {
         Box::pin(async move { Ok(self.links.may_follow(cluster, stream_id).await?) })
+    }
+
+    fn users<'a>(
+        &'a self,
+        cluster: &'a str,
+        request: pb::ShareUsersRequest,
+    ) -> BoxFuture<'a, Result<pb::ShareUsersResponse, LinkError>> {
+        Box::pin(async move { Ok(self.request_users(cluster, request).await?) })
     }
 
     fn retention_conflict<'a>(

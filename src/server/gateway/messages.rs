@@ -1,7 +1,7 @@
 //! Connects the bus to linked clusters. Core NATS messages cross a link only if both clusters grant the `messages` right.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt as _};
@@ -13,32 +13,40 @@ use crate::base::tasks::Tasks;
 use crate::bus::{Bus, LinkKind};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::raft::transport::{chunks_of, frames_of};
-use crate::wire::internal::TunnelFrame;
+use crate::service::nats_links::NatsHost;
 use crate::wire::internal::gateway_bus_client::GatewayBusClient;
 use crate::wire::internal::gateway_bus_server::{GatewayBus, GatewayBusServer};
+use crate::wire::internal::{NatsSubjects, NatsSubjectsRequest, TunnelFrame};
 use crate::wire::v1::RemoteRight;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub struct MessageLinks {
-    gateway: Arc<Gateway>,
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) host: Arc<OnceLock<Weak<dyn NatsHost>>>,
     bus: Arc<Bus>,
     tasks: Tasks,
 }
 
 impl MessageLinks {
-    /// Starts the outbound links, and returns the gRPC service for the inbound ones.
-    pub fn start(gateway: Arc<Gateway>, bus: Arc<Bus>, tasks: &Tasks) -> GatewayBusServer<Self> {
+    /// Starts the outbound links.
+    pub fn start(gateway: Arc<Gateway>, bus: Arc<Bus>, tasks: &Tasks) -> Self {
         let links = Self {
             gateway,
+            host: Arc::default(),
             bus,
             tasks: tasks.clone(),
         };
         if links.bus.hello().has_listener {
             tasks.spawn_cancellable("message links", links.clone().open_links());
         }
-        GatewayBusServer::new(links).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+        links
+    }
+
+    /// Returns the gRPC service for the calls of other clusters.
+    pub fn server(&self) -> GatewayBusServer<Self> {
+        GatewayBusServer::new(self.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
     }
 
     async fn open_links(self) {
@@ -87,6 +95,23 @@ impl MessageLinks {
 #[tonic::async_trait]
 impl GatewayBus for MessageLinks {
     type MessageSessionStream = BoxStream<'static, Result<TunnelFrame, Status>>;
+
+    type JetStreamSessionStream = BoxStream<'static, Result<TunnelFrame, Status>>;
+
+    async fn jet_stream_session(
+        &self,
+        request: Request<Streaming<TunnelFrame>>,
+    ) -> Result<Response<Self::JetStreamSessionStream>, Status> {
+        let responses = self.accept_tunnel(request).await?;
+        Ok(Response::new(frames_of(responses).map(Ok).boxed()))
+    }
+
+    async fn jet_stream_subjects(
+        &self,
+        request: Request<NatsSubjectsRequest>,
+    ) -> Result<Response<NatsSubjects>, Status> {
+        self.own_subjects(&request).map(Response::new)
+    }
 
     async fn message_session(
         &self,

@@ -1,40 +1,78 @@
-//! Caches the stream names of linked clusters, so that a "stream not found" error can say which cluster has the stream,
-//! and so that region policies can find new streams.
+//! Keeps the directory current by long-polling linked clusters for changes to their streams, and serves their polls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use xxhash_rust::xxh3::Xxh3;
 
 use super::error::CallError;
 use super::in_flight::InFlightCalls;
 use super::link::LinkSet;
-use super::local::{LocalCluster, is_shared};
-use crate::control::region::RemoteStreams;
+use super::local::LocalCluster;
+use crate::control::region::{RemoteStreams, StreamIds};
+use crate::control::view::Directory;
+use crate::machine::meta::{Listing, StoredNames};
+use crate::model::limits::STREAMS_MAX;
+use crate::service::{ServiceError, drained};
 use crate::wire::internal as pb;
 
-/// Interval at which linked clusters are polled for changes to their stream names.
+/// Time for which a poll waits for a change. Earlier releases do not wait, and are polled at this interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum total size of the stream names that are cached for one linked cluster. Streams beyond the limit can be
-/// reached only with an explicit `--cluster`.
+/// Minimum delay between polls, which batches rapid changes.
+const POLL_DELAY: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
+/// Size after which a response leaves the remaining partitions to the next request.
+const PAGE_BYTES: usize = 1 << 20;
+/// Maximum number of requests for one listing: twice the number of partitions.
+const PAGES_MAX: usize = 512;
+/// Maximum size of the names in a response to an earlier release.
 const NAMES_BYTES_MAX: usize = 16 << 20;
+/// Time that a declaration waits for a linked cluster.
+const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
+const DECLARE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Once a cluster has been unreachable for this long, declarations no longer wait for its link to reconnect.
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// The streams of one linked cluster.
+/// The streams of a linked cluster, as of one poll.
 #[derive(Debug, Clone, Default)]
-struct Names {
-    version: String,
-    list: RemoteStreams,
+struct Received {
+    listing: Listing,
+    /// The other cluster shares names with this one.
+    shares: bool,
+    /// Set if the other cluster runs an earlier release.
+    legacy_version: Option<String>,
 }
 
-/// The stream names of every linked cluster.
+/// This node's polls of one linked cluster.
+#[derive(Debug, Default)]
+struct Polls {
+    received: Received,
+    /// Derived from `received` on demand.
+    ids: Option<Arc<StreamIds>>,
+    listed_us: Option<u64>,
+    /// The time since which polls have failed, and the latest error.
+    failure: Option<(Instant, String)>,
+}
+
+fn written(listing: &Listing) -> impl Iterator<Item = &Arc<pb::DirectoryEntry>> {
+    listing.entries().filter(|entry| !entry.failing_over)
+}
+
+fn ids_of(listing: &Listing) -> Arc<StreamIds> {
+    let ids = written(listing).map(|entry| ((entry.namespace.clone(), entry.name.clone()), entry.stream_id.clone()));
+    Arc::new(ids.collect())
+}
+
+/// Exchanges stream names with every linked cluster.
 pub(super) struct StreamNames {
     local: Arc<LocalCluster>,
     links: Arc<LinkSet>,
-    by_cluster: Mutex<BTreeMap<String, Names>>,
+    by_cluster: Mutex<BTreeMap<String, Polls>>,
 }
 
 impl StreamNames {
@@ -46,108 +84,308 @@ impl StreamNames {
         }
     }
 
-    /// Polls linked clusters for their stream names until cancelled.
+    fn directory(&self) -> &Directory {
+        self.local.control.view().directory()
+    }
+
+    fn stored(&self, cluster: &str) -> Arc<StoredNames> {
+        self.directory()
+            .stored()
+            .clusters
+            .get(cluster)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    fn received(&self, cluster: &str) -> Received {
+        let by_cluster = self.by_cluster.lock();
+        by_cluster
+            .get(cluster)
+            .map(|polls| polls.received.clone())
+            .unwrap_or_default()
+    }
+
+    /// Waits until a condition on the catalog is met.
+    async fn until(&self, is_met: impl Fn() -> bool) {
+        let mut changes = self.local.control.view().watch();
+        while !is_met() && changes.changed().await.is_ok() {}
+    }
+
+    /// Follows the linked clusters, and releases this node's claims, until cancelled.
     pub(super) async fn run(self: Arc<Self>, token: CancellationToken) {
         let (this, mut calls) = (&*self, InFlightCalls::new());
-        while token
-            .run_until_cancelled(calls.drive_until(tokio::time::sleep(POLL_INTERVAL)))
-            .await
-            .is_some()
+        let mut link_up = this.links.watch_up();
+        let follow_all = async {
+            loop {
+                let mut clusters = this.links.names();
+                this.by_cluster.lock().retain(|cluster, _| clusters.contains(cluster));
+                // The stored names of a removed link must be deleted.
+                clusters.extend(this.directory().stored().clusters.keys().cloned());
+                for cluster in clusters {
+                    calls.start(cluster.clone(), async move { this.follow(&cluster).await });
+                }
+                let next = async {
+                    let _ = timeout(RETRY_DELAY, link_up.changed()).await;
+                };
+                calls.drive_until(next).await;
+            }
+        };
+        let release_claims = this.local.control.clone().release_claims(token.clone());
+        tokio::join!(token.run_until_cancelled(follow_all), release_claims);
+    }
+
+    /// Polls a cluster until a poll fails.
+    async fn follow(&self, cluster: &str) {
+        let mut wait = false;
+        loop {
+            let is_offered = self.directory().is_offered_to(cluster);
+            if !is_offered && self.local.control.leads_meta() {
+                while self.store(cluster, &self.stored(cluster), None).await == Some(true) {}
+            }
+            // The response is at least as recent as anything that was stored before the request.
+            let (base, known) = (self.stored(cluster), self.received(cluster));
+            let digest = known.listing.digest();
+            let result = tokio::select! {
+                result = self.fetch(cluster, known, wait) => result,
+                () = self.until(|| self.directory().is_offered_to(cluster) != is_offered) => {
+                    wait = false;
+                    continue;
+                }
+            };
+            self.record(cluster, &result);
+            let Ok(received) = result else {
+                return;
+            };
+            // Other nodes store only what the leader has missed for a whole poll, for example because its link is down.
+            let may_store = self.local.control.leads_meta() || received.listing.digest() == digest;
+            let wanted = received.shares.then_some(&received.listing);
+            let stored = if is_offered && may_store {
+                self.store(cluster, &base, wanted).await
+            } else {
+                None
+            };
+            if stored == Some(false) {
+                return;
+            }
+            wait = stored.is_none() || self.stored(cluster).next_command(cluster, wanted).is_none();
+            let is_legacy = received.legacy_version.is_some();
+            sleep(if is_legacy { POLL_INTERVAL } else { POLL_DELAY }).await;
+        }
+    }
+
+    /// Proposes one command that brings the stored names closer to `wanted`. Returns whether the stored names have
+    /// changed since `base`, or `None` if no command is needed.
+    async fn store(&self, cluster: &str, base: &StoredNames, wanted: Option<&Listing>) -> Option<bool> {
+        let command = base.next_command(cluster, wanted)?;
+        if self.stored(cluster).link == base.link
+            && let Err(error) = self.local.control.store_names(command).await
         {
-            let links = this.links.names();
-            this.by_cluster.lock().retain(|cluster, _| links.contains(cluster));
-            for cluster in links {
-                calls.start(cluster.clone(), async move {
-                    this.refresh(&cluster).await;
-                });
+            tracing::debug!(cluster, %error, "cannot store the stream names of a linked cluster; retrying");
+        }
+        Some(self.stored(cluster).link != base.link)
+    }
+
+    fn record(&self, cluster: &str, result: &Result<Received, CallError>) {
+        let mut by_cluster = self.by_cluster.lock();
+        let polls = by_cluster.entry(cluster.to_owned()).or_default();
+        match result {
+            Ok(received) => {
+                if received.listing.digest() != polls.received.listing.digest() {
+                    polls.ids = None;
+                }
+                polls.received = received.clone();
+                polls.listed_us = Some(self.local.clock.now_us());
+                polls.failure = None;
+                self.directory().set_received(cluster, received.listing.clone());
+            }
+            Err(error) => {
+                let since = polls.failure.take().map_or_else(Instant::now, |(since, _)| since);
+                polls.failure = Some((since, error.to_string()));
             }
         }
     }
 
     /// Returns the last list that was received from a linked cluster.
     pub(super) fn cached(&self, cluster: &str) -> RemoteStreams {
-        let names = self.by_cluster.lock();
-        names.get(cluster).map(|names| names.list.clone()).unwrap_or_default()
+        let mut by_cluster = self.by_cluster.lock();
+        let Some(polls) = by_cluster.get_mut(cluster) else {
+            return RemoteStreams::default();
+        };
+        RemoteStreams {
+            streams: polls.ids.get_or_insert_with(|| ids_of(&polls.received.listing)).clone(),
+            listed_us: polls.listed_us,
+            problem: polls.failure.as_ref().map(|(_, error)| error.clone()),
+        }
     }
 
     /// Asks a linked cluster for its streams. If that fails, returns the previous list together with the error.
     pub(super) async fn refresh(&self, cluster: &str) -> RemoteStreams {
-        let known = self.by_cluster.lock().get(cluster).cloned().unwrap_or_default();
-        let response = self.request_names(cluster, known.version.clone()).await;
-        let mut by_cluster = self.by_cluster.lock();
-        let names = by_cluster.entry(cluster.to_owned()).or_default();
-        match response {
-            Ok(response) => {
-                let streams = if response.is_new {
-                    let entry = |stream: pb::StreamName| ((stream.namespace, stream.name), stream.stream_id);
-                    Arc::new(response.names.into_iter().map(entry).collect())
-                } else {
-                    known.list.streams
-                };
-                names.version = response.version;
-                names.list = RemoteStreams {
-                    streams,
-                    listed_us: Some(self.local.clock.now_us()),
-                    problem: None,
-                };
-            }
-            Err(error) => names.list.problem = Some(error.to_string()),
-        }
-        names.list.clone()
+        let result = self.fetch(cluster, self.received(cluster), false).await;
+        self.record(cluster, &result);
+        self.cached(cluster)
     }
 
-    async fn request_names(&self, cluster: &str, version: String) -> Result<pb::ListNamesResponse, CallError> {
+    /// Brings a copy of a cluster's listing up to date.
+    async fn fetch(&self, cluster: &str, mut received: Received, wait: bool) -> Result<Received, CallError> {
         let mut client = self.links.client(cluster)?;
-        let request = self.local.as_cluster(pb::ListNamesRequest { version });
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.list_names(request)).await;
-        Ok(response
-            .map_err(|_| CallError::NoResponse(RESPONSE_TIMEOUT))??
-            .into_inner())
+        for page in 0..PAGES_MAX {
+            let request = self.local.as_cluster(pb::ListNamesRequest {
+                version: received.legacy_version.take().unwrap_or_default(),
+                known: Some(pb::KnownListing {
+                    digests: received.listing.digests(),
+                    shares: received.shares,
+                    wait: wait && page == 0,
+                }),
+            });
+            let response = timeout(RESPONSE_TIMEOUT, client.list_names(request)).await;
+            let mut response = response
+                .map_err(|_| CallError::NoResponse(RESPONSE_TIMEOUT))??
+                .into_inner();
+            let Some(update) = response.update.take() else {
+                return Ok(from_legacy_response(received.listing, response));
+            };
+            let more = update.more;
+            received.shares = update.shares;
+            received.listing.apply(update);
+            if received.listing.len() > 2 * STREAMS_MAX {
+                break;
+            }
+            if !more {
+                return Ok(received);
+            }
+        }
+        Err(CallError::Status("its list of streams is too large".to_owned()))
     }
 
-    /// Lists the streams that this cluster writes. Omits the list if the hash in the request shows that the caller
-    /// already has the current list.
-    pub(super) fn own_names(&self, request: &pb::ListNamesRequest) -> pb::ListNamesResponse {
-        let streams = self.local.control.view().all_streams();
-        let mut names: Vec<_> = streams
-            .iter()
-            .filter(|stream| is_shared(stream) && stream.written_elsewhere().is_none())
-            .map(|stream| (stream.key(), stream.id.to_string()))
-            .collect();
-        names.sort_unstable();
-        let mut bytes = 0;
-        names.retain(|((namespace, name), id)| {
-            bytes += namespace.len() + name.len() + id.len() + 12;
-            bytes <= NAMES_BYTES_MAX
-        });
-        let mut hash = Xxh3::new();
-        for part in names.iter().flat_map(|((namespace, name), id)| [namespace, name, id]) {
-            hash.update(part.as_bytes());
-            hash.update(&[0]);
-        }
-        let version = format!("{:016x}", hash.digest());
-        let is_new = version != request.version;
-        let name_of = |((namespace, name), stream_id)| pb::StreamName {
-            namespace,
-            name,
-            stream_id,
+    /// Handles a poll from a linked cluster.
+    pub(super) async fn list(
+        &self,
+        caller: &str,
+        request: pb::ListNamesRequest,
+        mut draining: watch::Receiver<bool>,
+    ) -> Result<pb::ListNamesResponse, ServiceError> {
+        let directory = self.directory();
+        let Some(known) = request.known else {
+            return Ok(legacy_response(&directory.own(), &request.version));
         };
-        pb::ListNamesResponse {
-            version,
-            is_new,
-            names: if is_new {
-                names.into_iter().map(name_of).collect()
-            } else {
-                Vec::new()
-            },
+        // A partitioned node must not make the caller forget recent streams.
+        self.local.control.catch_up().await?;
+        if known.wait {
+            let differs =
+                || directory.is_offered_to(caller) != known.shares || directory.own().digests() != known.digests;
+            tokio::select! {
+                _ = timeout(POLL_INTERVAL, self.until(differs)) => {}
+                () = drained(&mut draining) => {}
+            }
+        }
+        let mut update = directory.own().update_for(&known.digests, PAGE_BYTES);
+        update.shares = directory.is_offered_to(caller);
+        Ok(pb::ListNamesResponse {
+            update: Some(update),
+            ..pb::ListNamesResponse::default()
+        })
+    }
+
+    fn has_outage(&self, cluster: &str) -> bool {
+        let by_cluster = self.by_cluster.lock();
+        let failure = by_cluster.get(cluster).and_then(|polls| polls.failure.as_ref());
+        failure.is_some_and(|(since, _)| since.elapsed() >= OUTAGE_THRESHOLD)
+    }
+
+    /// Sends a declaration to a linked cluster. Retries briefly, so that the restart of one node is not mistaken for a
+    /// partition.
+    pub(super) async fn declare(
+        &self,
+        cluster: &str,
+        stream: &pb::DirectoryEntry,
+    ) -> Result<pb::DeclareResponse, CallError> {
+        let deadline = Instant::now() + DECLARE_TIMEOUT;
+        loop {
+            let attempt = tokio::time::timeout_at(deadline, self.declare_once(cluster, stream)).await;
+            let result = attempt.unwrap_or(Err(CallError::NoResponse(DECLARE_TIMEOUT)));
+            if result.is_ok() || self.has_outage(cluster) || Instant::now() + DECLARE_RETRY_DELAY >= deadline {
+                return result;
+            }
+            match self.links.get(cluster) {
+                Some(link) if matches!(result, Err(CallError::Transport(_))) => link.report_broken(),
+                Some(link) => link.try_again(),
+                None => {}
+            }
+            sleep(DECLARE_RETRY_DELAY).await;
         }
     }
 
-    /// Returns the linked clusters that have a stream with this name.
-    pub(super) fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
-        let names = self.by_cluster.lock();
-        let key = (namespace.to_owned(), name.to_owned());
-        let have = names.iter().filter(|(_, known)| known.list.streams.contains_key(&key));
-        have.map(|(cluster, _)| cluster.clone()).collect()
+    async fn declare_once(&self, cluster: &str, stream: &pb::DirectoryEntry) -> Result<pb::DeclareResponse, CallError> {
+        let mut client = self.links.client(cluster)?;
+        if self.received(cluster).legacy_version.is_some() {
+            return Ok(pb::DeclareResponse::default());
+        }
+        let stream = Some(stream.clone());
+        let response = client
+            .declare(self.local.as_cluster(pb::DeclareRequest { stream }))
+            .await?;
+        Ok(response.into_inner())
+    }
+
+    /// Handles a declaration from a linked cluster.
+    pub(super) async fn handle_declaration(
+        &self,
+        caller: &str,
+        request: pb::DeclareRequest,
+    ) -> Result<pb::DeclareResponse, ServiceError> {
+        let (stream, view) = (request.stream.unwrap_or_default(), self.local.control.view());
+        self.local.control.catch_up().await?;
+        let shares = self.directory().is_offered_to(caller);
+        if shares && stream.stream_id.is_empty() {
+            return Ok(view.check_declaration(&stream));
+        }
+        if shares && (!self.has_outage(caller) || self.links.client(caller).is_ok()) {
+            view.await_listed(caller, &stream, DECLARE_TIMEOUT).await;
+        }
+        Ok(pb::DeclareResponse {
+            shares,
+            ..pb::DeclareResponse::default()
+        })
+    }
+}
+
+/// Builds the response for an earlier release, which receives all names whenever one has changed.
+fn legacy_response(listing: &Listing, known_version: &str) -> pb::ListNamesResponse {
+    let version = format!("{:016x}", listing.digest());
+    let (is_new, mut names, mut bytes) = (version != known_version, Vec::new(), 0);
+    for entry in written(listing) {
+        bytes += entry.namespace.len() + entry.name.len() + entry.stream_id.len() + 12;
+        if !is_new || bytes > NAMES_BYTES_MAX {
+            break;
+        }
+        names.push(pb::StreamName {
+            namespace: entry.namespace.clone(),
+            name: entry.name.clone(),
+            stream_id: entry.stream_id.clone(),
+        });
+    }
+    pb::ListNamesResponse {
+        version,
+        is_new,
+        names,
+        update: None,
+    }
+}
+
+fn from_legacy_response(known: Listing, response: pb::ListNamesResponse) -> Received {
+    let mut listing = if response.is_new { Listing::default() } else { known };
+    for stream in response.names {
+        let entry = pb::DirectoryEntry {
+            namespace: stream.namespace,
+            name: stream.name,
+            stream_id: stream.stream_id,
+            ..pb::DirectoryEntry::default()
+        };
+        listing.insert(Arc::new(entry.with_digest()));
+    }
+    Received {
+        listing,
+        shares: false,
+        legacy_version: Some(response.version),
     }
 }

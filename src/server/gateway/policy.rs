@@ -1,4 +1,5 @@
-//! Enforces region policies: the catalog leader mirrors each matching stream that a linked cluster lists.
+//! Enforces region policies: the catalog leader mirrors each matching stream that a linked cluster lists. After a
+//! failover to that cluster, it also mirrors the streams that join the failover.
 //!
 //! A policy only ever creates mirrors. A stream that is missing from the list keeps its mirror.
 
@@ -16,8 +17,9 @@ use super::in_flight::InFlightCalls;
 use super::link::LinkSet;
 use super::local::LocalCluster;
 use super::names::StreamNames;
+use super::protection::ProtectionReports;
 use crate::control::mirrors::localize_sources;
-use crate::control::region::Coverage;
+use crate::control::region::{Coverage, MirrorRule, RemoteFailover};
 use crate::control::{AdminError, Origin};
 use crate::machine::meta::StreamSelector;
 use crate::wire::spec::{self, SpecError};
@@ -32,7 +34,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of mirrors that one policy creates concurrently.
 const MAX_CONCURRENT_CREATES: usize = 16;
 /// Maximum number of failures per policy in a node's report.
-const MAX_REPORTED_FAILURES: usize = 200;
+pub(super) const MAX_REPORTED_FAILURES: usize = 200;
 
 /// The namespace and name of a stream.
 type StreamKey = (String, String);
@@ -61,6 +63,7 @@ pub(super) struct Policies {
     local: Arc<LocalCluster>,
     links: Arc<LinkSet>,
     names: Arc<StreamNames>,
+    pub(super) reports: ProtectionReports,
     /// The failures of each linked cluster's policy. A new catalog leader finds them again.
     failures: Mutex<BTreeMap<String, BTreeMap<StreamKey, Failure>>>,
 }
@@ -68,6 +71,7 @@ pub(super) struct Policies {
 impl Policies {
     pub(super) fn new(local: Arc<LocalCluster>, links: Arc<LinkSet>, names: Arc<StreamNames>) -> Self {
         Self {
+            reports: ProtectionReports::new(local.clone(), links.clone()),
             local,
             links,
             names,
@@ -77,34 +81,41 @@ impl Policies {
 
     /// Enforces the policies while this node leads the catalog, until cancelled.
     pub(super) async fn run(self: Arc<Self>, token: CancellationToken) {
-        let (this, mut calls) = (&*self, InFlightCalls::new());
+        tokio::join!(self.run_scans(&token), self.reports.run(&token));
+    }
+
+    async fn run_scans(&self, token: &CancellationToken) {
+        let mut calls = InFlightCalls::new();
         while token
             .run_until_cancelled(calls.drive_until(tokio::time::sleep(SCAN_INTERVAL)))
             .await
             .is_some()
         {
-            let policies = this.enforced();
-            let is_enforced = |cluster: &str| policies.iter().any(|record| record.cluster() == cluster);
-            this.failures.lock().retain(|cluster, _| is_enforced(cluster));
-            for record in policies {
-                calls.start(record.cluster().to_owned(), async move { this.enforce(&record).await });
+            let clusters = self.enforced();
+            self.failures.lock().retain(|cluster, _| clusters.contains(cluster));
+            for cluster in clusters {
+                calls.start(cluster.clone(), async move { self.enforce(&cluster).await });
             }
         }
     }
 
-    fn enforced(&self) -> Vec<pb::RegionPolicyRecord> {
-        if self.local.control.leads_meta() {
-            self.local.record().region_policies
-        } else {
-            Vec::new()
+    /// Returns the linked clusters for which this node creates mirrors.
+    fn enforced(&self) -> Vec<String> {
+        if !self.local.control.leads_meta() {
+            return Vec::new();
         }
+        let record = self.local.record();
+        let clusters = record.remotes.iter().map(|remote| remote.name.clone());
+        clusters
+            .filter(|name| record.region_policy(name).is_some() || !self.reports.cached(name).report.held.is_empty())
+            .collect()
     }
 
-    async fn enforce(&self, record: &pb::RegionPolicyRecord) {
-        let cluster = record.cluster();
-        let missing = self.scan(record);
+    async fn enforce(&self, cluster: &str) {
+        let failover = &RemoteFailover::new(self.local.control.view(), self.reports.cached(cluster));
+        let missing = self.scan(cluster, failover);
         let create = |key: StreamKey| async move {
-            let created = tokio::time::timeout(CREATE_TIMEOUT, self.create_mirror(cluster, &key)).await;
+            let created = tokio::time::timeout(CREATE_TIMEOUT, self.create_mirror(cluster, failover, &key)).await;
             self.record_result(cluster, key, created.unwrap_or(Err(CreateError::TimedOut)));
         };
         futures_util::stream::iter(missing)
@@ -113,10 +124,9 @@ impl Policies {
     }
 
     /// Drops the failures that no longer apply, records name conflicts, and returns the mirrors to create now.
-    fn scan(&self, record: &pb::RegionPolicyRecord) -> Vec<StreamKey> {
-        let cluster = record.cluster();
-        let remote = self.names.cached(cluster);
-        let selector = record.policy.as_ref().map(StreamSelector::of).unwrap_or_default();
+    fn scan(&self, cluster: &str, failover: &RemoteFailover) -> Vec<StreamKey> {
+        let (record, remote) = (self.local.record(), self.names.cached(cluster));
+        let rule = MirrorRule::new(&record, cluster, failover);
         let previous = self.failures.lock().get(cluster).cloned().unwrap_or_default();
         let (now, mut failures, mut missing) = (Instant::now(), BTreeMap::new(), Vec::new());
         let failure = |reason: &str| Failure {
@@ -126,13 +136,9 @@ impl Policies {
         if let Some(problem) = &remote.problem {
             failures.insert(StreamKey::default(), failure(problem));
         }
-        for (key, id) in remote
-            .streams
-            .iter()
-            .filter(|(key, _)| selector.matches(&key.0, &key.1))
-        {
+        for (key, id) in remote.streams.iter().filter(|(key, _)| rule.selects(&key.0, &key.1)) {
             let local = self.local.control.view().stream(&key.0, &key.1);
-            let coverage = Coverage::of(local.as_deref(), cluster, id, Some(record));
+            let coverage = rule.coverage(local.as_deref(), key, id);
             if coverage.is_conflict() {
                 failures.insert(key.clone(), failure(coverage.obstacle().unwrap_or_default()));
             } else if coverage == Coverage::Missing {
@@ -165,7 +171,12 @@ impl Policies {
     }
 
     /// Creates one mirror, unless the policy no longer asks for it.
-    async fn create_mirror(&self, cluster: &str, key: &StreamKey) -> Result<(), CreateError> {
+    async fn create_mirror(
+        &self,
+        cluster: &str,
+        failover: &RemoteFailover,
+        key: &StreamKey,
+    ) -> Result<(), CreateError> {
         let (namespace, name) = (key.0.as_str(), key.1.as_str());
         let origin = self.links.describe(cluster, namespace, name).await?;
         self.links.may_follow(cluster, &origin.stream_id).await?;
@@ -174,22 +185,20 @@ impl Policies {
         let view = self.local.control.view();
         let local = view.stream(namespace, name);
         let catalog = self.local.record();
-        let record = catalog.region_policy(cluster);
-        let Some(policy) = record.and_then(|record| record.policy.as_ref()) else {
-            return Ok(());
-        };
-        if !StreamSelector::of(policy).matches(namespace, name)
-            || Coverage::of(local.as_deref(), cluster, &origin.stream_id, record) != Coverage::Missing
+        let rule = MirrorRule::new(&catalog, cluster, failover);
+        if !rule.selects(namespace, name)
+            || rule.coverage(local.as_deref(), key, &origin.stream_id) != Coverage::Missing
         {
             return Ok(());
         }
+        let policy = catalog.region_policy(cluster).and_then(|record| record.policy.as_ref());
         let nodes = view.nodes();
         let nodes = nodes
             .iter()
             .filter(|node| node.state() != pb::NodeState::Removed)
             .count();
         let wanted = spec::normalise(&v1::StreamSpec {
-            replicas: match policy.replicas {
+            replicas: match policy.map_or(0, |policy| policy.replicas) {
                 0 => theirs.replicas.min(u32::try_from(nodes).unwrap_or(u32::MAX).max(1)),
                 replicas => replicas,
             },
@@ -210,16 +219,23 @@ impl Policies {
         Ok(())
     }
 
-    /// Returns the streams that match a policy and cannot be mirrored. Empty unless this node leads the catalog.
+    /// Returns the streams that should have a mirror and have none. Empty unless this node leads the catalog.
     pub(super) fn failures(&self) -> Vec<pb::PolicyFailure> {
-        let mut reported = Vec::new();
+        let (record, mut reported) = (self.local.record(), self.reports.failures());
         for (cluster, failures) in self.failures.lock().iter() {
+            let policy = record.region_policy(cluster).and_then(|record| record.policy.as_ref());
+            let policy = policy.map(StreamSelector::of).unwrap_or_default();
             for ((namespace, name), failure) in failures.iter().take(MAX_REPORTED_FAILURES) {
                 reported.push(pb::PolicyFailure {
                     cluster: cluster.clone(),
                     namespace: namespace.clone(),
                     name: name.clone(),
                     reason: failure.reason.clone(),
+                    cause: if name.is_empty() || policy.matches(namespace, name) {
+                        pb::PolicyFailureCause::Policy.into()
+                    } else {
+                        pb::PolicyFailureCause::RemoteFailover.into()
+                    },
                 });
             }
         }

@@ -17,6 +17,7 @@ use super::accept::Incoming;
 use super::config::rules::is_loopback;
 use super::config::{Config, Discovery};
 use super::discovery::{Announcer, DiscoveryError};
+use super::engine::Context;
 use super::tls::{Acceptor, Callers, Certificates};
 use crate::base::net::BoundedListener;
 use crate::base::{Backoff, Tasks};
@@ -150,17 +151,16 @@ pub fn check_standalone(store: &Store) -> Result<(), MembershipError> {
 }
 
 impl ClusterNode {
-    /// Loads the node's membership, or joins or bootstraps a cluster. Joining waits until a member responds or `stop`
-    /// is cancelled. In the meantime, the peer listener responds that this node is not in a cluster yet.
+    /// Loads the node's membership, or joins or bootstraps a cluster. Joining waits until a member responds or the node
+    /// is stopped. In the meantime, the peer listener responds that this node is not in a cluster yet.
     pub async fn find(
-        config: &Config,
-        certificates: Option<&Arc<Certificates>>,
+        context: &Context,
         store: &Arc<Store>,
         listener: &PeerListener,
         facts: &mut NodeIdentity,
-        stop: &CancellationToken,
         tasks: &Tasks,
     ) -> Result<Self, MembershipError> {
+        let (config, certificates, stop) = (&*context.config, context.certificates.as_ref(), &context.stop);
         let token = token(config)?;
         let (tls, dial) = (
             certificates.and_then(|all| all.acceptor(Callers::Peers)),
@@ -187,8 +187,12 @@ impl ClusterNode {
                 cluster_name: config.cluster.name.clone(),
                 cluster_id,
                 store_id: identity.store_id,
-                node: facts.join_node(),
+                node: JoinNode {
+                    rejoin: config.cluster.rejoin,
+                    ..facts.join_node()
+                },
             },
+            wait_reason: context.wait_reason.clone(),
         };
         let addresses = join_addresses(config, rebuild.as_ref());
         let known = known_hints(store)?;
@@ -238,6 +242,7 @@ impl ClusterNode {
                 None => bootstrap(config, store).await?,
             }
         };
+        context.wait_reason.joined();
         if let Some(announcer) = announcer.filter(|_| !was_member) {
             announcer.announce(true)?;
         }
@@ -417,15 +422,10 @@ fn join_addresses(config: &Config, rebuild: Option<&Rebuild>) -> Vec<String> {
     all
 }
 
-/// Asks the cluster to remove this node's current identity, because its data is damaged, and to add `node` in its
-/// place. Waits until a member agrees or `stop` is cancelled.
-pub async fn request_replacement(
-    config: &Config,
-    certificates: Option<&Arc<Certificates>>,
-    rebuild: &Rebuild,
-    node: JoinNode,
-    stop: &CancellationToken,
-) -> Result<(), MembershipError> {
+/// Asks the cluster to remove this node's current identity, unless it has been removed already, and to add `node` in
+/// its place. Waits until a member agrees or the node is stopped.
+pub async fn request_replacement(context: &Context, rebuild: &Rebuild, node: JoinNode) -> Result<(), MembershipError> {
+    let config = &*context.config;
     let addresses = join_addresses(config, Some(rebuild));
     if addresses.is_empty() {
         return Err(MembershipError::NoKnownPeer);
@@ -433,7 +433,8 @@ pub async fn request_replacement(
     let joining = Joining {
         addresses,
         token: token(config)?,
-        dial: dial(certificates),
+        dial: dial(context.certificates.as_ref()),
+        wait_reason: context.wait_reason.clone(),
         facts: JoinIdentity {
             cluster_name: config.cluster.name.clone(),
             cluster_id: Some(rebuild.cluster_id.clone()),
@@ -441,11 +442,12 @@ pub async fn request_replacement(
             node: JoinNode {
                 former_node_id: rebuild.former_node.get(),
                 former_store_id: format!("{:032x}", rebuild.former_store_id),
+                rejoin: config.cluster.rejoin,
                 ..node
             },
         },
     };
-    joining.run(stop).await?;
+    joining.run(&context.stop).await?;
     Ok(())
 }
 

@@ -15,6 +15,7 @@ use super::gateway::GatewayListener;
 use super::tls::Certificates;
 use crate::base::tasks::Unfinished;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
+use crate::control::membership::WaitReason;
 use crate::frontend::http::StatusSource;
 use crate::service::Service;
 use crate::storage::StorageError;
@@ -48,6 +49,8 @@ pub struct Context {
     /// The gateway listener and its bound address, if one is configured.
     pub gateway_listener: Option<(GatewayListener, SocketAddr)>,
     pub nats: Arc<super::nats::NatsListeners>,
+    /// Set by the engine while it waits to join a cluster.
+    pub wait_reason: WaitReason,
     /// Cancelled when the node is asked to stop, including during startup.
     pub stop: CancellationToken,
 }
@@ -93,8 +96,8 @@ pub trait Engine: Send + Sync + 'static {
     /// disconnected, so that they do not have to wait for an election.
     fn transfer_leadership(&self) -> BoxFuture<'_, ()>;
 
-    /// Completes when the node must restart to recover from damage: either a table must be salvaged, or the cluster has
-    /// agreed to rebuild the node.
+    /// Completes when the node must restart: either a table must be salvaged, or the cluster has agreed to rebuild a
+    /// damaged or removed node.
     fn restart_needed(&self) -> BoxFuture<'_, ()>;
 
     /// Returns whether the next start will salvage a damaged table.

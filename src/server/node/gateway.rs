@@ -23,6 +23,7 @@ use crate::base::{Alarms, Backoff, Tasks, error_chain, metric_names as names};
 use crate::control::Control;
 use crate::control::operations::Links as _;
 use crate::control::view::{StreamView, View};
+use crate::frontend::grpc::LinkedClusters;
 use crate::frontend::http::{CopyReport, LinkReport};
 use crate::model::StreamId;
 use crate::raft::transport::PeerStream;
@@ -157,10 +158,10 @@ pub async fn watch_certificates(
 }
 
 /// Adds the links of `gateway.remotes` to the catalog, and retries until that succeeds.
-pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<v1::Remote>) {
+pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<crate::control::region::ConfiguredLink>) {
     let known = control.view().cluster().unwrap_or_default();
     for link in &known.remotes {
-        if known.configured_remotes.contains(&link.name) && remotes.iter().all(|remote| remote.name != link.name) {
+        if known.configured_remotes.contains(&link.name) && remotes.iter().all(|other| other.remote.name != link.name) {
             let name = &link.name;
             tracing::warn!(
                 "gateway.remotes no longer lists {name:?}, but the link remains: remove it with `mainstem gateway rm \
@@ -168,11 +169,12 @@ pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<v1::Remote
             );
         }
     }
-    for remote in remotes {
+    for configured in remotes {
+        let remote = &configured.remote;
         let mut backoff = Backoff::new(LINK_RETRY_DELAY_MIN, LINK_RETRY_DELAY_MAX);
         let cluster = loop {
             let delay = backoff.next_delay();
-            match control.remotes().add_configured(remote.clone()).await {
+            match control.remotes().add_configured(configured.clone()).await {
                 Ok(cluster) => break cluster,
                 Err(error) if delay == LINK_RETRY_DELAY_MAX => {
                     tracing::warn!(cluster = remote.name, %error, "gateway.remotes: cannot add the link yet");
@@ -185,8 +187,14 @@ pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<v1::Remote
         let is_same = |link: &v1::Remote| {
             (&link.name, &link.addresses, &link.rights) == (&remote.name, &remote.addresses, &remote.rights)
         };
-        if !cluster.remotes.iter().any(is_same) {
-            let name = remote.name;
+        let name = &remote.name;
+        if !configured.protect.is_empty() && cluster.region_policy(name).is_none() {
+            tracing::warn!(
+                "`protect` in gateway.remotes applies only to a new link, so {name:?} is not protected: run `mainstem \
+                 region protect --from {name}`"
+            );
+        }
+        if !cluster.remotes.iter().any(is_same) || cluster.sharing(name) != configured.sharing.unwrap_or_default() {
             tracing::warn!(
                 "gateway.remotes differs from the cluster's link to {name:?}, which takes precedence: see `mainstem \
                  gateway ls`, and change it with `mainstem gateway add {name}`"
@@ -198,7 +206,9 @@ pub async fn add_configured_links(control: Arc<Control>, remotes: Vec<v1::Remote
 /// Wraps the client listener's services so that calls addressed to other clusters are forwarded.
 pub fn with_other_clusters(routes: Routes, gateway: Arc<Gateway>, service: Arc<Service>) -> Routes {
     let forwarding = from_fn_with_state(Forwarder { gateway, service }, forward);
-    Routes::from(routes.into_axum_router().layer(forwarding))
+    let router = routes.into_axum_router().layer(forwarding);
+    let linked = LinkedClusters(Routes::from(router.clone()).prepare());
+    Routes::from(router.layer(axum::Extension(linked)))
 }
 
 /// Returns the lag of the node's mirrors and sources, for the monitoring endpoints. A mirror's lag is the lag of its

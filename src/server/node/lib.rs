@@ -27,9 +27,11 @@ pub mod run;
 mod signals;
 pub mod start;
 mod store_options;
+mod systemd;
 mod temp_dir;
 mod terminal;
 pub mod tls;
+mod waiting;
 
 use mainstem_broker as broker;
 use mainstem_bus as bus;

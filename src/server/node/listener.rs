@@ -4,12 +4,15 @@
 mod idle;
 mod web_layer;
 
+use std::future::ready;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -25,9 +28,10 @@ use super::tls::{Acceptor, Callers, Certificates};
 use crate::base::error_chain;
 use crate::base::metric_names as names;
 use crate::base::net::BoundedListener;
+use crate::control::membership::WaitReason;
 use crate::frontend::console;
 use crate::frontend::http::Monitor;
-use crate::service::Service;
+use crate::service::{Service, ServiceError};
 use crate::wire::DESCRIPTOR_SET;
 
 /// Maximum HTTP/2 frame size. Large frames reduce the overhead of large batches.
@@ -47,9 +51,12 @@ const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
 /// proportion to the window. With a smaller window, it would close a session that sends many small batches.
 const CONNECTION_WINDOW_MIN: u64 = 1 << 20;
 
+/// Maximum time that the start of a node is delayed to close the connections of rejected clients.
+const REJECTED_CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// A client listener that is bound but not yet serving.
 pub struct ClientListener {
-    listener: BoundedListener,
+    listener: Arc<BoundedListener>,
     tls: Option<Acceptor>,
     server: Server,
     request_layer: RequestLayer,
@@ -74,7 +81,7 @@ impl ClientListener {
             );
         let tls = certificates.and_then(|certificates| certificates.acceptor(Callers::Clients));
         Ok(Self {
-            listener,
+            listener: Arc::new(listener),
             console: console_settings(config, tls.is_some()),
             tls,
             server: server.accept_http1(true),
@@ -91,6 +98,45 @@ impl ClientListener {
     /// Returns a handle to the health service.
     pub fn health(&self) -> Health {
         self.health.clone()
+    }
+
+    /// Runs `start`. Once the node has a reason to wait, rejects every request with that reason until `start` completes.
+    pub async fn reject_during<T>(&self, reason: &WaitReason, start: impl Future<Output = T>) -> T {
+        let mut start = pin!(start);
+        tokio::select! {
+            started = &mut start => return started,
+            _ = reason.next(None) => {}
+        }
+        let (grpc_reason, web_reason) = (reason.clone(), reason.clone());
+        let grpc: axum::Router = axum::Router::new().fallback(move || {
+            // As for a removed node, this error makes every client library try another server.
+            let error = ServiceError::removed(grpc_reason.get().unwrap_or_default());
+            ready(error.into_status().into_http::<axum::body::Body>())
+        });
+        let web: axum::Router = axum::Router::new().fallback(move || {
+            ready((
+                http::StatusCode::SERVICE_UNAVAILABLE,
+                web_reason.get().unwrap_or_default(),
+            ))
+        });
+        let incoming = Incoming::new(self.listener.clone(), self.tls.clone()).stream();
+        let stop = CancellationToken::new();
+        let serving = self
+            .server
+            .clone()
+            .layer(WebLayer(web))
+            .layer(self.request_layer.clone())
+            .add_routes(Routes::from(grpc).add_service(HealthServer::new(self.health.clone())))
+            .serve_with_incoming_shutdown(incoming.map_ok(IdleLimited::new), stop.cancelled());
+        let mut serving = pin!(serving);
+        let started = tokio::select! {
+            started = &mut start => started,
+            _ = &mut serving => return start.await,
+        };
+        // GOAWAY makes the clients reconnect to the real services.
+        stop.cancel();
+        let _ = tokio::time::timeout(REJECTED_CLOSE_TIMEOUT, serving).await;
+        started
     }
 
     /// Serves `routes`, and the console and metrics of `service`, until `stop` completes. Then sends GOAWAY, stops
@@ -116,7 +162,7 @@ impl ClientListener {
             .add_service(health)
             .add_service(reflection().build_v1()?)
             .add_service(reflection().build_v1alpha()?);
-        let incoming = Incoming::new(Arc::new(self.listener), self.tls).stream();
+        let incoming = Incoming::new(self.listener, self.tls).stream();
         self.server
             .layer(WebLayer(web.unwrap_or_default()))
             .layer(self.request_layer)

@@ -30,7 +30,7 @@ pub struct NatsListeners {
     pub address: Option<SocketAddr>,
     pub monitor_address: Option<SocketAddr>,
     /// The client listener and the monitoring listener, until the engine takes them.
-    listeners: Mutex<[Option<BoundedListener>; 2]>,
+    pub(super) listeners: Mutex<[Option<BoundedListener>; 2]>,
     monitor: Monitor,
 }
 
@@ -111,7 +111,14 @@ fn tls_upgrade(acceptor: Acceptor) -> TlsUpgrade {
     })
 }
 
-pub(super) fn serve(context: &Context, service: Arc<Service>, bus: Arc<Bus>, work: &Tasks, sessions: &Tasks) {
+pub(super) fn serve(
+    context: &Context,
+    service: Arc<Service>,
+    bus: Arc<Bus>,
+    links: mainstem_gateway::MessageLinks,
+    work: &Tasks,
+    sessions: &Tasks,
+) {
     let (config, listeners) = (&context.config.nats, &context.nats);
     let options = Options {
         address: listeners.address,
@@ -124,7 +131,14 @@ pub(super) fn serve(context: &Context, service: Arc<Service>, bus: Arc<Bus>, wor
             .and_then(|all| all.acceptor(Callers::Clients))
             .map(tls_upgrade),
     };
-    let nats = Nats::start(service, bus, options, work.clone(), context.draining.clone());
+    let nats = Nats::start(
+        service,
+        bus,
+        Arc::new(links),
+        options,
+        work.clone(),
+        context.draining.clone(),
+    );
     let [clients, monitoring] = std::mem::take(&mut *listeners.listeners.lock());
     if let Some(listener) = clients {
         tracing::info!(

@@ -1,4 +1,4 @@
-//! Rebuilds a node with damaged data from the other nodes of its cluster, under a new node id. See
+//! Rebuilds a damaged or removed node from the other nodes of its cluster, under a new node id. See
 //! `docs/internals/storage.md`.
 
 use std::future::pending;
@@ -32,12 +32,14 @@ pub(super) enum RebuildError {
     #[error("cannot determine the size of the data directory: {0}")]
     MeasureSize(io::Error),
     #[error(
-        "the damaged data is quarantined rather than deleted, so the new copy needs extra space: {needed} \
+        "the previous data is quarantined rather than deleted, so the new copy needs extra space: {needed} \
          bytes must be free, but only {free} are"
     )]
     NoSpace { needed: u64, free: u64 },
     #[error("cannot move files in the data directory: {0}")]
     MoveFiles(io::Error),
+    #[error(transparent)]
+    Membership(#[from] cluster::MembershipError),
     #[error(transparent)]
     Request(#[from] StartError),
     #[error(transparent)]
@@ -156,23 +158,63 @@ pub(super) async fn record_damage(context: &Context, what: String) -> Result<(),
 /// lose its quorum, and nothing changes locally until it agrees. The agreement cannot be undone, so free space is
 /// checked first.
 pub(super) async fn request_rebuild(context: &Context, why: &str) -> Result<(), StartError> {
-    let (config, dir) = (&context.config, context.config.node.data_dir.clone());
-    let planned = Rebuild::plan(&dir, context.clock.now_us() / 1_000_000);
-    let (Some(rebuild), Some(_)) = (planned, &context.peer_listener) else {
+    let Some(rebuild) = plan(context) else {
         return Err(StartError::Damaged(why.to_owned()));
     };
     let kept =
         |e: RebuildError| StartError::Damaged(format!("{why}; the node cannot be rebuilt from the other nodes: {e}"));
-    check_free_space(context).await.map_err(kept)?;
-    let (trial, place) = (rebuild.clone(), dir.clone());
-    let tried = tokio::task::spawn_blocking(move || trial.preflight(&place)).await;
-    let tried = tried.map_err(|e| StartError::Failed(e.to_string()))?;
-    tried.map_err(|e| kept(RebuildError::MoveFiles(e)))?;
+    preflight(context, &rebuild).await.map_err(kept)?;
     tracing::error!(
         "this node's data is damaged: {why}. Asking the cluster to rebuild its replicas; nothing is changed here \
          until the cluster agrees"
     );
     context.alarms.raise(AlarmKind::Damaged, why.to_owned());
+    request_new_identity(context, &rebuild).await.map_err(kept)?;
+    begin(context, rebuild).await
+}
+
+/// With `cluster.rejoin`, completes when the node was started with the data of a removed member, and the cluster has
+/// admitted it under a new identity. The node must then restart. A node that is removed while it runs stays removed,
+/// because it would otherwise undo the operator's command.
+pub(super) async fn rejoin_if_removed(context: &Context, store: &Store, control: &Control) {
+    context.alarms.watch().any_of(&[AlarmKind::Removed]).await;
+    let identity = store.identity();
+    let record = control.view().node(identity.node_id);
+    // Every start registers its incarnation, and the catalog rejects that for a removed node.
+    let was_member_in_this_run = record.is_some_and(|record| record.incarnation == identity.incarnation);
+    if !context.config.cluster.rejoin || was_member_in_this_run {
+        return pending().await;
+    }
+    let Some(rebuild) = plan(context) else {
+        return pending().await;
+    };
+    tracing::warn!("this data directory belongs to a removed node; rejoining as a new node");
+    let mut backoff = Backoff::new(REQUEST_RETRY_DELAY_MIN, REQUEST_RETRY_DELAY_MAX);
+    while let Err(error) = rejoin(context, &rebuild).await {
+        tracing::error!(%error, "cannot rejoin the cluster yet");
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+async fn rejoin(context: &Context, rebuild: &Rebuild) -> Result<(), RebuildError> {
+    preflight(context, rebuild).await?;
+    request_new_identity(context, rebuild).await?;
+    Ok(begin(context, rebuild.clone()).await?)
+}
+
+fn plan(context: &Context) -> Option<Rebuild> {
+    context.peer_listener.as_ref()?;
+    Rebuild::plan(&context.config.node.data_dir, context.clock.now_us() / 1_000_000)
+}
+
+async fn preflight(context: &Context, rebuild: &Rebuild) -> Result<(), RebuildError> {
+    check_free_space(context).await?;
+    let (rebuild, dir) = (rebuild.clone(), context.config.node.data_dir.clone());
+    let checked = tokio::task::spawn_blocking(move || rebuild.preflight(&dir)).await;
+    checked?.map_err(RebuildError::MoveFiles)
+}
+
+async fn request_new_identity(context: &Context, rebuild: &Rebuild) -> Result<(), RebuildError> {
     let identity = Identity {
         store_id: rebuild.store_id,
         cluster_id: None,
@@ -181,9 +223,11 @@ pub(super) async fn request_rebuild(context: &Context, why: &str) -> Result<(), 
         starts: Vec::new(),
     };
     let node = facts(context, &identity).join_node();
-    cluster::request_replacement(config, context.certificates.as_ref(), &rebuild, node, &context.stop)
-        .await
-        .map_err(|e| StartError::Damaged(format!("{why}; the node cannot be rebuilt from the other nodes: {e}")))?;
+    Ok(cluster::request_replacement(context, rebuild, node).await?)
+}
+
+async fn begin(context: &Context, rebuild: Rebuild) -> Result<(), StartError> {
+    let dir = context.config.node.data_dir.clone();
     let recorded = tokio::task::spawn_blocking(move || rebuild.begin(&dir)).await;
     let recorded = recorded.map_err(|e| StartError::Failed(e.to_string()))?;
     recorded.map_err(|e| StartError::Failed(format!("cannot record the rebuild: {e}")))
@@ -197,7 +241,7 @@ async fn quarantine(context: &Context, rebuild: Rebuild) -> Result<(), StartErro
         aside.map_err(|e| StartError::Failed(format!("cannot quarantine the damaged data: {e}; restart the node")))?;
     tracing::warn!(
         aside = %aside.display(),
-        "the damaged data was quarantined; you can delete it when the cluster is healthy again"
+        "the previous data was quarantined; you can delete it when the cluster is healthy again"
     );
     context.alarms.clear(AlarmKind::Damaged);
     Ok(())
@@ -211,7 +255,7 @@ pub(super) fn restart_process() -> String {
         Ok(program) => program,
         Err(e) => return format!("restart the node manually; cannot locate its binary: {e}"),
     };
-    tracing::warn!("restarting the node to recover from damage");
+    tracing::warn!("restarting the node to complete its recovery");
     let error = std::process::Command::new(program)
         .args(std::env::args_os().skip(1))
         .exec();

@@ -22,9 +22,10 @@ use super::nats::NatsListeners;
 use super::ports::{Ports, PortsFile, PortsFileError};
 use super::terminal::print_error;
 use super::tls::{self, Certificates, TlsError};
-use super::{build_info, rebuild};
+use super::{build_info, rebuild, systemd, waiting};
 use crate::base::net::BoundedListener;
 use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
+use crate::control::membership::WaitReason;
 use crate::frontend::http::{self, Monitor, Phase, Recorder, recorder};
 use crate::storage::{last_time_us, load_past};
 
@@ -92,8 +93,8 @@ enum PrepareError {
 /// The reason why the node stopped serving.
 enum StopReason {
     Requested,
-    /// The node's data is damaged, and the node must restart to salvage or rebuild it.
-    Damage,
+    /// The node must restart to salvage or rebuild its data.
+    Recovery,
     Fault(String),
 }
 
@@ -241,6 +242,7 @@ impl Node {
     ) -> Exit {
         let draining = watch::Sender::new(false);
         let limits = &self.config.limits;
+        let wait_reason = WaitReason::default();
         let context = Context {
             config: Arc::clone(&self.config),
             clock: self.clock.clone(),
@@ -255,9 +257,14 @@ impl Node {
             peer_listener: self.peer.clone(),
             gateway_listener: self.gateway.clone(),
             nats: self.nats.clone(),
+            wait_reason: wait_reason.clone(),
             stop: stop.clone(),
         };
-        let engine = match start(context).await {
+        let started = tokio::select! {
+            started = client.reject_during(&wait_reason, start(context)) => started,
+            never = waiting::report(&wait_reason, &self.monitor) => match never {},
+        };
+        let engine = match started {
             Ok(engine) => engine,
             Err(error) => {
                 report_error(&error.to_string());
@@ -310,12 +317,13 @@ impl Node {
                     .map_or_else(|| "none".to_owned(), |address| address.to_string());
                 let console = self.ports.console_url(&self.config);
                 tracing::info!(client = %self.ports.client, peer, monitor = %self.ports.monitor, console, "ready");
+                systemd::notify_started(&format!("serving clients on {}", self.ports.client));
                 ready(&self.ports);
                 let mut alarms = self.alarms.watch();
                 tokio::select! {
                     () = stop.cancelled() => StopReason::Requested,
                     alarm = alarms.any_of(&[AlarmKind::Poisoned]) => StopReason::Fault(alarm.reason),
-                    () = engine.restart_needed() => StopReason::Damage,
+                    () = engine.restart_needed() => StopReason::Recovery,
                     never = self.drain_when_removed(&draining) => match never {},
                     failure = self.tasks.failed() => StopReason::Fault(format!("{} {}", failure.task, failure.reason)),
                     result = &mut served => {
@@ -331,8 +339,8 @@ impl Node {
                 tracing::info!("received a stop signal: draining");
                 (self.config.node.drain_timeout, Exit::Done)
             }
-            StopReason::Damage => {
-                tracing::warn!("recovery from damage requires a restart: draining");
+            StopReason::Recovery => {
+                tracing::warn!("recovery requires a restart: draining");
                 (self.config.node.drain_timeout.min(FAULT_DRAIN_TIMEOUT), Exit::Failed)
             }
             StopReason::Fault(reason) => {
@@ -350,7 +358,7 @@ impl Node {
         drop(ports_file);
         self.monitor.set_phase(Phase::Draining);
         self.health.set(false).await;
-        if matches!(end, StopReason::Requested | StopReason::Damage) {
+        if matches!(end, StopReason::Requested | StopReason::Recovery) {
             engine.transfer_leadership().await;
         }
         draining.send_replace(true);
@@ -380,7 +388,7 @@ impl Node {
         self.stop_tasks().await;
         // A write that finds damage closes the store permanently, so restart and recover at startup.
         let is_damaged = engine.needs_salvage() || (self.peer.is_some() && self.alarms.is_on(AlarmKind::Damaged));
-        let restart = matches!(end, StopReason::Damage) || (is_damaged && matches!(end, StopReason::Fault(_)));
+        let restart = matches!(end, StopReason::Recovery) || (is_damaged && matches!(end, StopReason::Fault(_)));
         // If a stop was requested in the meantime, stop. The next start resumes the rebuild.
         if restart && !stop.is_cancelled() {
             if let Err(error) = closed {

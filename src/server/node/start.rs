@@ -202,8 +202,8 @@ impl RunningEngine {
         let mut facts = facts(context, &store.identity());
         let cluster = match &context.peer_listener {
             Some((listener, _)) => {
-                let certificates = context.certificates.as_ref();
-                Some(ClusterNode::find(config, certificates, &store, listener, &mut facts, &context.stop, &work).await?)
+                let find = Box::pin(ClusterNode::find(context, &store, listener, &mut facts, &work));
+                Some(super::waiting::reject_nats_during(context, find).await?)
             }
             None => {
                 cluster::check_standalone(&store)?;
@@ -361,7 +361,7 @@ impl RunningEngine {
             let listener = listener.lock().take().ok_or(LayerError::GatewayListenerInUse)?;
             let served = (
                 gateway.clone(),
-                grpc::routes(service.clone()).add_service(message_links),
+                grpc::routes(service.clone()).add_service(message_links.server()),
             );
             gateway::serve(
                 (listener, config),
@@ -383,7 +383,7 @@ impl RunningEngine {
             work.spawn("gateway certificates", renew);
         }
         if let Some(super::config::Remotes(mut remotes)) = config.gateway.remotes.clone() {
-            remotes.retain(|remote| remote.name != config.cluster.name);
+            remotes.retain(|link| link.remote.name != config.cluster.name);
             let link = work
                 .token()
                 .run_until_cancelled_owned(gateway::add_configured_links(control.clone(), remotes));
@@ -393,7 +393,7 @@ impl RunningEngine {
         }
         gateway.check_failovers_at_start().await;
         work.spawn("take-overs", gateway.clone().commit_detected_failovers(work.token()));
-        super::nats::serve(context, service.clone(), bus, &work, &sessions);
+        super::nats::serve(context, service.clone(), bus, message_links, &work, &sessions);
         Ok(Self {
             store,
             groups,
@@ -634,6 +634,7 @@ impl Engine for RunningEngine {
             let mut salvage = self.store.state().needs_salvage();
             tokio::select! {
                 () = agreed => {}
+                () = rebuild::rejoin_if_removed(&self.context, &self.store, &self.control) => {}
                 _ = async { salvage.wait_for(|needed| *needed).await.is_ok() } => {}
             }
         })

@@ -18,16 +18,20 @@ mod error;
 mod fencing_epoch;
 pub mod grpc_errors;
 mod input;
+mod link_rights;
 mod local_view;
 mod namespace_quota;
+pub mod nats_links;
 mod outgoing;
 mod overview;
 mod publish;
 mod read;
+mod region_route;
 mod resolver;
 mod server_info;
 mod spec_details;
 mod stream_metrics;
+mod stream_owner;
 mod topology;
 mod truncate;
 
@@ -74,6 +78,7 @@ pub use self::consume::pull::{BoundConsumer, Puller};
 pub use self::consume::{ConsumerHandler, ConsumerReconciler, DeadLetterHandler, DeliveryHandler};
 pub use self::error::ServiceError;
 pub use self::input::Input;
+pub use self::link_rights::LinkOperation;
 pub use self::namespace_quota::NamespaceQuotas;
 pub use self::outgoing::Frames;
 pub use self::overview::*;
@@ -81,10 +86,11 @@ pub use self::publish::PublishHandler;
 pub use self::publish::appender::{Append, Appender, Receipt};
 pub use self::read::ReadHandler;
 pub use self::read::ordered::{OrderedReader, require_one_shard};
+pub use self::region_route::{RegionRoute, RouteTarget, Usage};
 pub use self::stream_metrics::{ConsumerSample, StreamMetricsHandler, StreamSample, StreamsSample};
 pub use self::topology::NodeInfo;
 pub use self::truncate::{VALUE_BYTES, truncate_message};
-pub use crate::control::view::StreamView;
+pub use crate::control::view::{RemoteStream, StreamView};
 
 /// Time that a client has to send the first frame of a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -234,7 +240,7 @@ impl Service {
                 broker: broker.clone(),
                 directory: directory.clone(),
             }),
-            access: AccessHandler::new(control.clone(), admission.clone(), namespace_quota.clone(), &denials),
+            access: AccessHandler::new(operations.clone(), admission.clone(), namespace_quota.clone(), &denials),
             integrity: Arc::new(IntegrityHandler {
                 control: control.clone(),
                 admission: admission.clone(),

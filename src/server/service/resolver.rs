@@ -14,7 +14,7 @@ use crate::broker::error::{ReadError, StreamError};
 use crate::broker::{Broker, namespace_or_default};
 use crate::control::Control;
 use crate::control::operations::Operations;
-use crate::control::view::StreamView;
+use crate::control::view::{ListedStream, StreamView};
 use crate::wire::internal::CopyRole;
 
 /// Maximum number of times that a request looks up its stream again after a concurrent change.
@@ -117,7 +117,8 @@ impl StreamResolver {
             Err(StreamError::NoStreamForSubject { .. }) => self.control.catch_up().await?,
             found => return Ok(found?),
         }
-        let stream = self.broker.stream_by_subject(namespace, subject)?;
+        let found = self.broker.stream_by_subject(namespace, subject);
+        let stream = found.map_err(|error| self.with_subject_hint(error.into(), namespace, subject))?;
         check_not_restoring(&stream).map(|()| stream)
     }
 
@@ -241,23 +242,35 @@ impl StreamResolver {
         if error.reason != reason::STREAM_NOT_FOUND {
             return error;
         }
-        let found = self.operations.clusters_with(namespace, name);
-        let message = match found.as_slice() {
-            [] => return error,
-            [one] => format!(
-                "{}; cluster {one:?} has a stream of that name: use --cluster {one}",
-                error.message
-            ),
-            several => format!(
-                "{}; these clusters have a stream of that name: {}. Select one with --cluster",
-                error.message,
-                several.join(", ")
-            ),
+        let found = self.broker.view().directory().by_name(namespace, name);
+        let cluster = ListedStream::select(&found).map(|stream| &*stream.cluster);
+        let hint = match cluster {
+            Some(one) => format!("cluster {one:?} has a stream of that name: use --cluster {one}"),
+            None if found.is_empty() => return error,
+            None => {
+                let several: Vec<&str> = found.iter().map(|stream| &*stream.cluster).collect();
+                let several = several.join(", ");
+                format!("these clusters have a stream of that name: {several}. Select one with --cluster")
+            }
         };
         ServiceError {
-            message,
-            cluster: <[String; 1]>::try_from(found).ok().map(|[one]| one.into()),
+            message: format!("{}; {hint}", error.message),
+            cluster: cluster.map(Into::into),
             ..error
+        }
+    }
+
+    /// Redirects the client if a cluster that shares names has a stream for the subject.
+    fn with_subject_hint(&self, error: ServiceError, namespace: &str, subject: &str) -> ServiceError {
+        let directory = self.broker.view().directory();
+        let found = directory.by_subject(namespace_or_default(namespace), subject);
+        match ListedStream::select(&found) {
+            Some(stream) if stream.shared && error.reason == reason::NO_STREAM_FOR_SUBJECT => ServiceError {
+                message: format!("{}; cluster {:?} has a stream for it", error.message, stream.cluster),
+                cluster: Some(Box::from(&*stream.cluster)),
+                ..error
+            },
+            Some(_) | None => error,
         }
     }
 }

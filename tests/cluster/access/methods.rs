@@ -96,7 +96,8 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
         "VerifyData" => ("operate", Vec::new()),
         "AcceptLoss" => ("", Vec::new()),
         "ListQuarantined" | "ReadQuarantined" | "DropQuarantined" => ("", Vec::new()),
-        "ExportUsers" => ("", Vec::new()),
+        "ListLockouts" => ("operate", Vec::new()),
+        "ExportUsers" | "RestoreUsers" => ("", Vec::new()),
         "RecordBackup" | "ListBackups" | "ForgetBackup" => ("operate", Vec::new()),
         // These need both `read` and `observe`, or both `manage` and `publish`.
         "ExportShard" => ("", request!(ExportShardRequest, name: stream)),
@@ -108,6 +109,9 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
             request!(ConvertNatsStreamRequest, config: format!(r#"{{"name":"{stream}"}}"#)),
         ),
         "FinishRestore" => ("", request!(FinishRestoreRequest, name: stream)),
+        "GetProtection" | "RecordFailover" | "EndFailover" | "SetLinkSharing" | "ListLinkPolicies" => {
+            ("operate", Vec::new())
+        }
         "GetRegionStatus" | "UnprotectRegion" => ("operate", Vec::new()),
         "GetSettings" | "SetSettings" => ("operate", Vec::new()),
         // This needs `operate`, and `manage` on all streams.

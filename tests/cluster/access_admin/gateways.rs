@@ -55,7 +55,7 @@ async fn publish(caller: &Caller) -> Result<(), Failure> {
 }
 
 /// Opens a read session at the tail of `orders`, and waits for its first frame.
-async fn follow(caller: &Caller) -> Streaming<v1::ReadSessionResponse> {
+pub(super) async fn follow(caller: &Caller) -> Streaming<v1::ReadSessionResponse> {
     let open = v1::read_session_request::Frame::Open(v1::ReadOpen {
         stream: "orders".into(),
         ..v1::ReadOpen::default()
@@ -68,7 +68,7 @@ async fn follow(caller: &Caller) -> Streaming<v1::ReadSessionResponse> {
 }
 
 /// Returns the reason of the error that ends a session.
-async fn end_of(mut session: Streaming<v1::ReadSessionResponse>) -> String {
+pub(super) async fn end_of(mut session: Streaming<v1::ReadSessionResponse>) -> String {
     let end = async {
         while session.message().await?.is_some() {}
         Ok::<_, Status>(())
@@ -272,10 +272,18 @@ impl Gateway for EarlierRelease {
         }))
     }
 
+    async fn share_users(&self, _: Request<pb::ShareUsersRequest>) -> Result<Response<pb::ShareUsersResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     type FollowStream = BoxStream<'static, Result<pb::FollowFrame, Status>>;
 
     async fn follow(&self, _: Request<pb::FollowRequest>) -> Result<Response<Self::FollowStream>, Status> {
         Err(Status::not_found("no streams"))
+    }
+
+    async fn declare(&self, _: Request<pb::DeclareRequest>) -> Result<Response<pb::DeclareResponse>, Status> {
+        Err(Status::unimplemented("unknown method"))
     }
 
     async fn compare_copies(

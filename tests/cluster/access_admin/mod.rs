@@ -1,6 +1,7 @@
 //! Administration of users, the audit stream, namespace quotas and access through gateways.
 
 mod audit;
+mod carried;
 mod gateways;
 mod quotas;
 mod users;

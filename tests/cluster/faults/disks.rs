@@ -149,7 +149,7 @@ async fn assert_rebuilt(part: Part, options: Options) {
     busy.wait_for_progress(300).await;
     busy.cluster.kill(VICTIM).await;
     busy.wait_for_progress(100).await;
-    let words = "the damaged data was quarantined";
+    let words = "the previous data was quarantined";
     // Retry, because startup does not read every bit.
     for attempt in 0.. {
         assert!(attempt < 20, "SEED={seed}: startup never detected the corruption");
@@ -211,7 +211,11 @@ async fn corrupt_node_without_space_keeps_its_identity() {
     assert!(!node.has_logged(&["Asking the cluster"]), "{}", node.log());
     node.options.flags = flags;
     node.restart().await;
-    assert!(node.has_logged(&["the damaged data was quarantined"]), "{}", node.log());
+    assert!(
+        node.has_logged(&["the previous data was quarantined"]),
+        "{}",
+        node.log()
+    );
     busy.cluster.wait().healthy().await;
     busy.verified().await;
 }
@@ -250,7 +254,7 @@ async fn corrupt_table_found_at_run_time_triggers_a_rebuild() {
     }
     let node = &busy.cluster[VICTIM];
     until("the node restarts automatically", async || {
-        node.has_logged(&["the damaged data was quarantined"])
+        node.has_logged(&["the previous data was quarantined"])
     })
     .await;
     busy.cluster.wait().healthy().await;
@@ -286,7 +290,7 @@ async fn corrupt_node_keeps_running_while_needed_for_quorum() {
     .await;
     assert!(busy.cluster[VICTIM].has_logged(&["starting with damaged data"]));
     busy.wait_for_progress(200).await;
-    let aside = ["the damaged data was quarantined"];
+    let aside = ["the previous data was quarantined"];
     assert!(!busy.cluster[VICTIM].has_logged(&aside));
     busy.cluster[OFFLINE].restart().await;
     until("it is rebuilt", async || busy.cluster[VICTIM].has_logged(&aside)).await;

@@ -5,5 +5,6 @@ pub(super) mod joining;
 pub(super) mod maintenance;
 pub(super) mod operations;
 pub(super) mod quarantine;
+pub(super) mod rejoin;
 pub(super) mod removal;
 pub(super) mod tls_keys;

@@ -476,6 +476,7 @@ async fn newer_node_waits_for_the_others_to_upgrade() {
         addresses: vec![cluster[0].peer_addr()],
         token: Vec::new(),
         dial: None,
+        wait_reason: Default::default(),
         facts: JoinIdentity {
             cluster_name: "mainstem".into(),
             cluster_id: None,

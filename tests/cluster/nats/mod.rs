@@ -7,6 +7,7 @@ mod grants;
 pub mod ledger;
 mod publishes;
 mod push;
+mod regions;
 mod stalls;
 
 use std::path::Path;

@@ -72,6 +72,14 @@ pub async fn link(eu: &Region, us: &Region, allow: &str) {
     link_named((eu, "eu"), (us, "us"), allow).await;
 }
 
+/// Sets the sharing options, such as `names,users`, on both sides of an existing link.
+pub fn share(one: &Region, other: &Region, options: &str) {
+    for (here, there) in [(one, other), (other, one)] {
+        let output = here.says(&format!("gateway add {} --share {options}", there.node.name()));
+        assert!(output.contains("rights here"), "{output}");
+    }
+}
+
 pub async fn link_named((one, its_name): (&Region, &str), (other, name): (&Region, &str), allow: &str) {
     one.says(&format!("gateway add {name} --url {} --allow {allow}", other.gateway));
     other.says(&format!("gateway add {its_name} --url {} --allow {allow}", one.gateway));

@@ -124,6 +124,8 @@ async fn expired_certificate_is_reported_and_renewed_without_restart() {
     };
     until("there is an alarm", async || has_alarm().await).await;
     assert!(eu.node.has_logged(&["gateway.cert expired on"]));
+    let health = eu.node.cli_output("cluster health");
+    assert!(health.contains("certificate: gateway.cert expired on"), "{health}");
 
     sign(dir, 2999);
     eu.node.signal(libc::SIGHUP);

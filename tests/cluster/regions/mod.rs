@@ -1,13 +1,16 @@
 //! Multi-region tests (links, forwarding, mirrors, sources and failover) and their shared helpers.
 
+mod anywhere;
 mod clients;
 mod consumers;
+mod failback;
 mod fencing;
 pub(super) mod forwarding;
 pub(super) mod link_setup;
 pub(super) mod mirror_edge_cases;
 pub(super) mod mirrors;
 mod multi_node;
+mod names;
 mod network_faults;
 mod paused;
 mod pitfalls;

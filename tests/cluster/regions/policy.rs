@@ -10,20 +10,29 @@ use super::{wait_for, wait_for_output};
 use crate::harness::cli;
 
 /// The rights that the manual recommends for failover.
-const RIGHTS: &str = "read,publish,mirror,take-over";
+pub(super) const RIGHTS: &str = "read,publish,mirror,take-over";
 
-async fn regions() -> (Region, Region) {
+pub(super) async fn regions() -> (Region, Region) {
     let (eu, us) = tokio::join!(Region::start("eu", &[]), Region::start("us", &[]));
     link(&eu, &us, RIGHTS).await;
     (eu, us)
 }
 
+/// The file in a node's directory with the key that commands use, if the cluster is closed.
+pub(super) const KEY_FILE: &str = "admin.key";
+
+pub(super) fn command(region: &Region, line: &str) -> std::process::Command {
+    let mut command = cli(&region.node.client_addr(), region.node.place(), line);
+    if let Ok(key) = std::fs::read_to_string(region.node.place().join(KEY_FILE)) {
+        command.env("MAINSTEM_KEY", key);
+    }
+    command
+}
+
 /// Runs a command, checks its exit code, and returns its standard output and standard error.
 #[track_caller]
-fn run(region: &Region, line: &str, code: i32) -> (String, String) {
-    let output = cli(&region.node.client_addr(), region.node.place(), line)
-        .output()
-        .unwrap();
+pub(super) fn run(region: &Region, line: &str, code: i32) -> (String, String) {
+    let output = command(region, line).output().unwrap();
     let (out, err) = (
         String::from_utf8(output.stdout).unwrap(),
         String::from_utf8(output.stderr).unwrap(),
@@ -33,13 +42,13 @@ fn run(region: &Region, line: &str, code: i32) -> (String, String) {
 }
 
 #[track_caller]
-fn expect(region: &Region, line: &str, code: i32, words: &str) {
+pub(super) fn expect(region: &Region, line: &str, code: i32, words: &str) {
     let (out, err) = run(region, line, code);
     assert!(out.contains(words) || err.contains(words), "{line}: {out}{err}");
 }
 
 /// Returns the state and the reason of each stream, by name.
-fn states(region: &Region) -> BTreeMap<String, String> {
+pub(super) fn states(region: &Region) -> BTreeMap<String, String> {
     let status: Value = serde_json::from_str(&run(region, "region status --json", 0).0).unwrap();
     let text = |stream: &Value, key: &str| stream[key].as_str().unwrap().to_owned();
     let streams = status[0]["streams"].as_array().unwrap().iter();
@@ -53,12 +62,12 @@ fn states(region: &Region) -> BTreeMap<String, String> {
         .collect()
 }
 
-async fn has_state(region: &Region, stream: &str, words: &str) {
+pub(super) async fn has_state(region: &Region, stream: &str, words: &str) {
     let matches = |states: &BTreeMap<String, String>| states.get(stream).is_some_and(|state| state.contains(words));
     wait_for(&format!("{stream} is {words}"), async || states(region), matches).await;
 }
 
-async fn regions_page(region: &Region) -> String {
+pub(super) async fn regions_page(region: &Region) -> String {
     let address = region.node.client_addr();
     let mut stream = tokio::net::TcpStream::connect(&address).await.unwrap();
     let request = format!("GET /regions HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -248,16 +257,18 @@ async fn forced_failover_reports_what_is_missing_and_failback_keeps_diverged_mes
     );
     run(&eu, &format!("gateway add us --allow {RIGHTS}"), 0);
     let (out, err) = run(&eu, "region failback --from us --yes", 0);
-    assert!(out.contains("2 of 2 streams"), "{out}");
+    assert!(out.contains("3 of 3 streams"), "{out}");
     assert!(
         err.contains("1 message had been published only in this cluster; orders-aside-1 keeps"),
         "{err}"
     );
-    assert!(err.contains("were not created in this cluster: outage"), "{err}");
+    assert!(
+        err.contains("are not part of a failover from this cluster: taken"),
+        "{err}"
+    );
     assert_eq!(run(&eu, "sub orders --raw", 0).0, "both\nfrom-us\n");
     expect(&eu, "sub orders-aside-1 --raw", 0, "only-eu");
 
-    expect(&eu, "region failback --from us outage --yes", 0, "1 of 1 stream");
     expect(&eu, "sub outage --raw", 0, "new");
     has_state(&us, "orders", "mirrored").await;
     has_state(&us, "outage", "mirrored").await;

@@ -2,6 +2,7 @@
 
 mod audit;
 mod audit_stream;
+mod carried;
 mod grants;
 mod keys;
 mod modes;

@@ -1,5 +1,6 @@
 //! Tests of the catalog: nodes, Raft groups and streams.
 
+mod directory;
 mod membership;
 mod node_removal;
 mod pools;

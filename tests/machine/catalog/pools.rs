@@ -123,6 +123,46 @@ fn only_an_empty_group_without_a_quorum_is_dropped() {
 }
 
 #[test]
+fn drain_deletes_an_empty_group_that_no_longer_fits() {
+    let mut catalog = Catalog::new(4);
+    catalog.upgrade(4);
+    let (stream_id, _, group) = catalog.stream("three", 3, false);
+    let survives_drain = |catalog: &mut Catalog, node_id| {
+        catalog.apply_ok(Op::DrainNode(pb::DrainNode {
+            node_id,
+            leaders_only: false,
+        }));
+        catalog.machine.group(GroupId::new(group)).is_some()
+    };
+    assert!(
+        survives_drain(&mut catalog, 4) && survives_drain(&mut catalog, 3),
+        "it has a shard"
+    );
+    catalog.apply_ok(Op::UndrainNode(pb::UndrainNode { node_id: 3 }));
+    catalog.apply_ok(Op::RemoveStream(pb::RemoveStream {
+        namespace: "default".into(),
+        name: "three".into(),
+        ..pb::RemoveStream::default()
+    }));
+    for dropped in [false, true] {
+        catalog.apply_ok(Op::ForgetStream(pb::ForgetStream {
+            stream_id: stream_id.clone(),
+            dropped,
+            ..pb::ForgetStream::default()
+        }));
+    }
+    assert!(survives_drain(&mut catalog, 4), "three nodes remain");
+    assert!(!survives_drain(&mut catalog, 3));
+    assert!(
+        catalog
+            .machine
+            .cluster()
+            .unwrap()
+            .has_deleted_group(GroupId::new(group))
+    );
+}
+
+#[test]
 fn single_replica_group_is_dropped_only_with_a_replacement() {
     let mut catalog = Catalog::new(1);
     catalog.upgrade(4);

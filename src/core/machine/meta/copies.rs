@@ -70,15 +70,13 @@ impl MetaMachine {
         }
         let revision = stream.next_revision();
         let is_same = shard_role(stream.copy.as_ref()) == shard_role(set.copy.as_ref());
-        let stream = self.put_stream(
-            sink,
-            pb::StreamRecord {
-                revision,
-                copy: set.copy.clone(),
-                copy_revision: if is_same { stream.copy_revision } else { revision },
-                ..pb::StreamRecord::clone(&stream)
-            },
-        );
+        let mut changed = pb::StreamRecord {
+            revision,
+            copy_revision: if is_same { stream.copy_revision } else { revision },
+            ..pb::StreamRecord::clone(&stream)
+        };
+        self.replace_copy(&mut changed, set.copy.clone());
+        let stream = self.put_stream(sink, changed);
         self.raise_revision(sink);
         Ok(MetaOutcome::StreamUpdated(stream))
     }
@@ -124,6 +122,7 @@ impl MetaMachine {
                     ..pb::StreamCopy::default()
                 }),
                 copy_revision: revision,
+                failover_id: 0,
                 ..pb::StreamRecord::clone(&stream)
             },
         );
@@ -134,6 +133,7 @@ impl MetaMachine {
                 epoch: stream.epoch,
                 revision,
                 created_us: time_us,
+                failover_id: stream.failover_id,
                 state: StreamState::Creating as i32,
                 spec: Some(spec),
                 map: stream.map.clone(),

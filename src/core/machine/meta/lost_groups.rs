@@ -1,4 +1,4 @@
-//! Deletes pooled Raft groups that have permanently lost their quorum and hold no shards.
+//! Deletes pooled Raft groups that hold no shards, if they have permanently lost their quorum or would block a drain.
 //!
 //! A single-replica group is replaced by a new group on another node, so that the pool keeps its size. Groups with more
 //! replicas are not replaced until a stream needs them.
@@ -7,10 +7,15 @@ use std::sync::Arc;
 
 use super::place::{new_replicas, node_shapes};
 use super::{MetaMachine, MetaOutcome, MetaRejection};
-use crate::machine::placement::{Request, is_lost, place, wanted_replicas};
+use crate::machine::placement::{NodeShape, Request, is_lost, place, wanted_replicas};
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
+
+/// The number of these groups is the target size of every pool, so a deleted one would never be created again.
+fn sets_pool_size(group: &pb::GroupRecord) -> bool {
+    wanted_replicas(group) == 1 && group.placement.is_none()
+}
 
 impl MetaMachine {
     /// Returns whether a group has permanently lost its quorum because the nodes of too many voters were removed.
@@ -27,8 +32,8 @@ impl MetaMachine {
         group.pooled && group.shards == 0 && self.moves.shard_in(GroupId::new(group.group_id)).is_none()
     }
 
-    /// Deletes the unused groups that have lost their quorum to node removals alone. A single-replica group stays for
-    /// now if no node can host its replacement.
+    /// Deletes the unused groups that have lost their quorum to node removals alone. A group that sets the pool size
+    /// stays for now if no node can host its replacement.
     ///
     /// If `among` is given, only the groups of those shards are considered. The caller must write the modified
     /// `cluster`.
@@ -48,9 +53,44 @@ impl MetaMachine {
             .collect();
         for group in lost {
             let node = self.replacement_node(&group, unreachable);
-            if node.is_some() || wanted_replicas(&group) != 1 {
+            let needs_replacement = if self.cluster_version() >= 4 {
+                sets_pool_size(&group)
+            } else {
+                wanted_replicas(&group) == 1
+            };
+            if node.is_some() || !needs_replacement {
                 self.replace_pool_group(sink, cluster, &group, node);
             }
+        }
+    }
+
+    /// Deletes the unused groups that need more nodes than remain after the current drains, such as the former group of
+    /// a stream with five replicas. Their replicas could never leave the drained nodes.
+    pub(super) fn drop_unplaceable_groups(&mut self, sink: &mut dyn ShardSink) {
+        let remaining: Vec<NodeShape> = self
+            .present_nodes()
+            .filter(|node| node.state() == NodeState::Active || node.leaders_only)
+            .map(|node| NodeShape::of(node))
+            .collect();
+        let fits = |group: &pb::GroupRecord| {
+            let allowed = remaining
+                .iter()
+                .filter(|node| node.allowed_by(group.placement.as_ref()).is_ok());
+            allowed.count() >= wanted_replicas(group) as usize
+        };
+        let unplaceable: Vec<Arc<pb::GroupRecord>> = self
+            .groups
+            .values()
+            .filter(|group| self.is_unused_pool_group(group) && !sets_pool_size(group) && !fits(group))
+            .cloned()
+            .collect();
+        if !unplaceable.is_empty()
+            && let Some(mut cluster) = self.cluster.as_deref().cloned()
+        {
+            for group in unplaceable {
+                self.replace_pool_group(sink, &mut cluster, &group, None);
+            }
+            self.put_cluster(sink, cluster);
         }
     }
 
@@ -76,9 +116,7 @@ impl MetaMachine {
             return Err(rejected("has not lost its quorum"));
         }
         let node = self.replacement_node(&group, &lost.unreachable_nodes);
-        // The number of these groups is the target size of every pool, so a deleted one would never be created again.
-        let sets_pool_size = wanted_replicas(&group) == 1 && group.placement.is_none();
-        if node.is_none() && sets_pool_size && self.cluster_version() >= 4 {
+        if node.is_none() && sets_pool_size(&group) && self.cluster_version() >= 4 {
             return Err(rejected("has no node for its replacement"));
         }
         self.replace_pool_group(sink, &mut cluster, &group, node);

@@ -8,7 +8,9 @@ mod audit;
 mod backups;
 mod copies;
 mod dedicated;
+mod directory;
 mod groups;
+mod listing;
 mod lost_groups;
 mod moves;
 mod names;
@@ -17,6 +19,7 @@ mod outcome;
 mod place;
 mod quorum;
 mod region;
+mod region_failover;
 mod remotes;
 mod requests;
 mod rescue;
@@ -40,12 +43,17 @@ use crate::model::{Filter, GroupId, NodeId, Revision, StreamId};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{StreamSpec, StreamState};
 
-pub use access::{ACCESS_VERSION, ADMIN_USER, AccessView, RoleView, UserView, check_access_command};
+pub use access::{
+    ACCESS_VERSION, ADMIN_USER, AccessView, Account, CARRY_USERS_MAX, LinkScope, Resource, RoleView, Route, UserView,
+    check_access_command, check_carried_user,
+};
 pub use audit::{
     AUDIT_BATCH_MAX, AUDIT_RESERVE, AUDIT_TRIM_MAX, AuditQueue, audit_replicas_due, bounded_event, protected_namespace,
 };
 pub use backups::is_backup_overdue;
 pub use copies::{accepts_publishes, epoch_mark};
+pub use directory::{StoredDirectory, StoredNames};
+pub use listing::{IndexedListing, Listing};
 use moves::MoveIndex;
 use names::NameIndex;
 pub use outcome::{LOST, MetaOutcome, MetaRejection};
@@ -69,6 +77,7 @@ pub struct MetaMachine {
     streams: BTreeMap<StreamId, Arc<pb::StreamRecord>>,
     requests: Requests,
     names: NameIndex,
+    directory: Arc<StoredDirectory>,
     moves: MoveIndex,
     /// The streams with shards that have not yet applied the stream's removal, its restore, or an update that dropped
     /// subjects. Other streams may be waiting to reuse the names or subjects of these streams.
@@ -120,7 +129,7 @@ impl MetaMachine {
                 .map_err(|error| LoadError::new(what, error))
         }
         let mut machine = Self::default();
-        for (kind, _key, bytes) in records {
+        for (kind, key, bytes) in records {
             match kind {
                 MetaKind::Cluster => machine.cluster = Some(decode("the cluster", bytes)?),
                 MetaKind::Node => {
@@ -150,8 +159,9 @@ impl MetaMachine {
                     }
                     machine.streams.insert(id, stream);
                 }
+                MetaKind::Directory => Arc::make_mut(&mut machine.directory).load_record(bytes)?,
                 MetaKind::Request => machine.requests.load(bytes)?,
-                MetaKind::Access => Arc::make_mut(&mut machine.access).load_record(bytes)?,
+                MetaKind::Access => Arc::make_mut(&mut machine.access).load_record(key, bytes)?,
                 MetaKind::User => Arc::make_mut(&mut machine.access).load_user(bytes)?,
                 MetaKind::Role => Arc::make_mut(&mut machine.access).load_role(bytes)?,
                 MetaKind::NamespaceQuota => Arc::make_mut(&mut machine.access).load_quota(bytes)?,
@@ -159,6 +169,7 @@ impl MetaMachine {
                 MetaKind::AuditEvent => Arc::make_mut(&mut machine.audit).load_event(bytes)?,
             }
         }
+        machine.derive_link_scopes();
         Ok(machine)
     }
 
@@ -303,9 +314,11 @@ impl MetaMachine {
             Op::UpdateStream(update) => self.update_stream(sink, update),
             Op::RemoveStream(remove) => self.remove_stream(sink, time_us, remove),
             Op::UndeleteStream(undelete) => self.undelete_stream(sink, time_us, undelete),
+            Op::UpdateDirectory(update) => self.update_directory(sink, update),
             Op::ForgetStream(forget) => self.forget_stream(sink, time_us, forget),
             Op::ShardsUpdated(updated) => self.shards_updated(sink, updated),
             Op::SetRemote(set) => self.set_remote(sink, set),
+            Op::UpdateLink(update) => self.update_link(sink, update),
             Op::RemoveRemote(remove) => self.remove_remote(sink, &remove.name),
             Op::PinRemote(pin) => self.pin_remote(sink, pin),
             Op::UpdateRegionPolicy(update) => self.update_region_policy(sink, update),
@@ -316,6 +329,7 @@ impl MetaMachine {
             Op::SetAccessMode(mode) => self.set_access_mode(sink, time_us, command.by.as_ref(), *mode),
             Op::CreateUser(user) => self.create_user(sink, time_us, user),
             Op::UpdateUser(update) => self.update_user(sink, time_us, update),
+            Op::CarryUsers(carry) => self.carry_users(sink, carry),
             Op::DeleteUser(name) => self.delete_user(sink, time_us, name),
             Op::CreateRole(role) => self.create_role(sink, role),
             Op::UpdateRole(update) => self.update_role(sink, update),
@@ -397,6 +411,9 @@ impl MetaMachine {
         sink.put_meta(MetaKind::Cluster, b"", &cluster.encode_to_vec());
         let cluster = Arc::new(cluster);
         self.cluster = Some(cluster.clone());
+        if self.derive_link_scopes() {
+            self.store_access_revision(sink);
+        }
         cluster
     }
 

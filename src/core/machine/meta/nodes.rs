@@ -237,7 +237,11 @@ impl MetaMachine {
     }
 
     pub(super) fn drain_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, drain: &pb::DrainNode) -> Outcome {
-        self.set_node_state(sink, time_us, drain.node_id, NodeState::Draining, drain.leaders_only)
+        let outcome = self.set_node_state(sink, time_us, drain.node_id, NodeState::Draining, drain.leaders_only)?;
+        if !drain.leaders_only && self.cluster_version() >= 4 {
+            self.drop_unplaceable_groups(sink);
+        }
+        Ok(outcome)
     }
 
     pub(super) fn undrain_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, node_id: u64) -> Outcome {

@@ -39,6 +39,12 @@ pub enum PolicyError {
     NoLink(String),
 }
 
+impl From<PolicyError> for MetaRejection {
+    fn from(error: PolicyError) -> Self {
+        Self::BadSettings { why: error.to_string() }
+    }
+}
+
 /// A pattern for streams, written `NAMESPACE/STREAM`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct StreamPattern {
@@ -100,8 +106,11 @@ impl StreamSelector {
     }
 
     pub fn matches(&self, namespace: &str, name: &str) -> bool {
-        let any = |patterns: &[StreamPattern]| patterns.iter().any(|pattern| pattern.matches(namespace, name));
-        any(&self.patterns) && !any(&self.exclusions)
+        self.patterns.iter().any(|pattern| pattern.matches(namespace, name)) && !self.excludes(namespace, name)
+    }
+
+    pub fn excludes(&self, namespace: &str, name: &str) -> bool {
+        self.exclusions.iter().any(|pattern| pattern.matches(namespace, name))
     }
 
     fn protect(&mut self, added: Self) -> Result<(), PolicyError> {
@@ -157,6 +166,27 @@ impl pb::ClusterRecord {
     pub fn region_policy(&self, cluster: &str) -> Option<&pb::RegionPolicyRecord> {
         self.region_policies.iter().find(|record| record.cluster() == cluster)
     }
+
+    /// Returns the last known policy with which a linked cluster protects this cluster.
+    pub fn remote_policy(&self, cluster: &str) -> Option<&v1::RegionPolicy> {
+        self.link(cluster)?.protection.as_ref()?.policy.as_ref()
+    }
+
+    /// Returns the policy for a linked cluster. Without one, returns that cluster's policy for this cluster, provided
+    /// that it may take over.
+    pub fn effective_policy(&self, cluster: &str) -> Option<&v1::RegionPolicy> {
+        match self.region_policy(cluster) {
+            Some(record) => record.policy.as_ref(),
+            None if self.allows_takeover_by(cluster) => self.remote_policy(cluster),
+            None => None,
+        }
+    }
+
+    /// Returns whether a linked cluster has the `take-over` right in this cluster.
+    pub fn allows_takeover_by(&self, cluster: &str) -> bool {
+        let remote = self.remotes.iter().find(|remote| remote.name == cluster);
+        remote.is_some_and(|remote| remote.rights().any(|right| right == v1::RemoteRight::TakeOver))
+    }
 }
 
 /// Returns the name of the cluster whose policy is changed.
@@ -205,6 +235,15 @@ pub fn changed_policy(
     Ok(Some(record))
 }
 
+pub(super) fn apply_policy_change(cluster: &mut pb::ClusterRecord, change: &Change) -> Result<(), PolicyError> {
+    let record = changed_policy(cluster, change)?;
+    let policies = &mut cluster.region_policies;
+    policies.retain(|other| other.cluster() != cluster_of(change));
+    policies.extend(record);
+    policies.sort_by(|one, other| one.cluster().cmp(other.cluster()));
+    Ok(())
+}
+
 impl MetaMachine {
     pub(super) fn update_region_policy(
         &mut self,
@@ -212,20 +251,15 @@ impl MetaMachine {
         update: &pb::UpdateRegionPolicy,
     ) -> Result<MetaOutcome, MetaRejection> {
         let known = self.cluster.clone().ok_or(MetaRejection::NotInitialised)?;
-        let invalid = |why: String| MetaRejection::BadSettings { why };
         let Some(change) = &update.change else {
-            return Err(invalid("the command contains no change".into()));
+            let why = "the command contains no change".into();
+            return Err(MetaRejection::BadSettings { why });
         };
-        let record = changed_policy(&known, change).map_err(|error| invalid(error.to_string()))?;
-        let name = cluster_of(change);
-        if record.as_ref() == known.region_policy(name) {
+        let mut cluster = pb::ClusterRecord::clone(&known);
+        apply_policy_change(&mut cluster, change)?;
+        if cluster == *known {
             return Ok(MetaOutcome::ClusterChanged(known));
         }
-        let mut cluster = pb::ClusterRecord::clone(&known);
-        let policies = &mut cluster.region_policies;
-        policies.retain(|other| other.cluster() != name);
-        policies.extend(record);
-        policies.sort_by(|one, other| one.cluster().cmp(other.cluster()));
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
 
@@ -238,15 +272,18 @@ impl MetaMachine {
         let spec = spec_of(stream);
         let is_affected = |record: &pb::RegionPolicyRecord| {
             let selects = |policy: &v1::RegionPolicy| StreamSelector::of(policy).matches(&spec.namespace, &spec.name);
-            record.cluster() == copy.cluster
-                && record.policy.as_ref().is_some_and(selects)
-                && !record.removed_mirrors.contains(&stream.stream_id)
-        };
-        let Some(at) = known.region_policies.iter().position(is_affected) else {
-            return;
+            record.cluster() == copy.cluster && record.policy.as_ref().is_some_and(selects)
         };
         let mut cluster = pb::ClusterRecord::clone(known);
-        let removed = &mut cluster.region_policies[at].removed_mirrors;
+        let removed = match known.region_policies.iter().position(is_affected) {
+            Some(at) => &mut cluster.region_policies[at].removed_mirrors,
+            // A failover also creates mirrors outside the policy.
+            None if known.link(&copy.cluster).is_some() => &mut cluster.link_mut(&copy.cluster).removed_mirrors,
+            None => return,
+        };
+        if removed.contains(&stream.stream_id) {
+            return;
+        }
         removed.drain(..removed.len().saturating_sub(REMOVED_MIRRORS_MAX - 1));
         removed.push(stream.stream_id.clone());
         self.put_cluster(sink, cluster);

@@ -1,11 +1,12 @@
 //! Links to other clusters. There are few links, so they are stored in the cluster record.
 
-use super::{MetaMachine, MetaOutcome, MetaRejection};
+use super::region::apply_policy_change;
+use super::{MetaMachine, MetaOutcome, MetaRejection, PolicyError};
 use crate::machine::port::ShardSink;
 use crate::model::limits::{REMOTE_ADDRESSES_MAX, REMOTES_MAX};
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec::{SpecError, check_label};
-use crate::wire::v1::{Remote, RemoteRight};
+use crate::wire::v1::{ProtectRegionRequest, Remote, RemoteRight};
 
 type Outcome = Result<MetaOutcome, MetaRejection>;
 
@@ -64,7 +65,62 @@ pub fn addresses_to_keep(reported: &[String]) -> Vec<String> {
     fitting.take(REMOTE_ADDRESSES_MAX).cloned().collect()
 }
 
+impl pb::LinkSharing {
+    /// Returns the names of the options that are set.
+    pub fn words(self) -> Vec<&'static str> {
+        let options = [self.names.then_some("names"), self.users.then_some("users")];
+        options.into_iter().flatten().collect()
+    }
+}
+
+impl pb::ClusterRecord {
+    /// Returns what this cluster agrees to share with a linked cluster. An option takes effect only if the linked
+    /// cluster sets it too.
+    pub fn sharing(&self, cluster: &str) -> pb::LinkSharing {
+        self.link(cluster).and_then(|link| link.sharing).unwrap_or_default()
+    }
+
+    /// Returns the settings that are stored beside a link, if there are any.
+    pub fn link(&self, cluster: &str) -> Option<&pb::LinkRecord> {
+        self.links.iter().find(|link| link.cluster == cluster)
+    }
+
+    pub(super) fn link_mut(&mut self, cluster: &str) -> &mut pb::LinkRecord {
+        let at = self.links.partition_point(|link| link.cluster.as_str() < cluster);
+        if self.link(cluster).is_none() {
+            let link = pb::LinkRecord {
+                cluster: cluster.to_owned(),
+                ..pb::LinkRecord::default()
+            };
+            self.links.insert(at, link);
+        }
+        &mut self.links[at]
+    }
+}
+
 impl MetaMachine {
+    pub(super) fn update_link(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateLink) -> Outcome {
+        let known = self.cluster.clone().ok_or(MetaRejection::NotInitialised)?;
+        if !known.remotes.iter().any(|remote| remote.name == update.cluster) {
+            return Err(PolicyError::NoLink(update.cluster.clone()).into());
+        }
+        let mut cluster = pb::ClusterRecord::clone(&known);
+        let link = cluster.link_mut(&update.cluster);
+        link.sharing = update.sharing.or(link.sharing);
+        if update.protection.is_some() {
+            link.protection.clone_from(&update.protection);
+        }
+        if update.end_failover {
+            link.failover = None;
+        }
+        if let Some(request) = &update.record_failover {
+            self.record_failover(sink, &mut cluster, request)?;
+        } else if cluster == *known {
+            return Ok(MetaOutcome::ClusterChanged(known));
+        }
+        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+    }
+
     pub(super) fn set_remote(&mut self, sink: &mut dyn ShardSink, set: &pb::SetRemote) -> Outcome {
         let Some(known) = &self.cluster else {
             return Err(MetaRejection::NotInitialised);
@@ -92,6 +148,9 @@ impl MetaMachine {
         if set.renew || at.is_ok_and(|at| cluster.remotes[at].addresses != remote.addresses) {
             cluster.reached_remotes.retain(|reached| reached.name != remote.name);
         }
+        if set.renew && cluster.link(&remote.name).is_some() {
+            cluster.link_mut(&remote.name).protection = None;
+        }
         match at {
             Ok(at) if cluster.remotes[at] == remote => return Ok(MetaOutcome::ClusterChanged(known.clone())),
             Ok(at) => cluster.remotes[at] = remote,
@@ -100,7 +159,20 @@ impl MetaMachine {
                     why: format!("the cluster has reached its limit of {REMOTES_MAX} links"),
                 });
             }
-            Err(at) => cluster.remotes.insert(at, remote),
+            Err(at) => {
+                if set.sharing.is_some() {
+                    cluster.link_mut(&remote.name).sharing = set.sharing;
+                }
+                let protect = ProtectRegionRequest {
+                    cluster: remote.name.clone(),
+                    patterns: set.protect.clone(),
+                    ..ProtectRegionRequest::default()
+                };
+                cluster.remotes.insert(at, remote);
+                if !set.protect.is_empty() {
+                    apply_policy_change(&mut cluster, &pb::update_region_policy::Change::Protect(protect))?;
+                }
+            }
         }
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
@@ -113,6 +185,7 @@ impl MetaMachine {
         cluster.remotes.retain(|remote| remote.name != name);
         cluster.reached_remotes.retain(|reached| reached.name != name);
         cluster.region_policies.retain(|record| record.cluster() != name);
+        cluster.links.retain(|link| link.cluster != name);
         // There is no such link, for example because the request was repeated.
         if cluster.remotes.len() == known.remotes.len() {
             return Ok(MetaOutcome::ClusterChanged(known.clone()));

@@ -87,9 +87,11 @@ impl MetaMachine {
                 replicas: &create.ended_replicas,
             },
         )?;
+        let failover_id = self.failover_of_new_stream(&mut cluster, create);
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
+                failover_id,
                 // Store the ID in its canonical form.
                 stream_id: id.to_string(),
                 epoch: 1,
@@ -100,6 +102,7 @@ impl MetaMachine {
                 map: Some((&map).into()),
                 shards,
                 copy: create.copy.clone(),
+                shared_with: self.shared_with(create.copy.as_ref()),
                 ..pb::StreamRecord::default()
             },
         );
@@ -277,6 +280,7 @@ impl MetaMachine {
                 revision: stream.next_revision(),
                 publish_revision: self.next_publish_revision(&stream),
                 state: StreamState::Creating as i32,
+                shared_with: self.shared_with(stream.copy.as_ref()),
                 removed_us: None,
                 removed_until_us: 0,
                 ..pb::StreamRecord::clone(&stream)

@@ -21,9 +21,9 @@ pub fn needs_marker_policy(spec: &StreamSpec) -> bool {
 
 /// Enables the expiry of delete markers in the spec of a new bucket. If the bucket already exists, copies its setting
 /// instead, so that repeating the create request succeeds.
-pub fn set_marker_policy(spec: &mut StreamSpec, existing: Option<&StreamView>) {
+pub fn set_marker_policy(spec: &mut StreamSpec, existing: Option<&StreamSpec>) {
     let policy = match existing {
-        Some(stream) => stream.spec.metadata.get(EXPIRE_DELETE_MARKERS).cloned(),
+        Some(existing) => existing.metadata.get(EXPIRE_DELETE_MARKERS).cloned(),
         None => Some("true".to_owned()),
     };
     if let Some(policy) = policy {

@@ -158,6 +158,7 @@ impl Joining {
                     if !text.is_empty() && text != logged {
                         tracing::warn!("no cluster has been founded yet: {text}");
                     }
+                    self.wait_reason.set(&text);
                     logged = text;
                 }
             }

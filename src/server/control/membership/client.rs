@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::proof::{self, Role, Transcript};
 use super::server::hex;
-use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
+use super::{PROTOCOL_VERSION, STEP_TIMEOUT, WaitReason};
 use crate::base::retry::cause;
 use crate::base::{Backoff, error_chain};
 use crate::model::{NodeId, ReplicaId};
@@ -26,6 +26,8 @@ use pb::join_frame::Step;
 use pb::joining_client::JoiningClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node reports that it is waiting if its first attempt to join takes longer than this.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial delay before all join addresses are tried again. The delay doubles after each failed attempt.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay before all join addresses are tried again.
@@ -78,6 +80,7 @@ pub struct Joining {
     /// Custom connector, for example for TLS. `None` uses plain TCP.
     pub dial: Option<Arc<dyn Dial>>,
     pub facts: JoinIdentity,
+    pub wait_reason: WaitReason,
 }
 
 /// One endpoint to contact: a `--join` address, or one of the IP addresses that it resolves to.
@@ -184,6 +187,35 @@ impl<'a> Rounds<'a> {
 
     /// Tries each address in turn until one admits this node or rejects it permanently.
     pub async fn run_round(&mut self) -> Result<Round, JoinError> {
+        let joining = self.joining;
+        let round = {
+            let mut round = std::pin::pin!(self.try_all());
+            match tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, &mut round).await {
+                Ok(round) => round?,
+                Err(_) => {
+                    if joining.wait_reason.get().is_none() {
+                        let addresses = joining.addresses.join(", ");
+                        joining.wait_reason.set(&format!("no decision yet from {addresses}"));
+                    }
+                    round.await?
+                }
+            }
+        };
+        if let Round::NotJoined(answers) = &round {
+            // A member's rejection explains more than an unreachable address.
+            let member = answers.iter().find(|(_, answer)| *answer == ProbeResult::Member);
+            // A node that may found the cluster reports its own reason if no member responds.
+            let fallback = if self.may_found { None } else { answers.first() };
+            if let Some((place, _)) = member.or(fallback)
+                && let Some(text) = self.logged.get(&place.to_string())
+            {
+                joining.wait_reason.set(text);
+            }
+        }
+        Ok(round)
+    }
+
+    async fn try_all(&mut self) -> Result<Round, JoinError> {
         let joining = self.joining;
         let mut all = Vec::with_capacity(joining.addresses.len());
         for address in &joining.addresses {

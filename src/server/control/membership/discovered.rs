@@ -221,6 +221,7 @@ impl Joining {
                     "cannot join the cluster yet; retrying: {}",
                     status.replace(char::is_control, " ")
                 );
+                self.wait_reason.set(&status);
                 *logged = status;
             }
             tokio::time::sleep(delay).await;

@@ -14,12 +14,14 @@ mod election;
 mod proof;
 mod registrar;
 mod server;
+mod wait_reason;
 
 pub use admin_key::{AdminKeyError, read_admin_key};
 pub use bootstrap::UnjoinedNode;
 pub use client::{JoinError, JoinIdentity, Joined, Joining};
 pub use discovered::{Announcement, Announcements, Founder};
 pub use server::{JoinServer, NoPeer};
+pub use wait_reason::WaitReason;
 
 /// Version of the join protocol.
 const PROTOCOL_VERSION: u32 = 1;

@@ -23,8 +23,31 @@ impl<'a> Registrar<'a> {
         }
     }
 
-    /// Removes the previous identity of a node whose data is corrupt, so that its replicas never vote again and are
-    /// replaced. Like any removal, this fails if a group would lose its quorum.
+    /// Removes the member that `join` replaces: it has the same name and peer address, has another store, and is
+    /// offline. Any other member with that name stays, so the join then fails because the name is taken.
+    pub(super) async fn remove_predecessor(&self, join: &pb::JoinNode) -> Result<(), AdminError> {
+        self.catalog.barrier().await?;
+        let links = self.local.peers.as_ref().map(|peers| peers.links()).unwrap_or_default();
+        let is_online =
+            |id: u64| id == self.local.facts.node.get() || links.iter().any(|link| link.up && link.node.get() == id);
+        let predecessor = self.local.view.nodes().into_iter().find(|node| {
+            node.state() != pb::NodeState::Removed
+                && node.name == join.name
+                && node.peer_address == join.peer_address
+                && node.store_id != join.store_id
+                && !is_online(node.node_id)
+        });
+        match predecessor {
+            Some(node) => {
+                self.remove_previous_identity(node.node_id, &node.store_id, &join.store_id)
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the previous identity of a node whose data is corrupt or lost, so that its replicas never vote again and
+    /// are replaced. Like any removal, this fails if a group would lose its quorum.
     pub(super) async fn remove_previous_identity(
         &self,
         node_id: u64,
@@ -69,7 +92,7 @@ impl<'a> Registrar<'a> {
         }
         tracing::warn!(
             node = former.name,
-            "a node with corrupt data is rejoining as a new node; its replicas will be rebuilt from the other nodes"
+            "a node with lost or corrupt data is rejoining as a new node; its replicas will be rebuilt"
         );
         Ok(())
     }

@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::bootstrap::UnjoinedNode;
 use super::proof::{self, Role, Transcript};
 use super::registrar::Registrar;
+use super::wait_reason::DETAILS_SEPARATOR;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
 use crate::machine::MetaRejection;
 use crate::model::NodeId;
@@ -216,7 +217,7 @@ impl Inner {
                 false,
             );
         }
-        let Ok(node) = pb::JoinNode::decode(request.node.clone()) else {
+        let Ok(mut node) = pb::JoinNode::decode(request.node.clone()) else {
             return rejection("cannot decode the joining node's record", false);
         };
         if node.store_id != hex(&hello.store_id) {
@@ -230,11 +231,15 @@ impl Inner {
             return rejection("the contacted node is stopping", true);
         };
         let former = (node.former_node_id, node.former_store_id.clone());
+        let (name, rejoin) = (node.name.clone(), std::mem::take(&mut node.rejoin));
         let registrar = Registrar::new(&control);
         let admitted = async {
             registrar
                 .remove_previous_identity(former.0, &former.1, &node.store_id)
                 .await?;
+            if rejoin {
+                registrar.remove_predecessor(&node).await?;
+            }
             registrar.admit_node(node).await
         };
         match admitted.await {
@@ -254,13 +259,14 @@ impl Inner {
                 refusal @ (MetaRejection::WouldBreakQuorum { .. } | MetaRejection::InFlight { .. }),
             )) => rejection(
                 format!(
-                    "the node's previous identity cannot be removed yet: {refusal}; start any offline nodes. If its \
-                     data was the only copy, restore it from a backup, or accept the loss with: mainstem node \
-                     remove {} --force --accept-loss",
+                    "the node's previous identity cannot be removed yet, because a Raft group has no up-to-date \
+                     quorum without it; start any offline nodes. If its data was the only copy, restore it from a \
+                     backup, or accept the loss with `mainstem node remove {} --force \
+                     --accept-loss`{DETAILS_SEPARATOR}{refusal}",
                     control
                         .view()
                         .node(NodeId::new(former.0))
-                        .map_or_else(|| former.0.to_string(), |node| node.name)
+                        .map_or(name, |node| node.name)
                 ),
                 true,
             ),

@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 
 use super::{OperationError, Operations};
 use crate::machine::meta::{PolicyError, StreamSelector, changed_policy};
-use crate::region::{Coverage, RemoteStreams};
+use crate::region::{Coverage, MirrorRule, RemoteFailover, RemoteStreams};
 use crate::view::StreamView;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::internal::update_region_policy::Change;
@@ -17,6 +17,10 @@ use crate::{AdminError, Origin};
 
 /// The feature level that has region policies.
 const POLICY_LEVEL: u32 = 3;
+/// The feature level that records failovers.
+const FAILOVER_RECORD_LEVEL: u32 = 4;
+/// Maximum number of streams in one `RecordFailover` request.
+const RECORDED_STREAMS_MAX: usize = 256;
 
 impl From<PolicyError> for OperationError {
     fn from(error: PolicyError) -> Self {
@@ -51,6 +55,84 @@ impl Operations {
         remotes.change(origin, Op::UpdateRegionPolicy(update)).await
     }
 
+    /// Returns the current cluster record. Fails if it has no link to `cluster`.
+    pub async fn record_with_link(&self, cluster: &str) -> Result<pb::ClusterRecord, OperationError> {
+        self.control.catch_up().await?;
+        let record = self.view().cluster().unwrap_or_default();
+        if !record.remotes.iter().any(|remote| remote.name == cluster) {
+            return Err(PolicyError::NoLink(cluster.to_owned()).into());
+        }
+        Ok(record)
+    }
+
+    /// Changes the settings that are stored beside a link.
+    pub async fn update_link(&self, mut update: pb::UpdateLink, origin: Origin) -> Result<(), OperationError> {
+        self.record_with_link(&update.cluster).await?;
+        if let Some(request) = &mut update.record_failover {
+            StreamSelector::parse(&request.patterns, &request.exclusions)?;
+            if request.streams.len() > RECORDED_STREAMS_MAX {
+                let why = format!("a request can name at most {RECORDED_STREAMS_MAX} streams; send several requests");
+                return Err(OperationError::Invalid(why));
+            }
+            for stream in request.streams.iter_mut().filter(|stream| stream.namespace.is_empty()) {
+                crate::wire::spec::DEFAULT_NAMESPACE.clone_into(&mut stream.namespace);
+            }
+            request
+                .streams
+                .retain(|stream| self.view().stream(&stream.namespace, &stream.name).is_some());
+            if self.view().feature_level() < FAILOVER_RECORD_LEVEL {
+                return Ok(());
+            }
+        }
+        self.control.remotes().update(update, origin).await
+    }
+
+    /// Reports how a linked cluster protects the streams that this cluster writes.
+    pub async fn protection(&self, cluster: &str) -> Result<v1::GetProtectionResponse, OperationError> {
+        let record = self.record_with_link(cluster).await?;
+        let links = self.links().map_err(|error| AdminError::NotReady(error.to_string()))?;
+        let protection = links.protection(cluster, true).await;
+        let policy = match &protection.report.summary {
+            Some(summary) => summary.policy.as_ref(),
+            None => record.remote_policy(cluster),
+        };
+        let selector = policy.map(StreamSelector::of).unwrap_or_default();
+        let mut response = v1::GetProtectionResponse::default();
+        response.policy = policy.map(|policy| v1::RegionPolicy {
+            cluster: record.cluster_name.clone(),
+            ..policy.clone()
+        });
+        response.problem = protection.unknown_because().unwrap_or_default();
+        let mut streams = self.view().all_streams();
+        streams.retain(|local| local.state == v1::StreamState::Active && local.written_elsewhere().is_none());
+        streams.sort_by_cached_key(|local| local.key());
+        for local in streams {
+            let mut stream = v1::ProtectedStream::default();
+            (stream.namespace, stream.name) = local.key();
+            stream.mirrored = protection.has_mirror(&local);
+            stream.in_failover = record
+                .link(cluster)
+                .is_some_and(|link| link.holds(local.failover_id, local.copy.as_ref()));
+            if stream.mirrored || stream.in_failover || selector.matches(&stream.namespace, &stream.name) {
+                response.streams.push(stream);
+            }
+        }
+        Ok(response)
+    }
+
+    /// Describes each link from this node's copy of the catalog.
+    pub fn link_policies(&self) -> Vec<v1::LinkPolicy> {
+        let record = self.view().cluster().unwrap_or_default();
+        let describe = |remote: &v1::Remote| {
+            let mut link = v1::LinkPolicy::default();
+            link.cluster.clone_from(&remote.name);
+            let (stored, sharing) = (record.sharing(&remote.name), link.sharing.get_or_insert_default());
+            (sharing.names, sharing.users) = (stored.names, stored.users);
+            link
+        };
+        record.remotes.iter().map(describe).collect()
+    }
+
     /// Compares the streams of linked clusters with their local copies.
     pub async fn region_status(
         &self,
@@ -76,7 +158,12 @@ impl Operations {
         let links = self.links().map_err(|error| AdminError::NotReady(error.to_string()))?;
         let lists: Vec<_> = clusters
             .iter()
-            .map(|cluster| links.remote_streams(cluster, !request.offline))
+            .map(|cluster| {
+                join(
+                    links.remote_streams(cluster, !request.offline),
+                    links.protection(cluster, !request.offline),
+                )
+            })
             .collect();
         let (lists, replication) = join(join_all(lists), self.replication_status()).await;
         let mut progress = Progress {
@@ -91,14 +178,15 @@ impl Operations {
             let key = (&*failure.cluster, &*failure.namespace, &*failure.name);
             progress.failures.insert(key, failure.reason.as_str());
         }
-        let regions = clusters.iter().zip(lists).map(|(cluster, remote)| {
+        let regions = clusters.iter().zip(lists).map(|(cluster, (remote, protection))| {
+            let failover = RemoteFailover::new(self.view(), protection);
             let policy = record.region_policy(cluster);
             v1::RegionStatus {
                 cluster: (*cluster).to_owned(),
                 policy: policy.and_then(|record| record.policy.clone()),
-                streams: self.region_streams(cluster, policy, &remote, &selector, &progress),
+                streams: self.region_streams(cluster, &record, (&remote, &failover), &selector, &progress),
                 listed_us: remote.listed_us,
-                problem: remote.problem.unwrap_or_default(),
+                problem: remote.problem.or(failover.protection.problem).unwrap_or_default(),
             }
         });
         Ok(v1::GetRegionStatusResponse {
@@ -111,8 +199,8 @@ impl Operations {
     fn region_streams(
         &self,
         cluster: &str,
-        policy: Option<&pb::RegionPolicyRecord>,
-        remote: &RemoteStreams,
+        record: &pb::ClusterRecord,
+        (remote, failover): (&RemoteStreams, &RemoteFailover),
         selector: &StreamSelector,
         progress: &Progress<'_>,
     ) -> Vec<v1::RegionStream> {
@@ -121,24 +209,35 @@ impl Operations {
         for key in remote.streams.keys() {
             streams.insert(key.clone(), view.stream(&key.0, &key.1));
         }
+        for held in &failover.protection.report.held {
+            streams.insert(
+                (held.namespace.clone(), held.name.clone()),
+                view.stream(&held.namespace, &held.name),
+            );
+        }
         for stream in view.copies() {
             if stream.state != v1::StreamState::Removed && is_shared_with(&stream, cluster) {
                 streams.insert(stream.key(), Some(stream));
             }
         }
         streams.retain(|(namespace, name), _| selector.matches(namespace, name));
-        let protected = policy.and_then(|record| record.policy.as_ref());
-        let protected = protected.map(StreamSelector::of).unwrap_or_default();
+        let rule = MirrorRule::new(record, cluster, failover);
+        // The stored scopes let a forced failover select the mirrors of a failover when no report is available.
+        let stored = record.link(cluster).and_then(|link| link.protection.as_ref());
+        let scopes = stored.into_iter().flat_map(|summary| &summary.failover_scopes);
+        let scopes: Vec<_> = scopes.map(StreamSelector::of).collect();
         let describe = |(key, local): ((String, String), Option<Arc<StreamView>>)| {
-            let id = remote.streams.get(&key);
-            let coverage = match id {
-                Some(id) => Coverage::of(local.as_deref(), cluster, id, policy),
+            let (id, held) = (remote.streams.get(&key), failover.protection.held(&key.0, &key.1));
+            let coverage = match held.or(id.map(String::as_str)) {
+                Some(id) => rule.coverage(local.as_deref(), &key, id),
                 None => Coverage::Copied,
             };
             let (namespace, name) = key;
             let failure = progress.failures.get(&(cluster, &*namespace, &*name)).copied();
             let mut stream = v1::RegionStream {
-                in_policy: protected.matches(&namespace, &name),
+                in_policy: rule.selects(&namespace, &name)
+                    || (coverage == Coverage::Copied && scopes.iter().any(|scope| scope.matches(&namespace, &name))),
+                created_here: held.is_some(),
                 written_there: id.is_some(),
                 ..v1::RegionStream::default()
             };
@@ -182,7 +281,7 @@ fn describe_copy(
     let role = copy.role();
     // A mirror from before cluster version 3 has no first origin. If it has never failed over, it was created elsewhere.
     let has_failed_over = copy.epoch.is_some_and(|epoch| epoch.mark != 0);
-    stream.created_here = copy.first_origin.is_empty() && (has_failed_over || role != pb::CopyRole::Mirror);
+    stream.created_here |= copy.first_origin.is_empty() && (has_failed_over || role != pb::CopyRole::Mirror);
     let state = if local.state == v1::StreamState::Creating {
         State::Pending
     } else if role == pb::CopyRole::Writer && local.is_copy_settled() {

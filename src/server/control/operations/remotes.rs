@@ -36,12 +36,19 @@ pub trait Links: Send + Sync + 'static {
     /// in the catalog yet.
     fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
 
-    /// Returns the linked clusters that have a stream with this name.
-    fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String>;
+    /// Asks a linked cluster whether a name is free, or announces a new stream to it.
+    fn declare<'a>(
+        &'a self,
+        cluster: &'a str,
+        stream: &'a pb::DirectoryEntry,
+    ) -> BoxFuture<'a, Result<pb::DeclareResponse, LinkError>>;
 
     /// Returns the streams that a linked cluster writes. If `refresh` is set, first asks that cluster for its current
     /// list.
     fn remote_streams<'a>(&'a self, cluster: &'a str, refresh: bool) -> BoxFuture<'a, RemoteStreams>;
+
+    /// Returns how a linked cluster protects this cluster. If `refresh` is set, first asks that cluster.
+    fn protection<'a>(&'a self, cluster: &'a str, refresh: bool) -> BoxFuture<'a, crate::region::Protection>;
 
     /// Returns the streams that a region policy cannot mirror. Only the catalog leader reports any.
     fn policy_failures(&self) -> Vec<pb::PolicyFailure>;
@@ -56,6 +63,13 @@ pub trait Links: Send + Sync + 'static {
 
     /// Checks that another cluster allows this cluster to mirror its stream.
     fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), LinkError>>;
+
+    /// Fetches one page of another cluster's users.
+    fn users<'a>(
+        &'a self,
+        cluster: &'a str,
+        request: pb::ShareUsersRequest,
+    ) -> BoxFuture<'a, Result<pb::ShareUsersResponse, LinkError>>;
 
     /// Returns a reason to reject a promotion if this cluster would delete messages that the stream's consumers in the
     /// cluster `origin` still need.
@@ -85,6 +99,16 @@ pub struct ReplicationStatus {
 }
 
 impl Operations {
+    /// Fetches one page of a linked cluster's users.
+    pub async fn remote_users(
+        &self,
+        cluster: &str,
+        request: pb::ShareUsersRequest,
+    ) -> Result<pb::ShareUsersResponse, LinkError> {
+        let links = self.reporter.links.get().ok_or(GatewayNotStarted)?;
+        links.users(cluster, request).await
+    }
+
     /// Registers the gateway that reports the status of this node's links.
     pub fn set_links(&self, links: Arc<dyn Links>) {
         let _ = self.reporter.links.set(links);
@@ -101,7 +125,7 @@ impl Operations {
         let set = pb::SetRemote {
             remote: Some(remote),
             renew,
-            configured: false,
+            ..pb::SetRemote::default()
         };
         let cluster = self.control.remotes().change(origin, Op::SetRemote(set)).await?;
         let set = cluster.remotes.into_iter().find(|remote| remote.name == name);
@@ -126,11 +150,13 @@ impl Operations {
         self.reporter.links.get()?.taken_over_by(stream)
     }
 
-    /// See [`Links::clusters_with`].
-    pub fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
-        self.links()
-            .map(|links| links.clusters_with(namespace, name))
-            .unwrap_or_default()
+    /// See [`Links::declare`].
+    pub async fn declare_in(
+        &self,
+        cluster: &str,
+        stream: &pb::DirectoryEntry,
+    ) -> Result<pb::DeclareResponse, LinkError> {
+        self.links()?.declare(cluster, stream).await
     }
 
     /// See [`Links::describe`].

@@ -150,6 +150,7 @@ impl Operations {
         }
         if query.stream.is_none() {
             problems.extend(crate::backups::problems(self.view(), gathered.time_us));
+            problems.extend(crate::directory::problems(self.view()));
         }
         problems.truncate(PROBLEMS_MAX);
         relevant.pop();

@@ -25,6 +25,7 @@ pub struct Survey {
     /// The state of each shard that has a responding replica, by shard ID.
     pub shards: HashMap<u64, pb::ShardState>,
     pub remotes: Vec<v1::RemoteStatus>,
+    pub links: Vec<pb::LinkRecord>,
     pub policies: Vec<v1::RegionPolicy>,
     pub policy_failures: Vec<pb::PolicyFailure>,
     /// The progress of mirrored shards, by stream ID.
@@ -89,6 +90,7 @@ impl Operations {
             streams,
             shards,
             remotes: remotes.collect(),
+            links: record.links,
             policies: policies.collect(),
             policy_failures,
             mirrored,

@@ -100,6 +100,8 @@ impl Watcher {
 fn key(problem: &v1::Problem) -> (i32, Option<u64>, Option<u64>, String) {
     // Include the text for alarms, because a node can have several active alarms.
     let text = match problem.kind() {
+        // The text is `node NAME: ALARM: REASON`, and the reason can change while the alarm is active.
+        v1::ProblemKind::Alarm if problem.node_id.is_some() => problem.text.split(": ").take(2).collect(),
         v1::ProblemKind::Alarm => problem.text.clone(),
         v1::ProblemKind::Unspecified
         | v1::ProblemKind::NodeSilent

@@ -48,6 +48,7 @@ impl Reporter {
     /// Builds the parts of the report that `call` requests.
     pub fn report(&self, call: &pb::NodeReportCall) -> pb::NodeReport {
         let space = self.store.space();
+        let alarms = self.alarms.active().into_iter();
         let mut report = pb::NodeReport {
             node_id: self.node.get(),
             incarnation: self.incarnation,
@@ -57,6 +58,7 @@ impl Reporter {
             free_bytes: space.free,
             used_bytes: space.held,
             alarms: self.alarms.names().into_iter().map(str::to_owned).collect(),
+            alarm_reasons: alarms.map(|alarm| (alarm.kind.to_string(), alarm.reason)).collect(),
             revision: self.view.cluster().map_or(0, |cluster| cluster.revision),
             ..pb::NodeReport::default()
         };

@@ -67,11 +67,14 @@ pub(crate) fn problems(
                 kind,
                 Some(*node),
                 None,
-                format!("node {}: {alarm}", name(*node)),
+                match report.alarm_reasons.get(alarm) {
+                    Some(reason) => format!("node {}: {alarm}: {reason}", name(*node)),
+                    None => format!("node {}: {alarm}", name(*node)),
+                },
                 if alarm == AlarmKind::DamagedMessages.as_str() {
                     "run `mainstem cluster verify` to repair the messages and to list those that are lost"
                 } else {
-                    "check the node's log and its /v1/status endpoint for the cause"
+                    "check the node's log and its /v1/status endpoint for details"
                 },
             );
         }

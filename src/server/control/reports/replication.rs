@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::NodeReports;
 use crate::view::StreamView;
-use crate::wire::internal::CopyRole;
+use crate::wire::internal::{CopyRole, PolicyFailureCause};
 use crate::wire::v1;
 
 /// Returns at most one problem for each stream that has failed over to another cluster or whose mirror is stalled, and
@@ -55,16 +55,34 @@ pub(crate) fn policy_problems(gathered: &NodeReports) -> Vec<v1::Problem> {
     let mut problems = Vec::new();
     for failure in gathered.reports.values().flat_map(|report| &report.policy_failures) {
         let (cluster, reason) = (&failure.cluster, &failure.reason);
-        problems.push(if failure.name.is_empty() {
+        let stream = format!("{}/{}", failure.namespace, failure.name);
+        problems.push(if failure.cause() == PolicyFailureCause::LocalFailover {
+            let subject = if failure.name.is_empty() {
+                "streams are".to_owned()
+            } else {
+                format!("stream {stream} is")
+            };
+            problem(
+                format!("{subject} not protected after the failover from cluster {cluster}: {reason}"),
+                format!(
+                    "run `mainstem region status` in {cluster}; if the move is permanent, run `mainstem region adopt \
+                     --from {cluster}` here"
+                ),
+            )
+        } else if failure.name.is_empty() {
             problem(
                 format!("the region policy cannot list the streams of cluster {cluster}: {reason}"),
                 "new streams are not protected; `mainstem gateway ls` shows the state of the link".to_owned(),
             )
         } else {
-            let stream = format!("{}/{}", failure.namespace, failure.name);
+            let next = if failure.cause() == PolicyFailureCause::RemoteFailover {
+                "fix the cause; until then, a failback cannot move the stream".to_owned()
+            } else {
+                format!("fix the cause, or exclude the stream: `mainstem region unprotect --from {cluster} {stream}`")
+            };
             problem(
                 format!("stream {stream} of cluster {cluster} is not protected: {reason}"),
-                format!("fix the cause, or exclude the stream: `mainstem region unprotect --from {cluster} {stream}`"),
+                next,
             )
         });
     }

@@ -3,6 +3,7 @@
 //! Every request reads the view, so a lookup costs only a short read lock and an `Arc` clone.
 
 mod access;
+mod directory;
 mod feature_level;
 mod mirrors;
 mod stream;
@@ -21,6 +22,7 @@ use crate::model::subject::Filter;
 use crate::model::{GroupId, NodeId, ReplicaId, Revision, ShardId, StreamId};
 use crate::raft::{MetaChange, MetaObserver};
 use crate::wire::{internal as pb, v1};
+pub use directory::{Directory, ListedStream, RemoteStream};
 pub use stream::{ShardPlace, StreamView};
 
 /// A shard that is moving between Raft groups, as recorded in the catalog.
@@ -147,6 +149,7 @@ impl Inner {
 #[derive(Debug)]
 pub struct View {
     inner: RwLock<Inner>,
+    directory: Directory,
     /// Streams that changed since the reconciler last drained this set. Bounded by the number of streams.
     touched: Mutex<BTreeSet<StreamId>>,
     /// Incremented on every change of the catalog.
@@ -165,6 +168,7 @@ impl Default for View {
     fn default() -> Self {
         Self {
             inner: RwLock::default(),
+            directory: Directory::default(),
             touched: Mutex::default(),
             revision: watch::Sender::new(Revision::new(0)),
             addresses: watch::Sender::new(0),
@@ -502,6 +506,7 @@ impl MetaObserver for View {
                         inner.access = access.clone();
                     }
                     MetaChange::Audit(audit) => inner.audit = audit.clone(),
+                    MetaChange::Directory(_) => {}
                     MetaChange::StreamForgotten(id) => inner.forget(*id),
                     MetaChange::Streams(ids) => {
                         let known = inner.streams.keys().copied();
@@ -511,6 +516,7 @@ impl MetaObserver for View {
                 }
             }
         }
+        self.directory.changed(changes);
         if let Some(revision) = access_revision {
             self.access_revision
                 .send_if_modified(|known| std::mem::replace(known, revision) != revision);

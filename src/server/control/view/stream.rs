@@ -55,6 +55,8 @@ pub struct StreamView {
     /// The stream revision at which the `copy` field last changed. A shard enforces the new role, such as writer or
     /// mirror, once it has applied this revision.
     pub copy_revision: Revision,
+    /// The ID of the region failover that the stream belongs to, or 0.
+    pub failover_id: u64,
     /// The revision of the stream's settings if a rescue (a forced recovery from quorum loss) may have rolled them
     /// back, and otherwise 0. It stays set until an operator confirms the settings by editing the stream.
     pub rescued_revision: u64,
@@ -141,6 +143,7 @@ impl StreamView {
                 .collect(),
             spec,
             copy: record.copy.clone(),
+            failover_id: record.failover_id,
             copy_revision: Revision::new(record.copy_revision),
             rescued_revision: record.rescued_revision,
             removal: CancellationToken::new(),

@@ -1,6 +1,7 @@
 //! The gRPC frontend. Translates requests into calls to [`Service`], and results into responses and statuses.
 
 mod authenticate;
+mod regions;
 mod timeout;
 
 use std::pin::Pin;
@@ -10,6 +11,7 @@ use futures_util::{Stream, StreamExt as _};
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status, Streaming};
 
+pub use self::regions::LinkedClusters;
 pub use self::timeout::timeout_of;
 pub use crate::service::grpc_errors::{grpc_code, transport as transport_errors};
 
@@ -27,12 +29,14 @@ use v1::consumer_service_server::{ConsumerService, ConsumerServiceServer};
 use v1::delivery_service_server::{DeliveryService, DeliveryServiceServer};
 use v1::gateway_service_server::{GatewayService, GatewayServiceServer};
 use v1::integrity_service_server::{IntegrityService, IntegrityServiceServer};
+use v1::link_policy_service_server::{LinkPolicyService, LinkPolicyServiceServer};
 use v1::publish_service_server::{PublishService, PublishServiceServer};
 use v1::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
 use v1::read_service_server::{ReadService, ReadServiceServer};
 use v1::region_service_server::{RegionService, RegionServiceServer};
 use v1::server_service_server::{ServerService, ServerServiceServer};
 use v1::settings_service_server::{SettingsService, SettingsServiceServer};
+use v1::shared_user_service_server::{SharedUserService, SharedUserServiceServer};
 use v1::stream_service_server::{StreamService, StreamServiceServer};
 use v1::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
 
@@ -64,6 +68,15 @@ fn response_with_permit<T>(message: T, memory: Option<BytePermit>) -> Response<T
     response
 }
 
+/// Returns from the method with the response of another region, if that region serves the request.
+macro_rules! routed {
+    ($service:expr, $request:ident) => {
+        if let Some(response) = regions::forward(&$service, &$request).await? {
+            return Ok(response);
+        }
+    };
+}
+
 /// Calls a method of a handler. If a second method is named, it provides the details of an error.
 macro_rules! call {
     ($handler:expr, $call:ident, $request:ident) => {
@@ -82,13 +95,14 @@ macro_rules! call {
 }
 
 /// Implements a gRPC service by forwarding each listed `handler.method` to that handler of [`Service`]. Any other
-/// methods follow the list.
+/// methods follow the list. Another region can serve a method that is marked with `#[routed]`.
 macro_rules! grpc {
-    ($service:ident { $($handler:ident.$call:ident: $request:ident -> $response:ident $(, $details:ident)?;)* } $($other:tt)*) => {
+    ($service:ident { $($(#[$route:ident])? $handler:ident.$call:ident: $request:ident -> $response:ident $(, $details:ident)?;)* } $($other:tt)*) => {
         #[tonic::async_trait]
         impl $service for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
+                    $($route!(self.0, request);)?
                     Ok(Response::new(call!(self.0.$handler, $call, request $(, $details)?)))
                 }
             )*
@@ -97,23 +111,28 @@ macro_rules! grpc {
     };
 }
 
+fn fill_defaults(stream: &mut v1::Stream) {
+    if let Some(spec) = &mut stream.spec {
+        spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
+    }
+}
+
 /// Implements the stream service. Each method names the field of its response that contains streams.
 ///
 /// In responses to clients, an unset `duplicate_ids_max` is replaced by its default, like every other setting. A linked
 /// cluster receives the spec as it is stored, because a cluster that runs an earlier version would reject the filled-in
 /// value when it creates a mirror.
 macro_rules! stream_service {
-    ($($call:ident: $request:ident -> $response:ident.$streams:ident $(, $details:ident)?;)*) => {
+    ($($(#[$route:ident])? $call:ident: $request:ident -> $response:ident.$streams:ident $(, $details:ident)?;)*) => {
         #[tonic::async_trait]
         impl StreamService for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
+                    $($route!(self.0, request);)?
                     let is_from_client = !request.metadata().contains_key(crate::wire::PASSED_ON_HEADER);
                     let mut response = call!(self.0.streams, $call, request $(, $details)?);
                     if is_from_client {
-                        for spec in response.$streams.iter_mut().filter_map(|stream| stream.spec.as_mut()) {
-                            spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
-                        }
+                        response.$streams.iter_mut().for_each(fill_defaults);
                     }
                     Ok(Response::new(response))
                 }
@@ -123,6 +142,8 @@ macro_rules! stream_service {
                 &self,
                 request: Request<v1::PurgeStreamRequest>,
             ) -> Result<Response<v1::PurgeStreamResponse>, Status> {
+                regions::check_purge(&self.0, &request)?;
+                routed!(self.0, request);
                 Ok(Response::new(self.0.streams.purge_stream(&context_of(&request)?, request.into_inner()).await?))
             }
         }
@@ -131,7 +152,7 @@ macro_rules! stream_service {
 
 stream_service! {
     create_stream: CreateStreamRequest -> CreateStreamResponse.stream, create_details;
-    get_stream: GetStreamRequest -> GetStreamResponse.stream;
+    #[routed] get_stream: GetStreamRequest -> GetStreamResponse.stream;
     list_streams: ListStreamsRequest -> ListStreamsResponse.streams;
     update_stream: UpdateStreamRequest -> UpdateStreamResponse.stream, update_details;
     delete_stream: DeleteStreamRequest -> DeleteStreamResponse.stream;
@@ -176,6 +197,14 @@ grpc!(SettingsService {
     cluster.set_settings: SetSettingsRequest -> SetSettingsResponse;
 });
 
+grpc!(LinkPolicyService {
+    links.set_link_sharing: SetLinkSharingRequest -> SetLinkSharingResponse;
+    links.get_protection: GetProtectionRequest -> GetProtectionResponse;
+    links.record_failover: RecordFailoverRequest -> RecordFailoverResponse;
+    links.end_failover: EndFailoverRequest -> EndFailoverResponse;
+    links.list_link_policies: ListLinkPoliciesRequest -> ListLinkPoliciesResponse;
+});
+
 grpc!(RegionService {
     links.protect_region: ProtectRegionRequest -> ProtectRegionResponse;
     links.unprotect_region: UnprotectRegionRequest -> UnprotectRegionResponse;
@@ -197,6 +226,11 @@ grpc!(AccessService {
     access.delete_role: DeleteRoleRequest -> DeleteRoleResponse;
     access.set_namespace_quota: SetNamespaceQuotaRequest -> SetNamespaceQuotaResponse;
     access.list_namespace_quotas: ListNamespaceQuotasRequest -> ListNamespaceQuotasResponse;
+});
+
+grpc!(SharedUserService {
+    access.list_lockouts: ListLockoutsRequest -> ListLockoutsResponse;
+    access.restore_users: RestoreUsersRequest -> RestoreUsersResponse;
 });
 
 grpc!(IntegrityService {
@@ -248,7 +282,7 @@ grpc!(UpgradeService {
 });
 
 grpc!(PublishService {
-    publish.publish: PublishRequest -> PublishResponse;
+    #[routed] publish.publish: PublishRequest -> PublishResponse;
 }
     type PublishSessionStream = Frames<v1::PublishSessionResponse>;
 
@@ -261,19 +295,22 @@ grpc!(PublishService {
 );
 
 grpc!(ReadService {
-    read.list_subjects: ListSubjectsRequest -> ListSubjectsResponse;
+    #[routed] read.list_subjects: ListSubjectsRequest -> ListSubjectsResponse;
 }
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+        routed!(self.0, request);
         let (response, memory) = self.0.read.get(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn get_many(&self, request: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyResponse>, Status> {
+        routed!(self.0, request);
         let (response, memory) = self.0.read.get_many(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchResponse>, Status> {
+        routed!(self.0, request);
         let (response, memory) = self.0.read.fetch(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, memory))
     }
@@ -289,26 +326,28 @@ grpc!(ReadService {
 );
 
 grpc!(DeliveryService {
-    delivery.settle: SettleRequest -> SettleResponse;
+    #[routed] delivery.settle: SettleRequest -> SettleResponse;
 }
     async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<v1::PullResponse>, Status> {
+        routed!(self.0, request);
         let (response, memory) = self.0.delivery.pull(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, memory))
     }
 );
 
 grpc!(ConsumerService {
-    consumers.create_consumer: CreateConsumerRequest -> CreateConsumerResponse, create_details;
-    consumers.get_consumer: GetConsumerRequest -> GetConsumerResponse;
-    consumers.list_consumers: ListConsumersRequest -> ListConsumersResponse;
-    consumers.update_consumer: UpdateConsumerRequest -> UpdateConsumerResponse, update_details;
-    consumers.delete_consumer: DeleteConsumerRequest -> DeleteConsumerResponse;
-    consumers.reset_consumer: ResetConsumerRequest -> ResetConsumerResponse;
-    consumers.release_consumer: ReleaseConsumerRequest -> ReleaseConsumerResponse;
-    dead_letters.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
-    dead_letters.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
+    #[routed] consumers.create_consumer: CreateConsumerRequest -> CreateConsumerResponse, create_details;
+    #[routed] consumers.get_consumer: GetConsumerRequest -> GetConsumerResponse;
+    #[routed] consumers.list_consumers: ListConsumersRequest -> ListConsumersResponse;
+    #[routed] consumers.update_consumer: UpdateConsumerRequest -> UpdateConsumerResponse, update_details;
+    #[routed] consumers.delete_consumer: DeleteConsumerRequest -> DeleteConsumerResponse;
+    #[routed] consumers.reset_consumer: ResetConsumerRequest -> ResetConsumerResponse;
+    #[routed] consumers.release_consumer: ReleaseConsumerRequest -> ReleaseConsumerResponse;
+    #[routed] dead_letters.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
+    #[routed] dead_letters.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
 }
     async fn consume(&self, request: Request<v1::ConsumeRequest>) -> Result<Response<v1::ConsumeResponse>, Status> {
+        routed!(self.0, request);
         let (response, memory) = self.0.delivery.consume(&context_of(&request)?, request.into_inner()).await?;
         Ok(response_with_permit(response, memory))
     }
@@ -364,11 +403,13 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
         .add_service(served!(ClusterServiceServer, grpc))
         .add_service(served!(GatewayServiceServer, grpc))
         .add_service(served!(SettingsServiceServer, grpc))
+        .add_service(served!(LinkPolicyServiceServer, grpc))
         .add_service(served!(RegionServiceServer, grpc))
         .add_service(served!(ServerServiceServer, grpc))
         .add_service(served!(IntegrityServiceServer, grpc))
         .add_service(served!(QuarantineServiceServer, grpc))
         .add_service(served!(AccessServiceServer, grpc, ACCESS_REQUEST_BYTES_MAX))
+        .add_service(served!(SharedUserServiceServer, grpc))
         .add_service(served!(BackupServiceServer, grpc))
         .add_service(served!(UpgradeServiceServer, grpc))
 }

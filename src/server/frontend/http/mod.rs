@@ -65,6 +65,7 @@ struct Inner {
     alarms: Alarms,
     recorder: Recorder,
     phase: watch::Sender<Phase>,
+    start_status: Mutex<String>,
     started_us: u64,
     started_monotonic_us: u64,
     source: RwLock<Option<Arc<dyn StatusSource>>>,
@@ -86,6 +87,7 @@ impl Monitor {
             alarms,
             recorder,
             phase: watch::Sender::new(Phase::Starting),
+            start_status: Mutex::new("opening the store or connecting to the other nodes; see the log".into()),
             started_us,
             started_monotonic_us,
             source: RwLock::new(None),
@@ -98,6 +100,11 @@ impl Monitor {
     /// Sets the provider of status information about the node's data and its links to other clusters.
     pub fn set_source(&self, source: Arc<dyn StatusSource>) {
         *self.inner.source.write() = Some(source);
+    }
+
+    /// Sets the reason that `/readyz` reports in [`Phase::Starting`].
+    pub fn set_start_status(&self, status: &str) {
+        *self.inner.start_status.lock() = status.to_owned();
     }
 
     pub fn set_phase(&self, phase: Phase) {
@@ -128,7 +135,7 @@ impl Monitor {
     /// Returns the reason that the node is not ready, or `None` if it is ready.
     pub fn unready(&self) -> Option<String> {
         self.unhealthy().or_else(|| match self.phase() {
-            Phase::Starting => Some("starting: opening the store or connecting to the other nodes; see the log".into()),
+            Phase::Starting => Some(format!("starting: {}", self.inner.start_status.lock())),
             Phase::Serving => {
                 let removed = self.inner.alarms.removed().map(|alarm| alarm.reason);
                 removed.or_else(|| self.source().and_then(|source| source.unready()))

@@ -16,6 +16,8 @@ const REPLIES_MAX: usize = 8_192;
 pub(super) struct Access {
     pub context: RequestContext,
     pub namespace: String,
+    /// The linked cluster to which the client is connected. `None` for a client of this cluster.
+    pub link: Option<String>,
     is_open: AtomicBool,
     /// Hashes of the reply subjects that the client may publish to once, in two generations.
     replies: Mutex<[HashSet<u128>; 2]>,
@@ -25,6 +27,7 @@ impl Access {
     pub fn new(context: RequestContext) -> Self {
         Self {
             namespace: context.nats_namespace(),
+            link: None,
             is_open: AtomicBool::new(context.mode() == AccessMode::Open),
             replies: Mutex::default(),
             context,
@@ -44,6 +47,7 @@ impl Access {
     pub fn uncounted(&self) -> Self {
         Self {
             namespace: self.namespace.clone(),
+            link: self.link.clone(),
             ..Self::new(self.context.uncounted())
         }
     }
@@ -61,13 +65,27 @@ impl Access {
                 .is_ok()
     }
 
+    fn take_reply(&self, subject: &str) -> bool {
+        let hash = xxh3_128(subject.as_bytes());
+        self.replies.lock().iter_mut().any(|replies| replies.remove(&hash))
+    }
+
+    /// Returns `true` if subscribers may receive a publish that another cluster stores. That cluster checks its own
+    /// grants, so a denial is not counted here.
+    pub fn may_broadcast(&self, subject: &str, stream: &str) -> bool {
+        self.is_open()
+            || self.take_reply(subject)
+            || self.context.allows(Permission::on(
+                Action::Publish,
+                &self.namespace,
+                stream,
+                Subjects::One(subject),
+            ))
+    }
+
     /// `stream` is the stream that stores the subject, if there is one.
     pub fn may_publish(&self, subject: &str, stream: Option<&str>) -> bool {
-        if self.is_open() {
-            return true;
-        }
-        let hash = xxh3_128(subject.as_bytes());
-        if self.replies.lock().iter_mut().any(|replies| replies.remove(&hash)) {
+        if self.is_open() || self.take_reply(subject) {
             return true;
         }
         let subject = ReplyAddress::parse(subject).map_or(subject, |address| address.subject);

@@ -14,10 +14,14 @@ use super::handshake::ClientOptions;
 use super::{Nats, Totals};
 use crate::base::metric_names::NATS_SLOW_CONSUMERS_TOTAL;
 use crate::bus::{Bus, Interest, Message, Outbox, Publisher, Subscriber, Subscription, Traffic, is_valid_filter};
-use crate::service::RequestContext;
 
 const CLIENT_SUBSCRIPTIONS_MAX: usize = 10_000;
 const NODE_SUBSCRIPTIONS_MAX: usize = 500_000;
+
+/// Returns `true` if a client that has `count` subscriptions may add one.
+pub(super) fn has_subscription_capacity(bus: &Bus, count: usize) -> bool {
+    count < CLIENT_SUBSCRIPTIONS_MAX && bus.subscriptions() < NODE_SUBSCRIPTIONS_MAX
+}
 
 pub(super) fn error_frame(text: &str) -> Vec<u8> {
     format!("-ERR '{text}'\r\n").into_bytes()
@@ -59,12 +63,12 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub fn new(nats: &Nats, id: u64, peer: SocketAddr, options: ClientOptions, context: RequestContext) -> Arc<Self> {
+    pub fn new(nats: &Nats, id: u64, peer: SocketAddr, options: ClientOptions, access: Access) -> Arc<Self> {
         Arc::new(Self {
             id,
             peer,
             options,
-            access: Access::new(context),
+            access,
             outbox: nats.bus.new_outbox(),
             started: SystemTime::now(),
             last_input: Mutex::new(SystemTime::now()),
@@ -110,7 +114,7 @@ impl Client {
         }
         self.remove_exhausted();
         let mut subscriptions = self.subscriptions.lock();
-        if subscriptions.len() >= CLIENT_SUBSCRIPTIONS_MAX || bus.subscriptions() >= NODE_SUBSCRIPTIONS_MAX {
+        if !has_subscription_capacity(bus, subscriptions.len()) {
             return Err(Rejection::TooManySubscriptions);
         }
         subscriptions.entry(sid.to_owned()).or_insert_with(|| {
@@ -118,6 +122,7 @@ impl Client {
                 client: self.clone(),
                 sid: sid.to_owned(),
                 filter: filter.into(),
+                queue: queue.into(),
                 was_denied: AtomicBool::new(false),
                 delivered: AtomicU64::new(0),
                 max: AtomicU64::new(u64::MAX),
@@ -175,6 +180,14 @@ impl Client {
         self.subscriptions.lock().len()
     }
 
+    pub fn receivers(&self) -> Vec<Arc<Receiver>> {
+        self.subscriptions
+            .lock()
+            .values()
+            .map(|(_, receiver)| receiver.clone())
+            .collect()
+    }
+
     pub fn filters(&self) -> Vec<String> {
         self.subscriptions
             .lock()
@@ -185,10 +198,11 @@ impl Client {
 }
 
 /// Writes the messages of one subscription to its client.
-struct Receiver {
+pub(super) struct Receiver {
     client: Arc<Client>,
     sid: String,
-    filter: Box<str>,
+    pub filter: Box<str>,
+    pub queue: Box<str>,
     /// The client has been notified that it may not receive a consumer's messages.
     was_denied: AtomicBool,
     delivered: AtomicU64,
@@ -197,11 +211,18 @@ struct Receiver {
 
 impl Receiver {
     /// The subscription stays. Otherwise any user who may publish to its subject could end it with a delivery.
-    fn notify_denied(&self) {
+    pub fn notify_denied(&self) {
         if !self.was_denied.swap(true, Relaxed) {
             self.client
                 .send_error(Rejection::SubscribeDenied(self.filter.to_string()));
         }
+    }
+
+    pub fn is_subscribed(self: &Arc<Self>) -> bool {
+        let subscriptions = self.client.subscriptions.lock();
+        subscriptions
+            .get(&self.sid)
+            .is_some_and(|(_, current)| Arc::ptr_eq(current, self))
     }
 
     fn is_exhausted(&self) -> bool {
@@ -256,7 +277,7 @@ impl Subscriber for Receiver {
         if publisher.no_echo == Some(client.id) {
             return false;
         }
-        if !client.access.accept(message) {
+        if publisher.authorized != Some(client.id) && !client.access.accept(message) {
             if *self.filter == *message.subject {
                 self.notify_denied();
             }

@@ -10,9 +10,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, interval_at, sleep, timeout};
 
 use super::Nats;
+use super::access::Access;
 use super::client::{Client, Rejection, error_frame};
 use super::handshake::{AUTHORIZATION_VIOLATION, Established, close};
-use super::jetstream::Session;
+use super::jetstream::{Forwarder, Router, Session, Upstream, is_reserved};
 use super::protocol::{self, Operation};
 use crate::base::metric_names::NATS_OPEN_CONNECTIONS;
 use crate::base::net::Connection;
@@ -45,15 +46,16 @@ pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, peer: SocketAddr,
             .await;
         return close(socket).await;
     };
-    let client = Client::new(&nats, id, peer, options, context);
+    let client = Client::new(&nats, id, peer, options, Access::new(context));
     let mut reader = Reader::register(nats.clone(), client.clone());
+    let forwarder = reader.router.forwarder.clone();
     let (input_half, output_half) = tokio::io::split(&mut socket);
     // A failed write does not stop the reader, because a client may close its socket immediately after a publish.
     let read = async {
         tokio::select! {
             biased;
             () = reader.run(input_half, input) => {}
-            () = watch(&nats, &client, urls) => {}
+            () = watch(&nats, &client, &forwarder, urls) => {}
         }
         drop(reader);
     };
@@ -79,7 +81,7 @@ async fn write(client: &Client, mut socket: impl AsyncWrite + Unpin) {
 
 /// Handles the events that do not come from the client. Returns when the connection must end. `urls` are the addresses
 /// that the client knows.
-async fn watch(nats: &Nats, client: &Client, mut urls: Vec<String>) {
+async fn watch(nats: &Nats, client: &Client, forwarder: &Arc<Forwarder>, mut urls: Vec<String>) {
     let (mut links, mut access, mut draining) = (
         nats.bus.watch_links(),
         nats.service.watch_access(),
@@ -93,6 +95,8 @@ async fn watch(nats: &Nats, client: &Client, mut urls: Vec<String>) {
             client.send(&nats.info_frame(client.id, client.peer, None));
         }
     };
+    let mut deliver_subjects = nats.regions.deliver_subjects_changed.subscribe();
+    deliver_subjects.mark_changed();
     links.mark_changed();
     access.mark_changed();
     loop {
@@ -104,6 +108,9 @@ async fn watch(nats: &Nats, client: &Client, mut urls: Vec<String>) {
             }
             () = client.has_exhausted.notified() => client.remove_exhausted(),
             Ok(()) = access.changed() => client.remove_denied(),
+            Ok(()) = deliver_subjects.changed() => {
+                client.filters().iter().for_each(|filter| forwarder.subscribed(filter));
+            }
             Ok(()) = links.changed() => {
                 if std::mem::replace(&mut urls, nats.connect_urls()) != urls {
                     send_info();
@@ -131,6 +138,7 @@ struct Reader {
     client: Arc<Client>,
     publisher: Publisher,
     jetstream: Session,
+    router: Router,
 }
 
 impl Reader {
@@ -139,8 +147,10 @@ impl Reader {
         metrics::gauge!(NATS_OPEN_CONNECTIONS).increment(1);
         let mut publisher = Publisher::default();
         publisher.no_echo = (client.options.echo == Some(false)).then_some(client.id);
+        let forwarder = Forwarder::new(nats.clone(), client.clone());
         Self {
-            jetstream: Session::new(nats.clone(), client.clone()),
+            jetstream: Session::new(nats.clone(), client.clone(), Upstream::Client(forwarder.clone())),
+            router: Router::new(forwarder),
             nats,
             client,
             publisher,
@@ -168,6 +178,7 @@ impl Reader {
                 }
             };
             self.jetstream.flush().await;
+            self.router.flush().await;
             if let Err(error) = result {
                 return self.client.send_error(error);
             }
@@ -198,9 +209,13 @@ impl Reader {
                 payload,
                 ..Message::default()
             }),
-            Operation::Subscribe { filter, queue, sid } => self.client.subscribe(&self.nats.bus, filter, queue, sid),
+            Operation::Subscribe { filter, queue, sid } => self
+                .client
+                .subscribe(&self.nats.bus, filter, queue, sid)
+                .map(|()| self.router.forwarder.subscribed(filter)),
             Operation::Unsubscribe { sid, max } => {
                 self.client.unsubscribe(sid, max);
+                self.router.forwarder.unsubscribed();
                 Ok(())
             }
             // The handshake has applied the first `CONNECT`. A connection cannot change its user.
@@ -225,21 +240,25 @@ impl Reader {
         if !access.may_direct_to(message.reply) {
             return Err(Rejection::ReplyDenied(message.reply.to_owned()));
         }
-        if self.jetstream.intercept(&message) {
+        if self.router.intercept(&mut self.jetstream, &message) {
             return Ok(());
         }
         if self.client.options.pedantic == Some(true) && subject.split('.').any(|token| matches!(token, "" | "*" | ">"))
         {
             return Err(Rejection::InvalidSubject);
         }
-        let is_reserved = ["_INBOX.", "_GR_.", "$JS.", "$SYS."]
-            .iter()
-            .any(|prefix| subject.starts_with(prefix));
-        let stream = if is_reserved {
-            None
-        } else {
-            self.nats.service.stream_for_subject(&access.namespace, subject)
-        };
+        let mut stream = None;
+        if !is_reserved(subject) {
+            stream = self.nats.service.stream_for_subject(&access.namespace, subject);
+            if let Some(destination) = self.router.destination(stream.as_deref(), &message) {
+                let is_allowed = access.may_broadcast(subject, destination.stream());
+                if is_allowed {
+                    self.nats.bus.publish(&message, &mut self.publisher);
+                }
+                self.router.store(destination, &message, !is_allowed);
+                return Ok(());
+            }
+        }
         if !access.may_publish(subject, stream.as_ref().map(|stream| &*stream.spec.name)) {
             return Err(Rejection::PublishDenied(subject.to_owned()));
         }
@@ -260,6 +279,7 @@ impl Drop for Reader {
         let (client, totals) = (&self.client, &self.nats.totals);
         client.unsubscribe_all();
         client.outbox.close();
+        self.router.forwarder.unsubscribed();
         let mut clients = self.nats.clients.lock();
         clients.remove(&client.id);
         for (total, own) in [(&totals.received, &client.received), (&totals.sent, &client.sent)] {

@@ -59,6 +59,14 @@ impl HeaderBlock {
         block
     }
 
+    /// Returns a heartbeat that reports missed deliveries. The client of an ordered consumer then recreates the consumer
+    /// immediately, instead of after two missed heartbeats.
+    pub fn sequence_gap() -> Self {
+        Self::status("100 Idle Heartbeat")
+            .with_number("Nats-Last-Consumer", 1 << 52)
+            .with_number("Nats-Last-Stream", 0)
+    }
+
     /// Starts a block with the headers of a stored message.
     pub fn of(message: &v1::Message) -> Self {
         let mut block = Self::default();

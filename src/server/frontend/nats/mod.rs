@@ -28,6 +28,7 @@ use crate::base::metric_names as names;
 use crate::base::net::{BoundedListener, Connection};
 use crate::base::tasks::Tasks;
 use crate::bus::{Bus, LinkKind, Traffic};
+use crate::service::nats_links::NatsLinks;
 use crate::service::{Appender, Service, drained};
 
 /// The version of nats-server whose features clients may assume.
@@ -71,6 +72,7 @@ pub struct Nats {
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     appender: Arc<Appender<jetstream::PublishReceipt>>,
     deliveries: jetstream::Deliveries,
+    regions: jetstream::Regions,
 }
 
 impl Nats {
@@ -79,6 +81,7 @@ impl Nats {
     pub fn start(
         service: Arc<Service>,
         bus: Arc<Bus>,
+        links: Arc<dyn NatsLinks>,
         options: Options,
         tasks: Tasks,
         draining: watch::Receiver<bool>,
@@ -107,7 +110,13 @@ impl Nats {
             totals: Arc::default(),
             clients: Mutex::default(),
             deliveries: jetstream::Deliveries::default(),
+            regions: jetstream::Regions::new(links),
         });
+        nats.regions.links.set_host(Arc::<Self>::downgrade(&nats));
+        if nats.options.address.is_some() {
+            nats.tasks
+                .spawn_cancellable("remote subjects", jetstream::poll_subjects(nats.clone()));
+        }
         nats.tasks
             .spawn_cancellable("push consumers", jetstream::supervise(nats.clone()));
         nats.tasks

@@ -86,9 +86,10 @@ impl Gateway {
             let Ok(mut client) = self.links.client(cluster) else {
                 return;
             };
-            let request = self
-                .local
-                .as_cluster(pb::CompareCopiesRequest { copies: some.to_vec() });
+            let request = self.local.as_cluster(pb::CompareCopiesRequest {
+                copies: some.to_vec(),
+                protection_version: None,
+            });
             let answer = match tokio::time::timeout(RESPONSE_TIMEOUT, client.compare_copies(request)).await {
                 Ok(Ok(answer)) => answer.into_inner(),
                 Ok(Err(status)) => {
@@ -154,7 +155,10 @@ impl Gateway {
             });
         }
         copies.extend(self.unlisted_copies(&request.copies));
-        pb::CompareCopiesResponse { copies }
+        pb::CompareCopiesResponse {
+            copies,
+            protection: None,
+        }
     }
 
     /// Returns this cluster's role and writer epoch for the streams that the caller did not list. The caller may be the

@@ -220,6 +220,11 @@ impl Link {
         Ok(self.channel_for(Lane::Normal)?.0)
     }
 
+    /// Like [`channel`](Self::channel), for periodic calls that the link's status does not count.
+    pub(super) fn background_channel(&self) -> Result<Channel, LinkDown> {
+        Ok(self.channels()?.normal)
+    }
+
     /// Admits a forwarded call, unless too many are in flight. Hold the permit until the call ends.
     pub(super) fn admit(&self, preferred: Lane) -> Option<(Lane, OwnedSemaphorePermit)> {
         self.lanes.admit(preferred)

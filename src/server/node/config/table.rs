@@ -164,6 +164,10 @@ settings! {
     cluster.join: Option<Addresses>, "join", "MAINSTEM_JOIN", None,
         "Join a cluster through any of these peer addresses; the list may include this node. If the data directory \
          already belongs to a cluster, the addresses are used only to find nodes whose address has changed.";
+    cluster.rejoin: bool, "rejoin", "MAINSTEM_REJOIN", None,
+        "Rejoin as a new member if the node starts with an empty data directory, or with that of a removed node. An \
+         offline member with the same name and peer address is removed first, but only if every Raft group with data \
+         keeps an up-to-date quorum. Existing data is moved aside, not deleted.";
     cluster.discovery: Discovery, "discovery", "MAINSTEM_DISCOVERY", None,
         "With `mdns`, the node announces itself on the local network and finds the nodes that have the same cluster \
          name and token, so --join is not needed. Requires a token of at least 32 bytes.";
@@ -256,7 +260,8 @@ settings! {
         "CA that signs the certificates of all linked clusters.";
     gateway.remotes: Option<super::Remotes>, "gateway-remotes", "MAINSTEM_GATEWAY_REMOTES", None,
         "Clusters to link to. Each link is added once; change or remove it afterwards with `mainstem gateway`. The \
-         entry for this cluster is ignored, so all regions can share one list.";
+         entry for this cluster is ignored, so all regions can share one list. `share=names,users` sets the \
+         sharing options of a new link, and `protect=PATTERN,...` creates its region policy.";
 
     limits.publish_memory: ByteSize, "publish-memory", "MAINSTEM_PUBLISH_MEMORY", Some(("16MiB", "3GiB")),
         "Memory for in-flight publishes, from arrival to acknowledgement.";

@@ -12,6 +12,7 @@ use crate::config::{DevArgs, ServerArgs};
 use crate::terminal::print_error;
 use crate::wire::v1;
 use v1::gateway_service_client::GatewayServiceClient;
+use v1::link_policy_service_client::LinkPolicyServiceClient;
 
 /// Distance between the ports of one region and those of the next.
 const PORTS_APART: u16 = 100;
@@ -123,7 +124,15 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), NotReady> {
             return Err(NotReady::NoAddressInRegion(region.clone()));
         };
         let connected = GatewayServiceClient::connect(format!("http://{address}")).await;
-        let mut client = connected.map_err(|error| NotReady::ConnectTo { address, error })?;
+        let mut client = connected.map_err(|error| NotReady::ConnectTo {
+            address: address.clone(),
+            error,
+        })?;
+        let existing = client
+            .list_remotes(v1::ListRemotesRequest {})
+            .await?
+            .into_inner()
+            .remotes;
         for other in regions.iter().filter(|other| *other != region) {
             let gateways = nodes(other, members).filter_map(|member| member.ports.as_ref()?.gateway);
             let mut remote = v1::Remote {
@@ -150,6 +159,14 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), NotReady> {
                 ..v1::SetRemoteRequest::default()
             };
             client.set_remote(request).await?;
+            // A link from an earlier run keeps its options.
+            if !existing
+                .iter()
+                .flat_map(|link| &link.remote)
+                .any(|link| link.name == *other)
+            {
+                share_names_and_users(&address, other).await?;
+            }
         }
     }
     for region in regions {
@@ -162,6 +179,20 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), NotReady> {
             }
         }
     }
+    Ok(())
+}
+
+async fn share_names_and_users(address: &str, cluster: &str) -> Result<(), NotReady> {
+    let connected = LinkPolicyServiceClient::connect(format!("http://{address}")).await;
+    let mut client = connected.map_err(|error| NotReady::ConnectTo {
+        address: address.to_owned(),
+        error,
+    })?;
+    let mut request = v1::SetLinkSharingRequest::default();
+    request.cluster = cluster.to_owned();
+    let sharing = request.sharing.get_or_insert_default();
+    (sharing.names, sharing.users) = (true, true);
+    client.set_link_sharing(request).await?;
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::machine::meta::{AccessView, AuditQueue};
+use crate::machine::meta::{AccessView, AuditQueue, StoredDirectory};
 use crate::machine::{MetaMachine, MetaOutcome};
 use crate::model::{GroupId, StreamId};
 use crate::wire::internal as pb;
@@ -27,6 +27,8 @@ pub enum MetaChange {
     Access(Arc<AccessView>),
     /// The complete queue of audit events.
     Audit(Arc<AuditQueue>),
+    /// The complete directory of shared names.
+    Directory(Arc<StoredDirectory>),
 }
 
 /// Receives every catalog change, in order, after it has been applied.
@@ -97,14 +99,15 @@ fn whole_catalog(meta: &MetaMachine) -> Vec<MetaChange> {
         .chain(meta.groups().cloned().map(MetaChange::Group))
         .chain(meta.streams().cloned().map(MetaChange::Stream))
         .chain([groups_of(meta), MetaChange::Streams(streams.collect())])
-        .chain(access_of(meta))
+        .chain(snapshots_of(meta))
         .collect()
 }
 
-fn access_of(meta: &MetaMachine) -> [MetaChange; 2] {
+fn snapshots_of(meta: &MetaMachine) -> [MetaChange; 3] {
     [
         MetaChange::Access(meta.access().clone()),
         MetaChange::Audit(meta.audit().clone()),
+        MetaChange::Directory(meta.directory().clone()),
     ]
 }
 
@@ -117,7 +120,7 @@ fn groups_of(meta: &MetaMachine) -> MetaChange {
 pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChange> {
     let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
     // Any command may have queued an audit event.
-    out.extend(access_of(meta));
+    out.extend(snapshots_of(meta));
     let stream = match outcome {
         MetaOutcome::AccessChanged(_) => return out,
         MetaOutcome::Rejected(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),

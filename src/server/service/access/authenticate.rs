@@ -16,7 +16,7 @@ use super::{Credentials, Denials, Gate, Permission, RequestContext};
 use crate::base::{ForwardedCaller, Principal, reason};
 use crate::control::Control;
 use crate::control::view::AccessView;
-use crate::model::access::{ANONYMOUS, ApiKey};
+use crate::model::access::{ANONYMOUS, ApiKey, split_user_name};
 use crate::model::micros;
 use crate::wire::v1::AccessMode;
 use crate::wire::v1::credential::Kind;
@@ -82,9 +82,9 @@ impl Service {
         let authorization = credentials.authorization.map(Authorization::parse);
         let is_foreign = authorization == Some(Authorization::Foreign);
         let identified = match (credentials.principal, authorization, credentials.session) {
-            (Principal::Cluster { name, caller }, ..) => Ok(identify_forwarded(name, caller)),
+            (Principal::Cluster { name, caller }, ..) => Ok(identify_forwarded(gate, name, caller)),
             (_, Some(Authorization::Key(key)), _) => {
-                let is_known = || access().map(|access| access.credential(key.id()).is_some());
+                let is_known = || access().map(|access| access.any_credential(key.id()).is_some());
                 if !is_known()? && !gate.catch_up.run(&gate.control).await && !is_known()? {
                     reject(CredentialError::UnknownKey(key.id().to_owned()));
                     return Err(unverifiable(&key));
@@ -129,7 +129,7 @@ impl Service {
             ServiceError::from(error)
         };
         let access = || gate.control.current_access().ok_or_else(not_ready);
-        if access()?.credential(nkey).is_none() && !gate.catch_up.run(&gate.control).await {
+        if access()?.any_credential(nkey).is_none() && !gate.catch_up.run(&gate.control).await {
             return Err(not_ready());
         }
         let access = access()?;
@@ -138,7 +138,7 @@ impl Service {
                 .and_then(|key| key.verify(nonce, signature))
                 .is_ok()
         };
-        let user = match access.credential(nkey) {
+        let user = match access.any_credential(nkey) {
             Some((user, credential)) if matches!(credential.kind, Some(Kind::Nkey(_))) && is_signed() => {
                 user.name().to_owned()
             }
@@ -179,15 +179,21 @@ fn unverifiable(key: &ApiKey) -> ServiceError {
     ServiceError::new(reason::NOT_READY, message)
 }
 
-fn identify_forwarded(cluster: &str, caller: &ForwardedCaller) -> Identified {
+fn identify_forwarded(gate: &Gate, cluster: &str, caller: &ForwardedCaller) -> Identified {
     match caller {
         ForwardedCaller::Link => (format!("{cluster}/").into(), Identity::Link),
         ForwardedCaller::User { name, mode } => {
+            let (user, via) = match split_user_name(name) {
+                (None, _) => (format!("{cluster}/{name}"), None),
+                (Some(home), user) if home == super::explain::cluster_name(gate) => (user.to_owned(), Some(cluster)),
+                (Some(_), _) => (name.clone(), Some(cluster)),
+            };
             let identity = Identity::Remote {
                 is_anonymous: name == ANONYMOUS,
                 mode: *mode,
+                via: via.map(str::to_owned),
             };
-            (format!("{cluster}/{name}").into(), identity)
+            (user.into(), identity)
         }
     }
 }
@@ -195,7 +201,7 @@ fn identify_forwarded(cluster: &str, caller: &ForwardedCaller) -> Identified {
 fn identify_key(access: &AccessView, key: &ApiKey) -> Result<Identified, CredentialError> {
     let (id, sha256) = (key.id().to_owned(), key.sha256());
     // The comparison need not take constant time, because a hash does not reveal its 256-bit secret.
-    match access.credential(&id) {
+    match access.any_credential(&id) {
         Some((user, credential)) if key_hash(credential) == Some(&sha256) => {
             let identity = Identity::Key {
                 id,
@@ -211,7 +217,7 @@ fn identify_key(access: &AccessView, key: &ApiKey) -> Result<Identified, Credent
 fn identify_session(access: &AccessView, secret: &[u8; 32], token: &str) -> Result<Identified, CredentialError> {
     let verify = || {
         let token = SessionToken::parse(token)?;
-        let (user, credential) = access.credential(token.key_id)?;
+        let (user, credential) = access.any_credential(token.key_id)?;
         let sha256 = key_hash(credential).filter(|sha256| token.is_signed(secret, sha256))?;
         let identity = Identity::Key {
             id: credential.id.clone(),
@@ -228,9 +234,13 @@ fn identify_certificate<'a>(
     names: impl Iterator<Item = &'a String>,
     gate: &Gate,
 ) -> Result<Identified, CredentialError> {
-    let registered: Vec<_> = names
-        .filter_map(|name| Some((name, access.certificate(name)?)))
+    let mut registered: Vec<_> = names
+        .filter_map(|name| Some((name, access.any_certificate(name)?)))
         .collect();
+    // A linked cluster must not be able to make the certificate of a local user ambiguous.
+    if registered.iter().any(|(name, _)| access.certificate(name).is_some()) {
+        registered.retain(|(name, _)| access.certificate(name).is_some());
+    }
     let Some(first @ (first_name, (user, _))) = registered.first() else {
         return Ok((ANONYMOUS.into(), Identity::Anonymous));
     };

@@ -13,9 +13,10 @@ use super::permission::Scope;
 use super::rights::{Rights, key_hash, not_ready, satisfies};
 use super::{Gate, Permission, Subjects, explain};
 use crate::ServiceError;
-use crate::base::ForwardedMode;
+use crate::base::{ForwardedCaller, ForwardedMode};
 use crate::control::Origin;
 use crate::control::view::AccessView;
+use crate::machine::meta::{Account, Route};
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::wire::internal as pb;
 use crate::wire::v1::{AccessMode, Action};
@@ -48,6 +49,8 @@ pub(super) enum Identity {
     Remote {
         is_anonymous: bool,
         mode: ForwardedMode,
+        /// The forwarding cluster, unless it is the user's home.
+        via: Option<String>,
     },
 }
 
@@ -152,7 +155,7 @@ impl RequestContext {
     /// Returns the namespace of the caller's NATS connections.
     pub fn nats_namespace(&self) -> String {
         let user = self.rights().ok().and_then(|rights| rights.user);
-        crate::broker::namespace_or_default(user.as_ref().map_or("", |user| &user.record.nats_namespace)).to_owned()
+        crate::broker::namespace_or_default(user.as_ref().map_or("", Account::nats_namespace)).to_owned()
     }
 
     /// Counts a NATS connection towards the user's session quota, until the result is dropped.
@@ -199,6 +202,29 @@ impl RequestContext {
             Some(None) => AccessMode::Closed,
             Some(Some(access)) => self.mode_in(&access),
         }
+    }
+
+    /// Returns the identity with which the caller's requests are forwarded to a linked cluster.
+    pub fn forwarded(&self) -> ForwardedCaller {
+        let mode = match self.mode() {
+            AccessMode::Open => ForwardedMode::Open,
+            AccessMode::Watched => ForwardedMode::Watched,
+            AccessMode::Closed | AccessMode::Unspecified => ForwardedMode::Closed,
+        };
+        let name = self.user().to_owned();
+        ForwardedCaller::User { name, mode }
+    }
+
+    /// Looks up the caller's account, without checking its credential.
+    pub(crate) fn account(&self, access: &AccessView) -> Option<Account> {
+        let route = match &self.0.identity {
+            Identity::System | Identity::Link => return None,
+            Identity::Remote { via, .. } => via.as_deref().map_or(Route::FromHome, Route::Via),
+            Identity::Anonymous | Identity::Key { .. } | Identity::Certificate { .. } | Identity::Nkey(_) => {
+                Route::Direct
+            }
+        };
+        access.account(self.user(), route)
     }
 
     /// Returns the origin of a catalog change that the caller requests.
@@ -370,25 +396,28 @@ impl RequestContext {
 
     pub(super) fn rights_in(&self, access: Arc<AccessView>) -> Result<Rights, CredentialError> {
         let name = self.user();
-        let (user, expires_us, session_expires_us) = match &self.0.identity {
-            Identity::System | Identity::Link => (None, None, None),
-            Identity::Anonymous | Identity::Remote { .. } => (access.user(name), None, None),
+        let (expires_us, session_expires_us) = match &self.0.identity {
+            Identity::Remote { via: Some(via), .. } if access.sharing_link(via).is_none() => {
+                let (user, via) = (name.to_owned(), via.clone());
+                return Err(CredentialError::NotShared { user, via });
+            }
+            Identity::System | Identity::Link | Identity::Anonymous | Identity::Remote { .. } => (None, None),
             Identity::Key {
                 id,
                 sha256,
                 session_expires_us,
-            } => match access.credential(id) {
+            } => match access.any_credential(id) {
                 Some((user, key)) if user.name() == name && key_hash(key) == Some(sha256) => {
-                    (Some(user), key.expires_us, *session_expires_us)
+                    (key.expires_us, *session_expires_us)
                 }
                 Some(_) | None => return Err(CredentialError::UnknownKey(id.clone())),
             },
-            Identity::Nkey(id) => match access.credential(id) {
-                Some((user, nkey)) if user.name() == name => (Some(user), nkey.expires_us, None),
+            Identity::Nkey(id) => match access.any_credential(id) {
+                Some((user, nkey)) if user.name() == name => (nkey.expires_us, None),
                 Some(_) | None => return Err(CredentialError::UnknownNkey),
             },
-            Identity::Certificate { name: certified, .. } => match access.certificate(certified) {
-                Some((user, certificate)) if user.name() == name => (Some(user), certificate.expires_us, None),
+            Identity::Certificate { name: certified, .. } => match access.any_certificate(certified) {
+                Some((user, certificate)) if user.name() == name => (certificate.expires_us, None),
                 Some(_) | None => return Err(CredentialError::UnknownCertificate(certified.clone())),
             },
         };
@@ -400,8 +429,8 @@ impl RequestContext {
         if session_expires_us.is_some_and(has_passed) {
             return Err(CredentialError::InvalidSession);
         }
-        let user = match user {
-            Some(user) if !user.record.disabled => Some(user.clone()),
+        let user = match self.account(&access) {
+            Some(user) if !user.is_disabled() => Some(user),
             Some(_) if !self.is_anonymous() => return Err(CredentialError::Disabled(name.to_owned())),
             // Disabling `anonymous` has the same effect as deleting it.
             Some(_) | None => None,

@@ -13,6 +13,7 @@ use super::{Permission, Subjects, explain};
 use crate::base::Clock;
 use crate::base::metric_names::ACCESS_DENIALS_TOTAL;
 use crate::control::view::{AccessView, View};
+use crate::machine::meta::Route;
 use crate::model::subject::Filter;
 use crate::wire::access::action_name;
 use crate::wire::v1;
@@ -99,7 +100,7 @@ fn denial(access: &AccessView, (user, scope): &(String, Scope), filters: &[Strin
     let grant = explain::narrowest_grant(scope.permission(Subjects::Filters(filters)));
     v1::Denial {
         user: user.clone(),
-        command: explain::command(user, access.user(user).is_some(), grant.as_ref()),
+        command: explain::command(user, access.account(user, Route::FromHome).is_some(), grant.as_ref()),
         grant,
         count: row.count,
         last_us: row.last_us,
@@ -173,9 +174,11 @@ impl Denials {
         let table = self.table.lock();
         let mut listed = Vec::new();
         for (key @ (user, scope), row) in &table.rows {
-            let user = access.user(user).filter(|user| !user.record.disabled);
-            let missing =
-                row.missing(|subjects| user.is_some_and(|user| satisfies(&access, user, scope.permission(subjects))));
+            let user = access.account(user, Route::FromHome).filter(|user| !user.is_disabled());
+            let missing = row.missing(|subjects| {
+                user.as_ref()
+                    .is_some_and(|user| satisfies(&access, user, scope.permission(subjects)))
+            });
             if !missing.is_empty() {
                 listed.push((key, missing, row));
             }

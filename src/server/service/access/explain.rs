@@ -10,7 +10,8 @@ use crate::ServiceError;
 use crate::base::abbreviate_list;
 use crate::base::reason::{self, Reason};
 use crate::control::view::StreamView;
-use crate::model::access::{NamePattern, ROLE_ADMIN, contains_key};
+use crate::machine::meta::{Account, LinkScope};
+use crate::model::access::{NamePattern, ROLE_ADMIN, contains_key, split_user_name};
 use crate::model::subject::Filter;
 use crate::wire::access::{action_name, grant_command, role_command};
 use crate::wire::spec::DEFAULT_NAMESPACE;
@@ -54,7 +55,7 @@ pub(super) fn command(user: &str, user_exists: bool, grant: Option<&v1::Grant>) 
     }
 }
 
-fn cluster_name(gate: &Gate) -> String {
+pub(super) fn cluster_name(gate: &Gate) -> String {
     gate.control.view().cluster().unwrap_or_default().cluster_name
 }
 
@@ -78,10 +79,16 @@ pub(super) fn missing_credential(context: &RequestContext, gate: &Gate) -> Crede
 
 /// Returns the error for a publish whose subject belongs to no stream that the caller may see.
 pub(super) fn no_route(context: &RequestContext, namespace: &str, subject: &str) -> ServiceError {
+    let record = context.gate().and_then(|gate| gate.control.view().cluster());
+    let linked = record.filter(|record| !record.remotes.is_empty());
+    let cluster = linked
+        .map(|record| format!(" of cluster {:?}", record.cluster_name))
+        .unwrap_or_default();
     let message = format!(
-        "user {:?} may not publish to any stream in namespace {namespace:?} that accepts the subject {subject:?}; \
-         `mainstem stream ls` shows the user's streams and their subjects",
-        context.user()
+        "user {user:?} may not publish to any stream in namespace {namespace:?}{cluster} that accepts the subject \
+         {subject:?}; `mainstem stream ls` shows the user's streams and their subjects, and `mainstem grant {user} \
+         publish STREAM` adds one",
+        user = context.user()
     );
     ServiceError::new(reason_for(context), message)
 }
@@ -104,7 +111,12 @@ pub(super) fn denial(
     }
     let mut message = format!("user {user:?} may not {}", describe(permission));
     let mut administrator = "an administrator".to_owned();
-    if context.is_remote() {
+    if gate
+        .control
+        .view()
+        .cluster()
+        .is_some_and(|cluster| !cluster.remotes.is_empty())
+    {
         message += &format!(" in cluster {:?}", cluster_name(gate));
         administrator += " of that cluster";
     }
@@ -115,15 +127,59 @@ pub(super) fn denial(
             return error(message + " of an administrator");
         }
     }
-    let exists = rights.access.user(user).is_some();
-    let command = command(user, exists, narrowest_grant(permission).as_ref());
+    let account = context.account(&rights.access);
+    if let (Identity::Remote { via: Some(via), .. }, None) = (context.identity(), &account) {
+        // A new local user would not help a third cluster's user, and would replace the keys of this cluster's own.
+        return error(match split_user_name(user).0 {
+            Some(home) => format!("{message}, which needs shared users and a region policy for {home:?}"),
+            None => format!("{message}; if that cluster was rebuilt, run `mainstem user restore --from {via}` there"),
+        });
+    }
+    let remedy = remedy(user, account.as_ref(), permission, &administrator);
     let otherwise = if context.is_anonymous() { ", or" } else { ";" };
-    error(format!(
-        "{message}{otherwise} {administrator} can allow it with `{command}`"
-    ))
+    error(format!("{message}{otherwise} {remedy}"))
 }
 
-fn describe(permission: Permission<'_>) -> String {
+/// Explains why a link does not allow a permission, or returns `None` if it does.
+pub(super) fn missing_right(link: &LinkScope, permission: Permission<'_>) -> Option<String> {
+    let (action, cluster) = (permission.action().unwrap_or_default(), &link.cluster);
+    if link.allows(action, permission.resource()) {
+        return None;
+    }
+    Some(match LinkScope::right_for(action, permission.resource()) {
+        Some(right) => format!(
+            "the link to {cluster:?} needs the right `{}`: add it to `mainstem gateway add {cluster} --allow`",
+            right.word()
+        ),
+        None => "only a user who logs in to its home cluster can have that right".to_owned(),
+    })
+}
+
+/// Says how `administrator` can give a user a missing permission.
+pub(super) fn remedy(user: &str, account: Option<&Account>, permission: Permission<'_>, administrator: &str) -> String {
+    let mut limits = account.into_iter().flat_map(|account| account.limits());
+    if let Some(missing) = limits.find_map(|link| missing_right(link, permission)) {
+        return missing;
+    }
+    let grant = narrowest_grant(permission);
+    let mut text = format!(
+        "{administrator} can allow it with `{}`",
+        command(user, account.is_some(), grant.as_ref())
+    );
+    if let Some(home) = account.and_then(Account::home)
+        && home.protects(permission.resource())
+        && missing_right(home, permission).is_none()
+    {
+        let command = command(split_user_name(user).1, true, grant.as_ref());
+        text += &format!(
+            ", or `{command}` in cluster {:?} allows it in both clusters",
+            home.cluster
+        );
+    }
+    text
+}
+
+pub(super) fn describe(permission: Permission<'_>) -> String {
     let Some(action) = permission.action() else {
         return "manage users, roles and access".to_owned();
     };

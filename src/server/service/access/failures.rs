@@ -28,6 +28,11 @@ pub(super) enum CredentialError {
          key, and have an administrator of that cluster add its user there"
     )]
     MissingRemote { user: String, cluster: String },
+    #[error(
+        "cluster {via:?} has forwarded a request of the carried user {user:?} to a cluster that does not share users \
+         with it; add `users` to `mainstem gateway add {via} --share` in that cluster"
+    )]
+    NotShared { user: String, via: String },
     #[error(transparent)]
     Malformed(HeaderError),
     #[error("the cluster is closed, and the authorization header does not contain an API key (`Bearer mst_...`)")]
@@ -58,7 +63,11 @@ impl CredentialError {
         match self {
             Self::Missing | Self::MissingRemote { .. } => "missing",
             Self::Malformed(_) | Self::NotAKey => "malformed",
-            Self::UnknownKey(_) | Self::UnknownNkey | Self::InvalidSession | Self::UnknownCertificate(_) => "unknown",
+            Self::UnknownKey(_)
+            | Self::UnknownNkey
+            | Self::InvalidSession
+            | Self::UnknownCertificate(_)
+            | Self::NotShared { .. } => "unknown",
             Self::Ambiguous(..) => "ambiguous",
             Self::Expired { .. } => "expired",
             Self::Disabled(_) => "disabled",

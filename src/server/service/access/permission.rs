@@ -1,6 +1,7 @@
 //! The permissions that operations require.
 
 use crate::broker::namespace_or_default;
+use crate::machine::meta::Resource;
 use crate::wire::v1::Action;
 
 /// Any of these actions makes a stream visible.
@@ -155,6 +156,16 @@ impl<'a> Permission<'a> {
             Self::Core { namespace, .. } => Some((namespace, "*")),
             Self::Stream { namespace, stream, .. } | Self::AnyAction { namespace, stream, .. } => {
                 Some((namespace, stream))
+            }
+        }
+    }
+
+    pub(super) fn resource(self) -> Resource<'a> {
+        match self {
+            Self::Connect | Self::Admin | Self::Cluster(_) => Resource::Cluster,
+            Self::Core { namespace, .. } => Resource::Core(namespace),
+            Self::Stream { namespace, stream, .. } | Self::AnyAction { namespace, stream, .. } => {
+                Resource::Stream(namespace, stream)
             }
         }
     }

@@ -84,7 +84,7 @@ impl Drop for UserSession {
 
 impl RequestContext {
     fn quota(&self) -> Option<v1::UserQuota> {
-        self.gate()?.control.view().access().user(self.user())?.record.quota
+        self.account(&self.gate()?.control.view().access())?.quota()
     }
 
     fn limit(&self, rate: Rate) -> Option<u64> {
@@ -127,8 +127,8 @@ impl RequestContext {
         if !users.contains_key(self.user()) {
             // Deleted users are removed here, so that the table is bounded by the number of users and sessions.
             let access = gate.control.view().access();
-            if users.len() > 2 * access.user_count() {
-                users.retain(|user, usage| usage.sessions > 0 || access.user(user).is_some());
+            if users.len() > 2 * (access.user_count() + access.copy_count()) {
+                users.retain(|user, usage| usage.sessions > 0 || access.effective_user(user).is_some());
             }
             users.insert(self.user().to_owned(), Usage::default());
         }

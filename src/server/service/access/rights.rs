@@ -2,19 +2,18 @@
 
 use std::sync::Arc;
 
-use super::Permission;
+use super::{Permission, Subjects};
 use crate::ServiceError;
 use crate::base::reason;
-use crate::control::view::{AccessView, UserView};
+use crate::machine::meta::{AccessView, Account, Resource};
 use crate::model::subject::Filter;
-use crate::wire::access::Grant;
 use crate::wire::v1::{self, AccessMode, Action};
 
 /// A caller's user record and mode in one version of the catalog.
 pub(super) struct Rights {
     pub access: Arc<AccessView>,
     /// `None` for a caller without a user record, such as an anonymous one.
-    pub user: Option<Arc<UserView>>,
+    pub user: Option<Account>,
     /// The mode that applies to the caller.
     pub mode: AccessMode,
     /// When the caller's credential expires.
@@ -35,59 +34,44 @@ pub(super) fn key_hash(credential: &v1::Credential) -> Option<&[u8; 32]> {
     }
 }
 
-/// Returns `true` if a grant includes `action`. Operators must see the streams that they move, so `operate` includes
-/// `observe`.
-fn includes(grant: &Grant, action: Action) -> bool {
-    grant.actions.contains(action) || (action == Action::Observe && grant.actions.contains(Action::Operate))
-}
-
 /// Returns the subject filters on which `user` may perform `action` in a stream.
 pub(super) fn granted_filters<'a>(
     access: &'a AccessView,
-    user: &'a UserView,
+    user: &'a Account,
     action: Action,
     (namespace, stream): (&'a str, &'a str),
 ) -> impl Iterator<Item = &'a Filter> {
-    let applies = move |grant: &&Grant| includes(grant, action) && grant.applies_to(namespace, stream);
-    access.grants_of(user).filter(applies).flat_map(|grant| &grant.subjects)
+    user.grants(access, action, Resource::Stream(namespace, stream))
+        .flat_map(|grant| &grant.subjects)
 }
 
 /// Returns `true` if the grants and roles of `user` satisfy `permission`.
-pub(super) fn satisfies(access: &AccessView, user: &UserView, permission: Permission<'_>) -> bool {
+pub(super) fn satisfies(access: &AccessView, user: &Account, permission: Permission<'_>) -> bool {
     if user.is_admin() {
         return true;
     }
+    let covers = |action, resource| {
+        let granted = || user.grants(access, action, resource).flat_map(|grant| &grant.subjects);
+        let is_covered = |text: &str| {
+            granted().any(Filter::is_all)
+                || Filter::parse(text).is_ok_and(|filter| granted().any(|granted| granted.covers(&filter)))
+        };
+        granted().next().is_some() && permission.subjects().filters().all(is_covered)
+    };
+    let resource = permission.resource();
     match permission {
         Permission::Connect => true,
         Permission::Admin => false,
+        // A subscriber to `>` also receives the responses to other users' requests for any stream.
         Permission::Core {
-            action,
+            action: Action::Read,
             namespace,
-            subjects,
-        } => satisfies(access, user, Permission::on(action, namespace, "*", subjects)),
-        Permission::Cluster(action) => access
-            .grants_of(user)
-            .any(|grant| includes(grant, action) && grant.is_cluster_wide()),
-        Permission::AnyAction {
-            actions,
-            namespace,
-            stream,
-        } => access
-            .grants_of(user)
-            .any(|grant| grant.applies_to(namespace, stream) && actions.iter().any(|action| includes(grant, *action))),
-        Permission::Stream {
-            action,
-            namespace,
-            stream,
-            subjects,
-        } => {
-            let granted = || granted_filters(access, user, action, (namespace, stream));
-            let is_covered = |text: &str| {
-                granted().any(Filter::is_all)
-                    || Filter::parse(text).is_ok_and(|filter| granted().any(|granted| granted.covers(&filter)))
-            };
-            granted().next().is_some() && subjects.filters().all(is_covered)
+            subjects: Subjects::One(">"),
+        } => covers(Action::Read, resource) && covers(Action::Read, Resource::Stream(namespace, "*")),
+        Permission::Cluster(action) | Permission::Core { action, .. } | Permission::Stream { action, .. } => {
+            covers(action, resource)
         }
+        Permission::AnyAction { actions, .. } => actions.iter().any(|action| covers(*action, resource)),
     }
 }
 

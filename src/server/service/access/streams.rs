@@ -3,9 +3,10 @@
 use super::rights::{granted_filters, intersection};
 use super::{Permission, RequestContext, Subjects, explain};
 use crate::ServiceError;
+use crate::base::reason;
 use crate::control::view::StreamView;
 use crate::model::subject::{Filter, validate_subject};
-use crate::wire::v1::{AccessMode, Action};
+use crate::wire::v1::{AccessMode, Action, RemoteRight};
 
 impl RequestContext {
     /// Returns the permission to require before a consumer is looked up. The handler must then require `consume` on
@@ -40,6 +41,26 @@ impl RequestContext {
         } else {
             self.require_subjects(whole.with_subjects(Subjects::Filters(filters)))
         }
+    }
+
+    /// Checks that a carried user deletes a stream only if its cluster could do so over the link.
+    pub(crate) fn require_link_may_delete(&self) -> Result<(), ServiceError> {
+        if self.mode() != AccessMode::Closed {
+            return Ok(());
+        }
+        let user = self.rights()?.user;
+        let limited = user
+            .as_ref()
+            .and_then(|user| user.limits().find(|link| !link.has(RemoteRight::Admin)));
+        let Some(link) = limited else {
+            return Ok(());
+        };
+        let message = format!(
+            "user {:?} may not delete a stream here, because the link to cluster {:?} does not have the right `admin`",
+            self.user(),
+            link.cluster
+        );
+        Err(ServiceError::new(reason::PERMISSION_DENIED, message))
     }
 
     /// Returns the permission to require before the stream of a purge is looked up. The handler must then call

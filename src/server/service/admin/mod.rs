@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod backup;
 pub(super) mod cluster;
+mod declare;
 pub(super) mod integrity;
 pub(super) mod mirrors;
 pub(super) mod quarantine;

@@ -148,6 +148,7 @@ impl StreamHandler {
         context: &RequestContext,
         request: &v1::DeleteStreamRequest,
     ) -> Result<(), ServiceError> {
+        context.require_link_may_delete()?;
         let stream = self.stream_to_check(context, &request.namespace, &request.name).await?;
         stream.map_or(Ok(()), |stream| context.require_manage(&stream, &[]))
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 use prost::{Message, length_delimiter_len};
 
+use super::declare::Declaration;
 use super::stream_access::{is_visible, redact};
 use crate::admission::Admission;
 use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
@@ -58,11 +59,18 @@ impl StreamHandler {
         let permission = Permission::stream(Action::Manage, &spec.namespace, &spec.name);
         self.admission.ensure_accepting_changes(context, permission)?;
         self.require_create(context, &spec)?;
-        let spec = self.with_bucket_defaults(spec).await?;
         let (namespace, origin) = (
             spec.namespace.clone(),
             context.origin(check_request_id(request.request_id)?),
         );
+        let reservation = match self.declare(context, &spec).await? {
+            Declaration::Local(reservation) => reservation,
+            Declaration::Remote(owner) => {
+                let stream = Some(self.use_remote(&owner, spec).await?);
+                return Ok(v1::CreateStreamResponse { stream, existed: true });
+            }
+        };
+        let spec = self.with_bucket_defaults(spec).await?;
         let created = self.control.streams().create_stream(spec, origin).await;
         let (stream, existed) = created.map_err(|error| {
             if error.reason() == reason::QUOTA_EXCEEDED {
@@ -70,6 +78,10 @@ impl StreamHandler {
             }
             redact(context, &namespace, error)
         })?;
+        if !existed {
+            self.warn_if_duplicate(&stream);
+        }
+        self.announce(reservation, &stream).await;
         Ok(v1::CreateStreamResponse {
             stream: Some(self.describe(&stream).await),
             existed,
@@ -156,7 +168,7 @@ impl StreamHandler {
             // This fails unless the restore has just finished.
             self.resolver.stream(&spec.namespace, &spec.name).await?;
         }
-        let namespace = spec.namespace.clone();
+        let (namespace, name) = (namespace_or_default(&spec.namespace).to_owned(), spec.name.clone());
         let stream = self
             .control
             .streams()
@@ -167,7 +179,8 @@ impl StreamHandler {
                 context.origin(check_request_id(request.request_id)?),
             )
             .await
-            .map_err(|error| redact(context, &namespace, error))?;
+            .map_err(|error| redact(context, &namespace, error))
+            .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
         Ok(v1::UpdateStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -192,7 +205,10 @@ impl StreamHandler {
                 context.origin(check_request_id(request.request_id)?),
             )
             .await
-            .map_err(ServiceError::from)?;
+            .map_err(|error| {
+                let namespace = namespace_or_default(&request.namespace);
+                self.resolver.with_cluster_hint(error.into(), namespace, &request.name)
+            })?;
         Ok(v1::DeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -214,6 +230,7 @@ impl StreamHandler {
                 format!("{id:?} is not a stream id: expected 32 hex digits"),
             ));
         }
+        let reservation = self.reserve_removed(context, &request).await?;
         let stream = self
             .control
             .streams()
@@ -225,6 +242,8 @@ impl StreamHandler {
             )
             .await
             .map_err(|error| redact(context, &request.namespace, error))?;
+        self.warn_if_duplicate(&stream);
+        self.announce(reservation, &stream).await;
         Ok(v1::UndeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -397,7 +416,7 @@ impl StreamHandler {
             .streams()
             .find(namespace_or_default(&spec.namespace), &spec.name);
         match found.await.map_err(ServiceError::from) {
-            Ok(stream) => set_marker_policy(&mut spec, Some(&stream)),
+            Ok(stream) => set_marker_policy(&mut spec, Some(&stream.spec)),
             Err(error) if error.reason != reason::STREAM_NOT_FOUND => return Err(error),
             Err(_) if self.broker.view().feature_level() >= 3 => set_marker_policy(&mut spec, None),
             Err(_) => {}

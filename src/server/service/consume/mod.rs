@@ -49,7 +49,7 @@ pub(super) struct ResolvedConsumer {
     shards: Vec<ShardAccess>,
     record: pb::ConsumerRecord,
     /// Whether the consumer was on standby in the first shard when it was looked up.
-    is_standby: bool,
+    pub(crate) is_standby: bool,
 }
 
 impl ResolvedConsumer {

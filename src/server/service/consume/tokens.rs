@@ -10,15 +10,12 @@ use super::unary::{Call, acks_by_shard};
 use super::{DeliveryHandler, ResolvedConsumer};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
-use crate::model::ack_token::{AckToken, SETTLE_ACKS_MAX};
+use crate::model::ack_token::{AckToken, SETTLE_ACKS_MAX, TOKEN_TEXT_BYTES_MAX};
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError};
 
 /// Upper bound of the size of an ack token without its names.
 const TOKEN_BYTES_MAX: usize = 450;
-/// Maximum length of a token in a `Settle` request, which is decoded before authorization. The longest valid tokens are
-/// those that a client builds from an older server's resume token, which holds the writer epochs of every shard.
-const TOKEN_TEXT_BYTES_MAX: usize = 256 << 10;
 
 fn bad_request(message: String) -> ServiceError {
     ServiceError::new(reason::BAD_REQUEST, message)

@@ -2,6 +2,7 @@
 //!
 //! The gRPC frontend and the gateway both use these conversions.
 
+pub mod forwarded;
 pub mod transport;
 
 use std::collections::HashMap;

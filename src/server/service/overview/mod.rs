@@ -23,6 +23,7 @@ use super::{Permission, RequestContext, ServiceError, Subjects};
 use crate::base::reason;
 use crate::control::operations::Operations;
 use crate::control::view::View;
+use crate::machine::meta::Resource;
 use crate::model::NodeId;
 use crate::wire::v1::Action;
 
@@ -203,19 +204,17 @@ impl Overview {
             .context
             .allows(Permission::on(action, namespace, name, Subjects::All));
         let access = self.view.access();
-        let Some(user) = access.user(self.context.user()).filter(|_| !is_unlimited) else {
+        let Some(user) = self.context.account(&access).filter(|_| !is_unlimited) else {
             return Vec::new();
         };
         let mut limits = BTreeSet::new();
-        for grant in access.grants_of(user) {
-            if grant.actions.contains(action) && grant.applies_to(namespace, name) {
-                let own = stream.view.subjects.filters();
-                let relevant = grant
-                    .subjects
-                    .iter()
-                    .filter(|granted| own.iter().any(|own| own.overlaps(granted)));
-                limits.extend(relevant.map(|granted| granted.as_str().to_owned()));
-            }
+        for grant in user.grants(&access, action, Resource::Stream(namespace, name)) {
+            let own = stream.view.subjects.filters();
+            let relevant = grant
+                .subjects
+                .iter()
+                .filter(|granted| own.iter().any(|own| own.overlaps(granted)));
+            limits.extend(relevant.map(|granted| granted.as_str().to_owned()));
         }
         limits.into_iter().collect()
     }

@@ -29,6 +29,7 @@ pub struct ClusterOverview {
     pub catalog: v1::GroupReport,
     pub problems: Vec<v1::Problem>,
     pub remotes: Vec<v1::RemoteStatus>,
+    pub links: Vec<pb::LinkRecord>,
     pub policies: Vec<v1::RegionPolicy>,
     pub policy_failures: Vec<pb::PolicyFailure>,
 }
@@ -144,6 +145,7 @@ impl Snapshot {
                 catalog: survey.catalog,
                 problems: survey.problems,
                 remotes: survey.remotes,
+                links: survey.links,
                 policies: survey.policies,
                 policy_failures: survey.policy_failures,
             },

@@ -34,6 +34,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Receives the outcome of one message.
 pub trait Receipt: Send + Sync + 'static {
     fn complete(self, stream: &StreamView, outcome: Result<&v1::MessageAck, &ServiceError>);
+
+    /// Takes back a queued message that was not stored, because the stream has become a copy.
+    fn redirect(self, stream: &StreamView, message: &v1::Message, error: &ServiceError);
 }
 
 pub struct Append<R> {
@@ -119,6 +122,16 @@ impl<R: Receipt> Appender<R> {
             }));
             queue.filled.notify_one();
         }
+    }
+
+    /// Returns `true` if a message for the stream has no outcome yet.
+    pub fn is_busy(&self, stream: &StreamView) -> bool {
+        let queues = self.queues.lock();
+        let mut queues = stream
+            .shards
+            .iter()
+            .filter_map(|place| queues.get(&(stream.id, place.index)));
+        queues.any(|queue| queue.memory.available_permits() < SHARD_BYTES_MAX)
     }
 
     /// Checks the caller's grants, which cannot be checked for a batch that several callers share. Returns the shard.

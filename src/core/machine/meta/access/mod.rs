@@ -2,6 +2,9 @@
 //!
 //! The catalog only stores the rules and keeps them consistent. The `service` layer enforces them.
 
+mod account;
+mod carried;
+mod link_scope;
 mod roles;
 mod users;
 mod validate;
@@ -18,8 +21,11 @@ use crate::model::limits::NAMESPACE_QUOTAS_MAX;
 use crate::wire::access::{Grant, GrantSet, RevokeError};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{self, AccessMode};
+pub use account::{Account, Route};
+pub use link_scope::{LinkScope, Resource};
 pub(super) use users::credential_id;
 use validate::bad_grant;
+pub use validate::{CARRY_USERS_MAX, check_carried_user};
 pub(super) use view::certificate_name;
 pub use view::{AccessView, RoleView, UserView};
 use view::{can_administer, is_valid};
@@ -38,6 +44,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
     match op {
         Op::CreateUser(user) => validate::new_user(user)?,
         Op::UpdateUser(update) => validate::user_update(update)?,
+        Op::CarryUsers(carry) => validate::carried_users(carry)?,
         Op::DeleteUser(name) => validate::user_name(name)?,
         Op::CreateRole(role) => {
             validate::custom_role_name(&role.name)?;
@@ -51,11 +58,11 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         Op::DeleteRole(name) => validate::custom_role_name(name)?,
         Op::SetAccessMode(mode) => validate::mode(*mode).map(drop)?,
         Op::SetNamespaceQuota(quota) => validate::quota_namespace(quota).map(drop)?,
-        Op::UpdateRegionPolicy(_) => {}
+        Op::UpdateRegionPolicy(_) | Op::UpdateLink(_) => {}
         Op::RecoverAdmin(key) => validate::admin_key(key)?,
         Op::RecordBackup(backup) => super::backups::check_record(backup)?,
         Op::ForgetBackup(name) => super::backups::check_name(name)?,
-        Op::DropQuarantined(_) | Op::DropLostGroup(_) => {}
+        Op::DropQuarantined(_) | Op::DropLostGroup(_) | Op::UpdateDirectory(_) => {}
         Op::RecordAudit(record) => audit::check_events(&record.events)?,
         Op::TrimAudit(_) | Op::EnsureAuditStream(_) => {}
         Op::InitCluster(init) => {
@@ -158,7 +165,10 @@ fn changed_grants<'a>(
 }
 
 impl AccessView {
-    pub(super) fn load_record(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+    pub(super) fn load_record(&mut self, key: &[u8], bytes: &[u8]) -> Result<(), LoadError> {
+        if !key.is_empty() {
+            return self.load_copy(bytes);
+        }
         self.record = pb::AccessRecord::decode(bytes).map_err(|error| LoadError::new("the access mode", error))?;
         Ok(())
     }
@@ -190,6 +200,10 @@ impl MetaMachine {
     /// every change to the rules.
     fn commit_access(&mut self, sink: &mut dyn ShardSink) {
         self.raise_revision(sink);
+        self.store_access_revision(sink);
+    }
+
+    pub(super) fn store_access_revision(&mut self, sink: &mut dyn ShardSink) {
         let revision = self.revision().get();
         let record = &mut Arc::make_mut(&mut self.access).record;
         record.revision = revision;

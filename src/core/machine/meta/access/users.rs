@@ -111,7 +111,76 @@ impl MetaMachine {
         time_us: u64,
         update: &v1::UpdateUserRequest,
     ) -> Outcome {
+        if self.access.carried(&update.name).is_some() {
+            return self.update_carried_user(sink, time_us, update);
+        }
         let current = self.find_user(&update.name)?;
+        let user = self.updated_user(&current, time_us, update)?;
+        self.put_user(sink, user)
+    }
+
+    /// Blocks the credentials that an update removes, and stores its other changes in a local record of the same name.
+    fn update_carried_user(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        update: &v1::UpdateUserRequest,
+    ) -> Outcome {
+        let (name, mut update) = (&update.name, update.clone());
+        let revoked = std::mem::take(&mut update.remove_credentials);
+        let held = self.access.effective_user(name).unwrap_or_default().credentials;
+        if let Some(id) = revoked.iter().find(|id| held.iter().all(|held| held.id != **id)) {
+            let (user, id) = (name.clone(), id.clone());
+            return Err(MetaRejection::CredentialNotFound { user, id });
+        }
+        let current = self.access.user(name).cloned().unwrap_or_else(|| {
+            let record = v1::User {
+                name: name.clone(),
+                created_us: time_us,
+                ..v1::User::default()
+            };
+            Arc::new(UserView {
+                record,
+                grants: Vec::new(),
+            })
+        });
+        let user = self.updated_user(&current, time_us, &update).map_err(|mut error| {
+            if let MetaRejection::NotGranted { why } = &mut error {
+                why.push_str(
+                    " in this cluster; revoke a carried grant in the user's home cluster, or disable the user",
+                );
+            }
+            error
+        })?;
+        if user != current.record {
+            self.put_user(sink, user)?;
+        }
+        if !revoked.is_empty() {
+            revoked.iter().for_each(|id| Arc::make_mut(&mut self.access).block(id));
+            self.commit_access(sink);
+        }
+        Ok(self.access_outcome(pb::AccessChange {
+            user: self.access.effective_user(name).as_ref().map(redacted),
+            ..pb::AccessChange::default()
+        }))
+    }
+
+    /// Keeps the credentials that a local user loses from working as those of a carried user.
+    fn block_removed_credentials(&mut self, name: &str, kept: &[v1::Credential]) {
+        let current = self.access.user(name).cloned();
+        for held in current.iter().flat_map(|user| &user.record.credentials) {
+            if kept.iter().all(|kept| kept.id != held.id) {
+                Arc::make_mut(&mut self.access).block(&held.id);
+            }
+        }
+    }
+
+    fn updated_user(
+        &self,
+        current: &UserView,
+        time_us: u64,
+        update: &v1::UpdateUserRequest,
+    ) -> Result<v1::User, MetaRejection> {
         let mut user = current.record.clone();
         let name = &update.name;
         if let Some(role) = update.remove_roles.iter().find(|role| !user.roles.contains(role)) {
@@ -144,9 +213,9 @@ impl MetaMachine {
         user.disabled = update.disabled.unwrap_or(user.disabled);
         user.nats_namespace = update.nats_namespace.clone().unwrap_or(user.nats_namespace);
         if !can_administer(&user, time_us) {
-            self.check_other_administrator(&current, time_us)?;
+            self.check_other_administrator(current, time_us)?;
         }
-        self.put_user(sink, user)
+        Ok(user)
     }
 
     pub(in crate::machine::meta) fn delete_user(
@@ -155,10 +224,13 @@ impl MetaMachine {
         time_us: u64,
         name: &str,
     ) -> Outcome {
-        let user = self.find_user(name)?;
-        self.check_other_administrator(&user, time_us)?;
-        sink.drop_meta(MetaKind::User, name.as_bytes());
-        Arc::make_mut(&mut self.access).remove_user(name);
+        if !self.delete_orphan(sink, name)? || self.access.user(name).is_some() {
+            let user = self.find_user(name)?;
+            self.check_other_administrator(&user, time_us)?;
+            self.block_removed_credentials(name, &[]);
+            sink.drop_meta(MetaKind::User, name.as_bytes());
+            Arc::make_mut(&mut self.access).remove_user(name);
+        }
         self.commit_access(sink);
         Ok(self.access_outcome(pb::AccessChange::default()))
     }
@@ -304,6 +376,7 @@ impl MetaMachine {
             .is_none_or(|current| current.record != user)
         {
             let (name, bytes) = (user.name.clone(), user.encode_to_vec());
+            self.block_removed_credentials(&name, &user.credentials);
             Arc::make_mut(&mut self.access).insert_user(user).map_err(bad_grant)?;
             sink.put_meta(MetaKind::User, name.as_bytes(), &bytes);
             self.commit_access(sink);

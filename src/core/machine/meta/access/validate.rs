@@ -10,7 +10,8 @@ use crate::model::access::{
     ANONYMOUS, ROLE_ADMIN, SYSTEM_NAMESPACE, check_role_name, check_user_name, contains_key, is_key_id, split_user_name,
 };
 use crate::model::limits::{CREDENTIAL_TEXT_BYTES_MAX, CREDENTIALS_MAX, GRANTS_BYTES_MAX, USER_ROLES_MAX};
-use crate::wire::access::{GrantError, GrantSet, is_built_in_role};
+use crate::wire::access::{Grant, GrantError, GrantSet, is_built_in_role};
+use crate::wire::internal::v1 as pb;
 use crate::wire::spec;
 use crate::wire::v1::{self, AccessMode, credential::Kind};
 
@@ -18,6 +19,8 @@ type Checked = Result<(), MetaRejection>;
 
 /// Maximum size of a list of grants in a request. It exceeds the stored limit, because merging shrinks the list.
 const REQUEST_GRANTS_BYTES_MAX: usize = 2 * GRANTS_BYTES_MAX;
+/// Maximum number of users that one `CarryUsers` command stores or deletes.
+pub const CARRY_USERS_MAX: usize = 100;
 const SHA256_BYTES: usize = 32;
 /// Maximum length of the ID of a credential that is being removed.
 const CREDENTIAL_ID_BYTES_MAX: usize = 32;
@@ -157,6 +160,41 @@ fn nats_namespace(name: &str) -> Checked {
 pub(super) fn new_user(user: &v1::User) -> Checked {
     nats_namespace(&user.nats_namespace)?;
     additions(&user.name, &user.roles, &user.grants, &user.credentials)
+}
+
+/// Checks a user that a linked cluster has sent, under its name in this cluster.
+pub fn check_carried_user(user: &v1::User) -> Result<(), MetaRejection> {
+    user_name(&user.name)?;
+    nats_namespace(&user.nats_namespace)?;
+    additions(split_user_name(&user.name).1, &[], &[], &user.credentials)?;
+    if !user.roles.is_empty()
+        || user
+            .credentials
+            .iter()
+            .any(|held| held.id != super::credential_id(held))
+    {
+        return Err(bad_user(
+            "a carried user cannot have roles, or a credential with a wrong ID",
+        ));
+    }
+    if user.encoded_len() > (USER_ROLES_MAX + 1) * REQUEST_GRANTS_BYTES_MAX {
+        return Err(bad_grant(GrantError::TooLarge));
+    }
+    user.grants
+        .iter()
+        .try_for_each(|grant| Grant::parse(grant).map(drop).map_err(bad_grant))
+}
+
+pub(super) fn carried_users(carry: &pb::CarryUsers) -> Checked {
+    let mut names = carry.stored.iter().map(|user| &user.name).chain(&carry.deleted);
+    if carry.stored.len() + carry.deleted.len() > CARRY_USERS_MAX
+        || names.any(|name| split_user_name(name).0 != Some(carry.cluster.as_str()))
+    {
+        return Err(bad_user(format!(
+            "a command can change at most {CARRY_USERS_MAX} users, of one linked cluster"
+        )));
+    }
+    carry.stored.iter().try_for_each(check_carried_user)
 }
 
 pub(super) fn user_update(update: &v1::UpdateUserRequest) -> Checked {

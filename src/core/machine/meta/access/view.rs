@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::carried::Copies;
 use crate::machine::meta::shared_map::SharedMap;
 use crate::model::access::{ROLE_ADMIN, split_user_name};
 use crate::wire::access::{Grant, GrantError, built_in_roles, redacted};
@@ -71,7 +72,7 @@ pub(in crate::machine::meta) fn certificate_name(credential: &v1::Credential) ->
     }
 }
 
-fn parse_grants(grants: &[v1::Grant]) -> Result<Vec<Grant>, GrantError> {
+pub(super) fn parse_grants(grants: &[v1::Grant]) -> Result<Vec<Grant>, GrantError> {
     grants.iter().map(Grant::parse).collect()
 }
 
@@ -92,6 +93,7 @@ pub struct AccessView {
     /// The users of each role, by role name and user name.
     members: SharedMap<(Arc<str>, Arc<str>), Arc<UserView>>,
     pub(super) quotas: SharedMap<Arc<str>, Arc<v1::NamespaceQuota>>,
+    pub(super) copies: Copies,
 }
 
 impl fmt::Debug for AccessView {
@@ -116,6 +118,7 @@ impl Default for AccessView {
             certificates: SharedMap::default(),
             members: SharedMap::default(),
             quotas: SharedMap::default(),
+            copies: Copies::default(),
         };
         for role in built_in_roles() {
             view.insert_role(role).expect("the built-in roles are valid");
@@ -157,7 +160,12 @@ impl AccessView {
         self.users.len()
     }
 
-    /// Returns the users whose names sort after `name`, in order.
+    /// Returns the number of stored users of linked clusters.
+    pub fn copy_count(&self) -> usize {
+        self.copies.users.len()
+    }
+
+    /// Returns the local users whose names sort after `name`, in order.
     pub fn users_after<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<UserView>> + use<'a> {
         self.users.after(name).map(|(_, user)| user)
     }

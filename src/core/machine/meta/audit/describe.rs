@@ -81,6 +81,19 @@ fn user_created(user: &v1::User) -> pb::AuditEvent {
     event("user.create", "", &user.name, details)
 }
 
+fn users_carried(carry: &pb::CarryUsers) -> pb::AuditEvent {
+    let each =
+        |show: fn(&v1::User) -> String| list(carry.stored.iter().map(|user| format!("{}: {}", user.name, show(user))));
+    let disabled = carry.stored.iter().filter(|user| user.disabled);
+    let details = [
+        ("credentials", each(|user| credentials(&user.credentials))),
+        ("grants", each(|user| grants(&user.grants))),
+        ("disabled", list(disabled.map(|user| &user.name))),
+        ("deleted", list(&carry.deleted)),
+    ];
+    event("user.carry", "", &carry.cluster, details)
+}
+
 fn user_updated(update: &v1::UpdateUserRequest) -> pb::AuditEvent {
     let details = [
         ("added_roles", list(&update.add_roles)),
@@ -166,6 +179,7 @@ impl MetaMachine {
         Some(match op {
             Op::CreateUser(user) => user_created(user),
             Op::UpdateUser(update) => user_updated(update),
+            Op::CarryUsers(carry) => users_carried(carry),
             Op::DeleteUser(name) => event("user.delete", "", name, []),
             Op::CreateRole(role) => event("role.create", "", &role.name, [("grants", grants(&role.grants))]),
             Op::UpdateRole(update) => {
@@ -260,6 +274,13 @@ impl MetaMachine {
             }
             Op::ForgetBackup(name) => event("backup.forget", "", name, []),
             Op::SetRemote(set) => link_set(set)?,
+            Op::UpdateLink(update) if update.end_failover => event("region.adopt", "", &update.cluster, []),
+            Op::UpdateLink(update) => event(
+                "link.share",
+                "",
+                &update.cluster,
+                [("share", list(update.sharing?.words()))],
+            ),
             Op::UpdateRegionPolicy(update) => region_policy_updated(update.change.as_ref()?),
             Op::RemoveRemote(remove) => event("link.delete", "", &remove.name, []),
             Op::Rescued(rescued) => event("cluster.rescue", "", &self.node_name(rescued.node_id), []),
@@ -285,6 +306,7 @@ impl MetaMachine {
             | Op::ShardMoveDone(_)
             | Op::AbortShardMove(_)
             | Op::GiveUpShardMove(_)
+            | Op::UpdateDirectory(_)
             | Op::ShardsUpdated(_)
             | Op::PinRemote(_)
             | Op::RecordAudit(_)

@@ -133,6 +133,7 @@ fn helps_recovery(op: &Op) -> bool {
             | Op::SetClusterVersion(_)
             | Op::SetCopy(_)
             | Op::RecoverAdmin(_)
+            | Op::CarryUsers(_)
             | Op::Rescued(_)
     ) || matches!(op, Op::UpdateStream(update) if update.namespace == SYSTEM_NAMESPACE)
         || matches!(op, Op::RemoveStream(remove) if remove.namespace == SYSTEM_NAMESPACE)

@@ -10,7 +10,7 @@ use super::super::view::{Tone, format};
 use super::streams;
 use crate::machine::meta::StreamSelector;
 use crate::service::{ClusterOverview, Overview, StreamOverview};
-use crate::wire::internal::CopyRole;
+use crate::wire::internal::{CopyRole, PolicyFailureCause};
 use crate::wire::v1::{self, LinkState};
 
 const UNKNOWN: &str = "unknown";
@@ -36,6 +36,7 @@ pub async fn show(call: &Call) -> Outcome {
             (map(call, &overview, cluster, &copies))
         }
         @if !cluster.policies.is_empty() { (policies(&overview, cluster, &copies)) }
+        (standbys(&overview, cluster))
         (replication(&overview, listed))
         (pager)
         @if !cluster.remotes.is_empty() { (links(cluster, overview.time_us())) }
@@ -138,12 +139,17 @@ fn map(call: &Call, overview: &Overview, cluster: &ClusterOverview, copies: &[&S
                     }
                 }
             }
-            div.remotes { @for status in &cluster.remotes { (remote(overview, status, copies)) } }
+            div.remotes { @for status in &cluster.remotes { (remote(overview, cluster, status, copies)) } }
         }
     }
 }
 
-fn remote(overview: &Overview, status: &v1::RemoteStatus, copies: &[&StreamOverview]) -> Markup {
+fn remote(
+    overview: &Overview,
+    cluster: &ClusterOverview,
+    status: &v1::RemoteStatus,
+    copies: &[&StreamOverview],
+) -> Markup {
     let name = status.remote.as_ref().map_or("", |remote| &remote.name);
     let (tone, state) = remote_state(status);
     let connected = status.links.iter().filter(|link| link.state() == LinkState::Up);
@@ -154,12 +160,19 @@ fn remote(overview: &Overview, status: &v1::RemoteStatus, copies: &[&StreamOverv
         .filter(|stream| origin_of(stream) == Some(name))
         .collect();
     let lag = Lag::of(overview, mirrors.iter().copied());
+    let link = cluster.links.iter().find(|link| link.cluster == name);
+    let there = link
+        .and_then(|link| link.protection.as_ref())
+        .map_or(0, |summary| summary.mirrors);
     html! {
         div.region data-key=(name) {
             header { h2 { (Icon::REGIONS) (name) } (ui::status(tone, state)) }
             dl {
                 div { dt { "Round trip" } dd { (format::optional(round_trip, format::duration)) } }
-                div { dt { "Mirrors" } dd { (mirrors.len()) } }
+                div {
+                    dt { "Mirrors" }
+                    dd { (mirrors.len()) @if there > 0 { " here, " (there) " there" } }
+                }
                 div {
                     dt { "Mirror lag" }
                     dd {
@@ -196,7 +209,9 @@ fn policy_row(
     });
     let lag = Lag::of(overview, mirrors.iter().copied());
     let failures = cluster.policy_failures.iter();
-    let failures: Vec<_> = failures.filter(|failure| failure.cluster == policy.cluster).collect();
+    let failures: Vec<_> = failures
+        .filter(|failure| failure.cluster == policy.cluster && failure.cause() == PolicyFailureCause::Policy)
+        .collect();
     html! {
         tr data-key=(policy.cluster) {
             td.nowrap { strong { (policy.cluster) } }
@@ -224,6 +239,55 @@ fn policy_row(
             }
         }
     }
+}
+
+/// Renders the linked clusters that protect this cluster, or from which streams have failed over.
+fn standbys(overview: &Overview, cluster: &ClusterOverview) -> Markup {
+    let streams = overview.streams();
+    let mut rows = Vec::new();
+    for link in &cluster.links {
+        let summary = link.protection.clone().unwrap_or_default();
+        let views = streams.iter().map(|stream| &stream.view);
+        let held = views
+            .filter(|view| link.holds(view.failover_id, view.copy.as_ref()))
+            .count();
+        if summary.policy.is_none() && held == 0 {
+            continue;
+        }
+        let has_gap = cluster
+            .policy_failures
+            .iter()
+            .any(|failure| failure.cluster == link.cluster && failure.cause() == PolicyFailureCause::LocalFailover);
+        rows.push(html! {
+            tr data-key=(link.cluster) {
+                td.nowrap { strong { (link.cluster) } }
+                td.mono {
+                    @if let Some(policy) = &summary.policy {
+                        (policy.patterns.join(" "))
+                        @if !policy.exclusions.is_empty() { small { "except " (policy.exclusions.join(" ")) } }
+                    } @else { (format::NONE) }
+                }
+                td {
+                    @if held > 0 { (format::plural(held as u64, "stream")) " from " (link.cluster) }
+                    @else if summary.failover_scopes.is_empty() { (format::NONE) }
+                    @else { "To " (link.cluster) }
+                    @if has_gap { small { (ui::status(Tone::Warn, "Not fully protected")) } }
+                }
+                td.number { (summary.mirrors) }
+            }
+        });
+    }
+    if rows.is_empty() {
+        return html! {};
+    }
+    let head = html! { th { "Standby" } th { "Policy" } th { "Failover" } th.number { "Mirrors there" } };
+    let rows = html! { @for row in rows { (row) } };
+    ui::card(
+        "standbys",
+        "Protection of this cluster",
+        html! {},
+        ui::table(head, rows),
+    )
 }
 
 fn links(cluster: &ClusterOverview, now_us: u64) -> Markup {

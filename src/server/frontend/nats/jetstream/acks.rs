@@ -166,6 +166,11 @@ fn parse<'a>(subject: &'a str, body: &[u8]) -> Option<(Cow<'a, str>, v1::Ack)> {
     ))
 }
 
+/// Returns the text of the [`Address`] in an ack subject. It differs between the copies of a consumer.
+pub(super) fn address_of(subject: &str) -> Option<Cow<'_, str>> {
+    Some(parse(subject.strip_prefix("$JS.ACK.")?, &[])?.0)
+}
+
 fn parse_delay(text: &[u8]) -> Option<Duration> {
     match serde_json::from_slice::<serde_json::Value>(text) {
         Ok(options) => Some(Duration::from_nanos(options["delay"].as_f64()? as u64)),
@@ -188,17 +193,30 @@ pub(super) struct Acks {
 }
 
 impl Acks {
-    pub fn add(&mut self, caller: &Arc<Caller>, subject: &str, message: &Message<'_>) {
+    /// `divert` receives the consumer's address, and returns `true` if it has taken the ack. Once it has declined an
+    /// address, it is not called for that address until the next flush.
+    pub fn add(
+        &mut self,
+        caller: &Arc<Caller>,
+        subject: &str,
+        message: &Message<'_>,
+        divert: impl FnOnce(&str) -> bool,
+    ) {
         let Some((prefix, ack)) = parse(subject, message.payload) else {
             return caller.no_responders(message.reply, message.subject);
         };
         let batch = match self.collected.get_mut(&*prefix) {
             Some(batch) => batch,
-            None => self.collected.entry(prefix.to_string()).or_insert(Batch {
-                acks: Vec::new(),
-                replies: Vec::new(),
-                caller: caller.clone(),
-            }),
+            None => {
+                if divert(&prefix) {
+                    return;
+                }
+                self.collected.entry(prefix.to_string()).or_insert(Batch {
+                    acks: Vec::new(),
+                    replies: Vec::new(),
+                    caller: caller.clone(),
+                })
+            }
         };
         batch.acks.push(ack);
         if let Some(pull) = message.payload.strip_prefix(b"+NXT")

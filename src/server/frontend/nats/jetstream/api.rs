@@ -33,6 +33,8 @@ pub(super) fn check_size(body: &[u8]) -> ApiResult<()> {
 pub(super) struct Request {
     /// The subject after `$JS.API.`.
     pub call: String,
+    /// The client has selected this cluster, so lists omit the streams of other clusters.
+    pub has_domain: bool,
     pub reply: String,
     /// For a pull request, the filter of the requester's subscription. Otherwise empty.
     pub inbox: String,
@@ -121,6 +123,7 @@ impl Account<'_> {
     pub(super) async fn handle(self, request: Request) {
         let Request {
             call,
+            has_domain,
             reply,
             inbox,
             body,
@@ -133,7 +136,7 @@ impl Account<'_> {
             }
             _ => {
                 // Boxed, so that the frequent requests above need only a small future.
-                let (kind, result) = Box::pin(self.call(&tokens, &body)).await;
+                let (kind, result) = Box::pin(self.call(&tokens, &body, has_domain)).await;
                 self.nats.totals.api_requests.fetch_add(1, Relaxed);
                 self.nats.totals.api_errors.fetch_add(result.is_err().into(), Relaxed);
                 let mut response = result.unwrap_or_else(|error| json!({ "error": error }));
@@ -144,7 +147,7 @@ impl Account<'_> {
     }
 
     /// Returns the type of the response, and its content.
-    async fn call(&self, tokens: &[&str], body: &[u8]) -> (&'static str, ApiResult) {
+    async fn call(&self, tokens: &[&str], body: &[u8], has_domain: bool) -> (&'static str, ApiResult) {
         if let Err(error) = check_size(body) {
             return ("system", Err(error));
         }
@@ -155,8 +158,8 @@ impl Account<'_> {
             ["STREAM", "INFO", stream] => ("stream_info", self.stream_info(stream, body).await),
             ["STREAM", "DELETE", stream] => ("stream_delete", self.delete_stream(stream).await),
             ["STREAM", "PURGE", stream] => ("stream_purge", self.purge_stream(stream, body).await),
-            ["STREAM", "NAMES"] => ("stream_names", self.list_streams(body, true).await),
-            ["STREAM", "LIST"] => ("stream_list", self.list_streams(body, false).await),
+            ["STREAM", "NAMES"] => ("stream_names", self.list_streams(body, true, has_domain).await),
+            ["STREAM", "LIST"] => ("stream_list", self.list_streams(body, false, has_domain).await),
             ["STREAM", "MSG", "GET", stream] => ("stream_msg_get", self.get_message(stream, body).await),
             ["STREAM", "MSG", "DELETE", stream] => ("stream_msg_delete", self.delete_message(stream, body).await),
             ["CONSUMER", "CREATE", stream, ref rest @ ..]

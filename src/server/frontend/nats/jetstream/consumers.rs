@@ -14,7 +14,7 @@ use super::error::{ApiError, ApiResult};
 use super::json::{Unknown, ZERO_TIME, format_time, now_us, parse, parse_time, reject_unknown, to_nanos};
 use crate::base::reason;
 use crate::nats::Nats;
-use crate::service::{ServiceError, StreamView, require_one_shard};
+use crate::service::{LinkOperation, ServiceError, StreamView, is_inbox, require_one_shard};
 use crate::wire::consumer_spec;
 use crate::wire::v1::{self, RetentionPolicy, start_position::At};
 
@@ -181,6 +181,10 @@ impl Account<'_> {
             None if action == Action::Update => return Err(ApiError::new(400, 10149, "consumer does not exist")),
             None => {
                 let spec = config.to_spec(&self.access.namespace, stream, self.start(stream, &config).await?)?;
+                // Reading must not let another cluster send messages to this cluster's subjects.
+                if !is_ordered || (is_push && !is_inbox(&config.deliver_subject)) {
+                    self.check_link(LinkOperation::DeclareConsumer)?;
+                }
                 if is_ordered {
                     return self.create_ordered(&view, &spec, config).await;
                 }
@@ -288,6 +292,7 @@ impl Account<'_> {
     }
 
     async fn update(&self, spec: v1::ConsumerSpec, paths: &[&str]) -> ApiResult<v1::Consumer> {
+        self.check_link(LinkOperation::DeclareConsumer)?;
         let request = v1::UpdateConsumerRequest {
             spec: Some(spec),
             paths: paths.iter().map(ToString::to_string).collect(),
@@ -331,6 +336,7 @@ impl Account<'_> {
         if let Some(handle) = self.ordered(stream, name) {
             handle.stop.cancel();
         } else {
+            self.check_link(LinkOperation::DeclareConsumer)?;
             let request = v1::DeleteConsumerRequest {
                 namespace: self.namespace(),
                 stream: stream.to_owned(),

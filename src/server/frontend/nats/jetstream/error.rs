@@ -1,11 +1,11 @@
 //! JetStream's error responses. Clients compare the error codes, and some compare the descriptions.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::{RetryClass, reason};
 use crate::service::ServiceError;
 
-#[derive(Debug, Clone, Serialize, thiserror::Error)]
+#[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
 #[error("{description}")]
 pub struct ApiError {
     pub code: u16,
@@ -36,6 +36,10 @@ impl ApiError {
         Self::new(500, 10012, description)
     }
 
+    pub(super) fn no_stream() -> Self {
+        Self::new(404, 10059, "stream not found")
+    }
+
     pub(super) fn no_message() -> Self {
         Self::new(404, 10037, "no message found")
     }
@@ -58,7 +62,7 @@ impl From<ServiceError> for ApiError {
             _ if error.retry == RetryClass::MayHaveHappened => {
                 Self::new(503, 10077, format!("the outcome is unknown: {text}"))
             }
-            reason::STREAM_NOT_FOUND | reason::STREAM_REMOVED => Self::new(404, 10059, "stream not found"),
+            reason::STREAM_NOT_FOUND | reason::STREAM_REMOVED => Self::no_stream(),
             reason::STREAM_DIFFERS | reason::NAME_TAKEN => {
                 Self::new(400, 10058, "stream name already in use with a different configuration")
             }
@@ -80,9 +84,10 @@ impl From<ServiceError> for ApiError {
             reason::SUBJECT_FULL => Self::new(503, 10077, "maximum messages per subject exceeded"),
             reason::STREAM_FULL | reason::DISK_LOW | reason::MESSAGE_IDS_FULL => Self::new(503, 10077, text),
             reason::QUOTA_EXCEEDED | reason::LIMIT_REACHED => Self::new(400, 10002, text),
-            reason::PERMISSION_DENIED | reason::AUTHENTICATION_REQUIRED | reason::BAD_CREDENTIAL => {
-                Self::new(403, 10003, text)
-            }
+            reason::PERMISSION_DENIED
+            | reason::REMOTE_DENIED
+            | reason::AUTHENTICATION_REQUIRED
+            | reason::BAD_CREDENTIAL => Self::new(403, 10003, text),
             reason::DAMAGED => Self::new(500, 10051, text),
             _ if error.retry == RetryClass::DidNotHappen => Self::new(503, 10008, text),
             _ => Self::bad_request(text),

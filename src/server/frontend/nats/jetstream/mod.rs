@@ -11,6 +11,7 @@ mod get;
 pub mod import;
 mod json;
 mod publish;
+mod regions;
 mod stream_config;
 mod streams;
 mod supervisor;
@@ -27,15 +28,31 @@ pub(super) use self::audience::serve_audience_queries;
 pub(super) use self::delivery::Deliveries;
 pub(super) use self::publish::PublishReceipt;
 use self::publish::Publishes;
+pub(super) use self::regions::{Forwarder, Regions, Router, poll_subjects};
 pub(super) use self::supervisor::supervise;
 use super::Nats;
 use super::client::Client;
 use super::headers::HeaderBlock;
-use crate::bus::{Message, Publisher};
+use crate::bus::{Message, Outbox, Publisher};
 use crate::service::StreamView;
 
 /// Maximum number of API requests in progress for one connection. At the limit, the connection stops reading.
 const REQUESTS_MAX: usize = 256;
+
+/// Returns `true` if no stream stores the messages that NATS clients publish on a subject.
+pub(super) fn is_reserved(subject: &str) -> bool {
+    ["_INBOX.", "_GR_.", "$JS.", "$SYS."]
+        .iter()
+        .any(|prefix| subject.starts_with(prefix))
+}
+
+/// The source of a session's operations, which takes back a publish if its stream fails over.
+#[derive(Clone)]
+pub(super) enum Upstream {
+    Client(Arc<Forwarder>),
+    /// The responses of a tunnel from another cluster.
+    Tunnel(Arc<Outbox>),
+}
 
 impl Nats {
     /// Sends a response, unless `subject` is empty.
@@ -60,16 +77,18 @@ impl Nats {
 pub(super) struct Caller {
     nats: Arc<Nats>,
     client: Arc<Client>,
+    upstream: Upstream,
     dropped: CancellationToken,
     /// Keeps the next caller alive, so that later requests also wait for this caller's writes.
     next: OnceLock<Arc<Caller>>,
 }
 
 impl Caller {
-    fn new(nats: Arc<Nats>, client: Arc<Client>) -> Arc<Self> {
+    fn new(nats: Arc<Nats>, client: Arc<Client>, upstream: Upstream) -> Arc<Self> {
         Arc::new(Self {
             nats,
             client,
+            upstream,
             dropped: CancellationToken::new(),
             next: OnceLock::new(),
         })
@@ -104,9 +123,9 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub fn new(nats: Arc<Nats>, client: Arc<Client>) -> Self {
+    pub fn new(nats: Arc<Nats>, client: Arc<Client>, upstream: Upstream) -> Self {
         Self {
-            caller: Caller::new(nats, client),
+            caller: Caller::new(nats, client, upstream),
             publishes: Publishes::default(),
             acks: Acks::default(),
             request: None,
@@ -118,17 +137,15 @@ impl Session {
         &self.caller
     }
 
-    /// Takes a message if it is addressed to JetStream. The service checks its permissions.
-    pub fn intercept(&mut self, message: &Message<'_>) -> bool {
-        let Some(subject) = message.subject.strip_prefix("$JS.") else {
-            return false;
-        };
-        let bus = &self.caller.nats.bus;
-        let in_own_domain = || subject.strip_prefix(&bus.hello().cluster)?.strip_prefix(".API.");
-        if let Some(ack) = subject.strip_prefix("ACK.") {
-            self.acks.add(&self.caller, ack, message);
-        } else if let Some(call) = subject.strip_prefix("API.").or_else(in_own_domain) {
+    /// Executes an ack, an API request or a flow control reply in this cluster. The service checks its permissions. The
+    /// caller has removed the domain from the subject.
+    fn execute(&mut self, message: &Message<'_>, has_domain: bool) {
+        let (bus, subject) = (&self.caller.nats.bus, message.subject);
+        if let Some(ack) = subject.strip_prefix("$JS.ACK.") {
+            self.acks.add(&self.caller, ack, message, |_| false);
+        } else if let Some(call) = subject.strip_prefix("$JS.API.") {
             self.request = Some(Request {
+                has_domain,
                 call: call.to_owned(),
                 reply: message.reply.to_owned(),
                 inbox: if call.starts_with(api::PULL_PREFIX) {
@@ -138,18 +155,22 @@ impl Session {
                 },
                 body: message.payload[..message.payload.len().min(api::BODY_BYTES_MAX + 1)].to_vec(),
             });
-        } else if !subject.starts_with("FC.") || !message.payload.is_empty() {
-            return false;
-        }
-        // Flow control replies go to the node that runs the consumer. Others are published only for tracing tools.
-        if self.caller.client.access.is_open() || subject.starts_with("FC.") {
+        } else if subject.starts_with("$JS.FC.") && message.payload.is_empty() {
+            // The reply goes to the node that runs the consumer.
             bus.publish_in_cluster(message, &mut Publisher::default());
         }
-        true
+    }
+
+    /// Waits until all submitted operations have finished.
+    async fn finish(self) {
+        let (writes, requests) = (self.caller.dropped.clone(), self.requests.clone());
+        drop(self);
+        writes.cancelled().await;
+        drop(requests.acquire_many_owned(REQUESTS_MAX as u32).await);
     }
 
     pub fn store(&mut self, stream: Arc<StreamView>, message: &Message<'_>) {
-        self.publishes.add(&self.caller, stream, message);
+        self.publishes.add(&self.caller, stream, message, 0);
     }
 
     /// Returns `true` if [`flush`](Self::flush) must be called before the next operation.
@@ -165,7 +186,8 @@ impl Session {
         let (nats, client) = (self.caller.nats.clone(), self.caller.client.clone());
         let permit = self.requests.clone().acquire_owned().await;
         let earlier_writes = request.observes_writes().then(|| {
-            let previous = std::mem::replace(&mut self.caller, Caller::new(nats.clone(), client.clone()));
+            let next = Caller::new(nats.clone(), client.clone(), self.caller.upstream.clone());
+            let previous = std::mem::replace(&mut self.caller, next);
             previous.next.get_or_init(|| self.caller.clone());
             previous.dropped.clone()
         });

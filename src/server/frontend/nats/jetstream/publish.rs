@@ -6,13 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 
-use super::Caller;
 use super::error::{ApiError, ApiResult};
 use super::json::limit;
 use super::stream_config::StreamConfig;
+use super::{Caller, Upstream, regions};
 use crate::base::metric_names::NATS_REJECTED_PUBLISHES_TOTAL;
 use crate::base::reason;
-use crate::bus::Message;
+use crate::bus::{Envelope, EnvelopeKind, Message};
 use crate::model::StreamId;
 use crate::model::instruction::TTL;
 use crate::model::rollup::ROLLUP;
@@ -35,10 +35,15 @@ pub(in crate::nats) struct PublishReceipt {
     caller: Arc<Caller>,
     /// Empty if the client needs no ack.
     reply: Box<str>,
+    /// The ID of the publish in its tunnel, if it has one.
+    id: u64,
 }
 
 impl PublishReceipt {
     fn reject(&self, stream: &StreamView, error: &ApiError) {
+        if let Upstream::Tunnel(outbox) = &self.caller.upstream {
+            return regions::reject(outbox, self.id, error);
+        }
         metrics::counter!(NATS_REJECTED_PUBLISHES_TOTAL).increment(1);
         let Caller { nats, client, .. } = &*self.caller;
         if error.is_temporary() && client.options.no_responders == Some(true) {
@@ -50,6 +55,22 @@ impl PublishReceipt {
 }
 
 impl Receipt for PublishReceipt {
+    fn redirect(self, stream: &StreamView, message: &v1::Message, error: &ServiceError) {
+        let Some(writer) = self
+            .caller
+            .nats
+            .remote_writer(&stream.spec.namespace, &stream.spec.name)
+        else {
+            return self.complete(stream, Err(error));
+        };
+        match &self.caller.upstream {
+            Upstream::Client(forwarder) => forwarder.resubmit(&stream.spec.name, message, &self.reply),
+            Upstream::Tunnel(outbox) => Envelope::new(EnvelopeKind::Redirect, self.id)
+                .with_note(&writer)
+                .send(outbox),
+        }
+    }
+
     fn complete(self, stream: &StreamView, outcome: Result<&v1::MessageAck, &ServiceError>) {
         let limits = stream.spec.limits.unwrap_or_default();
         match outcome {
@@ -64,7 +85,21 @@ impl Receipt for PublishReceipt {
                     end,
                 ]
                 .concat();
-                self.caller.respond(&self.reply, response.as_bytes());
+                let Upstream::Tunnel(outbox) = &self.caller.upstream else {
+                    return self.caller.respond(&self.reply, response.as_bytes());
+                };
+                // The other cluster needs the outcome even if its client does not.
+                let payload = if self.reply.is_empty() {
+                    &[][..]
+                } else {
+                    response.as_bytes()
+                };
+                Envelope::new(EnvelopeKind::Response, self.id)
+                    .with_message(Message {
+                        payload,
+                        ..Message::default()
+                    })
+                    .send(outbox);
             }
             Err(error) if error.reason == reason::STREAM_FULL => {
                 let unit = match (limits.max_messages, limits.max_bytes) {
@@ -144,7 +179,7 @@ impl Target {
 pub(super) struct Publishes(BTreeMap<StreamId, Box<Target>>);
 
 impl Publishes {
-    pub fn add(&mut self, caller: &Arc<Caller>, stream: Arc<StreamView>, message: &Message<'_>) {
+    pub fn add(&mut self, caller: &Arc<Caller>, stream: Arc<StreamView>, message: &Message<'_>, id: u64) {
         let new = || {
             Box::new(Target {
                 stream: stream.clone(),
@@ -160,6 +195,7 @@ impl Publishes {
         let receipt = PublishReceipt {
             caller: caller.clone(),
             reply: reply.into(),
+            id,
         };
         match target.convert(message) {
             Ok((message, expect)) => target.appends.push(Append {

@@ -16,10 +16,11 @@ use super::json::{Unknown, ZERO_TIME, format_time, now_us, parse, reject_unknown
 use super::stream_config::StreamConfig;
 use crate::base::reason;
 use crate::model::subject::texts_overlap;
-use crate::service::{Permission, ServiceError, StreamView, Subjects, require_one_shard};
+use crate::service::{LinkOperation, Permission, ServiceError, StreamView, Subjects, require_one_shard};
 use crate::wire::v1::purge_stream_request::Upto;
 use crate::wire::{spec, v1};
 
+const LINK_ADMIN: LinkOperation = LinkOperation::Needs(v1::RemoteRight::Admin);
 /// Maximum number of subjects that a stream info lists.
 const SUBJECTS_MAX: usize = 100_000;
 /// Counting subjects needs a scan, so larger streams omit `num_subjects`.
@@ -82,8 +83,29 @@ impl Account<'_> {
         }
     }
 
-    pub(super) async fn create_stream(&self, name: &str, body: &[u8]) -> ApiResult {
+    /// Checks a creation or an update. Applications repeat these requests at startup, so a client of another cluster needs
+    /// no right to change the stream if it already has the requested settings. The stream's info is returned then.
+    async fn admit_declaration(&self, name: &str, body: &[u8]) -> ApiResult<Option<Value>> {
+        if self.access.link.is_some()
+            && let Ok(current) = self.stream(name).await
+        {
+            let mut spec = parse_config(name, body)?.into_spec(&current.spec)?;
+            if spec.replicas == 0 {
+                spec.replicas = current.spec.replicas;
+            }
+            if json!(StreamConfig::of(&spec)) == json!(StreamConfig::of(&current.spec)) {
+                return self.stream_info(name, &[]).await.map(Some);
+            }
+        }
+        self.check_link(LINK_ADMIN)?;
         self.admit_change(name)?;
+        Ok(None)
+    }
+
+    pub(super) async fn create_stream(&self, name: &str, body: &[u8]) -> ApiResult {
+        if let Some(info) = self.admit_declaration(name, body).await? {
+            return Ok(info);
+        }
         let base = v1::StreamSpec {
             namespace: self.namespace(),
             ..v1::StreamSpec::default()
@@ -100,7 +122,9 @@ impl Account<'_> {
     }
 
     pub(super) async fn update_stream(&self, name: &str, body: &[u8]) -> ApiResult {
-        self.admit_change(name)?;
+        if let Some(info) = self.admit_declaration(name, body).await? {
+            return Ok(info);
+        }
         let config = parse_config(name, body)?;
         self.service().catch_up().await?;
         let current = self.stream(name).await?;
@@ -129,6 +153,7 @@ impl Account<'_> {
     }
 
     pub(super) async fn delete_stream(&self, name: &str) -> ApiResult {
+        self.check_link(LINK_ADMIN)?;
         let request = v1::DeleteStreamRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
@@ -303,6 +328,9 @@ impl Account<'_> {
             },
             "cluster": self.describe_replicas(&first),
         });
+        if !stream.written_in.is_empty() && self.service().stream_for_name(&spec.namespace, &spec.name).is_none() {
+            info["cluster"]["name"] = json!(stream.written_in);
+        }
         let deleted = sum(|shard| shard.tail.saturating_sub(shard.floor + shard.messages));
         if deleted > 0 {
             info["state"]["num_deleted"] = json!(deleted);
@@ -353,7 +381,7 @@ impl Account<'_> {
         infos
     }
 
-    pub(super) async fn list_streams(&self, body: &[u8], names_only: bool) -> ApiResult {
+    pub(super) async fn list_streams(&self, body: &[u8], names_only: bool, has_domain: bool) -> ApiResult {
         let (request, mut streams) = (ListRequest::parse(body)?, self.streams());
         if !request.subject.is_empty() {
             streams.retain(|stream| {
@@ -364,14 +392,31 @@ impl Account<'_> {
                     .any(|subject| texts_overlap(subject, &request.subject))
             });
         }
-        let (page, mut response) = request.page(&streams, names_only);
+        // Clients look up a subject's stream before they subscribe, which must not wait for another cluster if the
+        // stream is local.
+        let is_local = has_domain || (!request.subject.is_empty() && !streams.is_empty());
+        let remote = if is_local {
+            BTreeMap::new()
+        } else {
+            self.remote_names(&request.subject).await?
+        };
+        let mut names: Vec<String> = streams
+            .iter()
+            .map(|stream| stream.spec.name.clone())
+            .chain(remote.keys().cloned())
+            .collect();
+        names.sort_unstable();
+        let (page, mut response) = request.page(&names, names_only);
         response["streams"] = match page {
             [] if names_only => Value::Null,
-            _ if names_only => page.iter().map(|stream| stream.spec.name.clone()).collect(),
+            _ if names_only => json!(page),
             _ => {
-                let infos = self.describe_streams(page).await;
+                streams.retain(|stream| page.binary_search(&stream.spec.name).is_ok());
+                let mut infos = self.describe_streams(&streams).await;
+                infos.extend(self.describe_remote(page, &remote).await);
+                infos.sort_by_cached_key(|info| info["config"]["name"].as_str().map(str::to_owned));
                 if infos.len() < page.len() {
-                    let names = page.iter().map(|stream| stream.spec.name.as_str());
+                    let names = page.iter().map(String::as_str);
                     response["missing"] = names
                         .filter(|name| infos.iter().all(|info| info["config"]["name"] != *name))
                         .collect();
@@ -412,6 +457,7 @@ impl Account<'_> {
     }
 
     async fn purge(&self, name: &str, filter: String, upto: Option<Upto>) -> Result<u64, ServiceError> {
+        self.check_link(LinkOperation::purge(name, &filter))?;
         if upto.is_some() {
             require_one_shard(&*self.stream(name).await?)?;
         }

@@ -2,6 +2,7 @@
 
 mod page;
 mod report;
+mod shared;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use crate::access::Denials;
 use crate::admission::Admission;
 use crate::base::reason;
 use crate::control::Control;
+use crate::control::operations::Operations;
 use crate::control::view::AccessView;
 use crate::model::access::{AUDIT_STREAM, SYSTEM_NAMESPACE, check_user_name};
 use crate::namespace_quota::NamespaceQuotas;
@@ -32,6 +34,7 @@ fn required<T>(field: Option<T>, name: &str) -> Result<T, ServiceError> {
 /// Handles requests that manage access control.
 pub struct AccessHandler {
     control: Arc<Control>,
+    operations: Arc<Operations>,
     admission: Arc<Admission>,
     namespace_quota: Arc<NamespaceQuotas>,
 }
@@ -39,11 +42,12 @@ pub struct AccessHandler {
 impl AccessHandler {
     /// Creates the handler, and offers this node's denials to the access reports of all nodes.
     pub(crate) fn new(
-        control: Arc<Control>,
+        operations: Arc<Operations>,
         admission: Arc<Admission>,
         namespace_quota: Arc<NamespaceQuotas>,
         denials: &Arc<Denials>,
     ) -> Arc<Self> {
+        let control = operations.control().clone();
         // The reference is weak because the denial table may refer to the control plane.
         let denials = Arc::downgrade(denials);
         control.access().set_denial_source(move || {
@@ -55,6 +59,7 @@ impl AccessHandler {
         });
         Arc::new(Self {
             control,
+            operations,
             admission,
             namespace_quota,
         })
@@ -109,10 +114,11 @@ impl AccessHandler {
             expires_us: context.expires_us(),
             ..v1::WhoAmIResponse::default()
         };
-        if let Some(user) = access.user(context.user()).filter(|user| !user.record.disabled) {
-            response.roles.clone_from(&user.record.roles);
-            response.grants = access.grants_of(user).map(|grant| grant.to_proto()).collect();
-            response.quota = user.record.quota;
+        if let Some(account) = context.account(&access).filter(|account| !account.is_disabled()) {
+            let user = account.to_user(&access);
+            response.roles.clone_from(&user.roles);
+            response.quota = user.quota;
+            response.grants = access.without_roles(user).grants;
         }
         Ok(response)
     }
@@ -174,16 +180,16 @@ impl AccessHandler {
         // Validate the name before it appears in an error, because it may be a key that was passed by mistake.
         check_user_name(name)
             .map_err(|why| ServiceError::new(reason::BAD_USER, format!("invalid user name: {why}")))?;
-        if access.user(name).is_none() {
+        if access.effective_user(name).is_none() {
             self.control.catch_up().await?;
             access = self.control.view().access();
         }
-        let user = access.user(name).ok_or_else(|| {
+        let user = access.effective_user(name).ok_or_else(|| {
             let message = format!("there is no user {name:?}; `mainstem user ls` lists the users");
             ServiceError::new(reason::USER_NOT_FOUND, message)
         })?;
         Ok(v1::GetUserResponse {
-            user: Some(redacted(&user.record)),
+            user: Some(redacted(&user)),
         })
     }
 
@@ -194,8 +200,8 @@ impl AccessHandler {
     ) -> Result<v1::ListUsersResponse, ServiceError> {
         let access = self.read(context)?;
         let users = access
-            .users_after(&request.page_token)
-            .map(|user| redacted(&user.record));
+            .effective_users_after(&request.page_token)
+            .map(|user| redacted(&user));
         let page = Page::of(users, request.page_size, |user| &user.name)?;
         Ok(v1::ListUsersResponse {
             users: page.items,

@@ -195,8 +195,11 @@ impl BackupHandler {
             None => {
                 let (id, origin) = (new_stream_id(&request.restore_key), context.origin(String::new()));
                 let id = fencing_epoch::mark_restored(id, self.broker.view().feature_level());
+                let _reservation = self.streams.reserve(context, &wanted).await?;
                 let created = self.control.streams().create_restoring(wanted, id, origin).await;
-                created.map_err(|error| redact(context, &namespace, error))?
+                let stream = created.map_err(|error| redact(context, &namespace, error))?;
+                self.streams.warn_if_duplicate(&stream);
+                stream
             }
         };
         let stream = self.settled(&stream).await?;

@@ -3,6 +3,7 @@
 use super::DeliveryHandler;
 use super::{End, In, ResolvedConsumer};
 use crate::base::reason;
+use crate::broker::namespace_or_default;
 use crate::wire::v1;
 use crate::{Input, OPEN_TIMEOUT, RequestContext, ServiceError};
 
@@ -28,10 +29,33 @@ pub(super) async fn open(
         );
         return Err(End::Rejected(ServiceError::new(reason::BAD_REQUEST, what)));
     }
-    let resolved = super::resume::resolve(handler, &open).await?;
+    let resolved = super::resume::resolve(handler, &open).await;
+    let resolved = resolved.map_err(|error| redirect_if_shared(handler, &open, error))?;
     context.require(resolved.consume_permission())?;
     context.keep(resolved.consume_permission());
     handler.resolver.check_current(&resolved.stream)?;
     handler.directory.check_active(&resolved)?;
     Ok((resolved, open))
+}
+
+/// Redirects the client to the writer of a shared stream if this cluster has no copy of the stream or of the consumer.
+/// Workers follow only `STREAM_IS_MIRROR`, because on other links a stream of the same name may be unrelated.
+fn redirect_if_shared(handler: &DeliveryHandler, open: &v1::ConsumeOpen, error: ServiceError) -> ServiceError {
+    let view = handler.broker.view();
+    let writer = if error.reason == reason::STREAM_NOT_FOUND {
+        error.cluster.clone()
+    } else if error.reason == reason::CONSUMER_NOT_FOUND {
+        let stream = view.stream(namespace_or_default(&open.namespace), &open.stream);
+        stream.and_then(|stream| handler.resolver.check_writes(&stream).err()?.cluster)
+    } else {
+        None
+    };
+    let Some(writer) = writer.filter(|cluster| view.directory().is_shared_with(cluster)) else {
+        return error;
+    };
+    let message = format!("cluster {writer:?} serves the consumers of stream {:?}", open.stream);
+    ServiceError {
+        cluster: Some(writer),
+        ..ServiceError::new(reason::STREAM_IS_MIRROR, message)
+    }
 }

@@ -334,6 +334,15 @@ impl<R: Receipt> Producer<R> {
 
     fn fail(&mut self, index: usize, error: &ServiceError) {
         let entries = self.batches.remove(index).into_iter().flat_map(|batch| batch.entries);
-        entries.for_each(|entry| entry.append.receipt.complete(&self.stream, Err(error)));
+        for entry in entries {
+            if error.reason == reason::STREAM_IS_MIRROR {
+                entry
+                    .append
+                    .receipt
+                    .redirect(&self.stream, &entry.append.message, error);
+            } else {
+                entry.append.receipt.complete(&self.stream, Err(error));
+            }
+        }
     }
 }

@@ -182,11 +182,12 @@ impl Account<'_> {
             Ok(pull) => pull,
             Err(error) => return reject(&format!("400 Bad Request - {error}")),
         };
-        let key = self.key(
-            stream,
-            name,
-            Owner::Credential(self.context().credential_id().to_owned()),
-        );
+        // The users of another cluster have no credential here, and their access mode depends on that cluster.
+        let credential = match &self.access.link {
+            Some(cluster) => format!("{cluster} {} {:?}", context.user(), context.mode()),
+            None => context.credential_id().to_owned(),
+        };
+        let key = self.key(stream, name, Owner::Credential(credential));
         // A task unregisters under the same lock, so it cannot miss the request.
         let mut handles = self.nats.deliveries.0.lock();
         let handle = match ordered.or_else(|| running(&handles, &key)) {

@@ -15,7 +15,7 @@ use super::push::FlowControl;
 use super::source::Source;
 use super::{Command, Handle, Key, Ordered, Owner, PULLS_MAX, Progress};
 use crate::base::{RetryClass, reason};
-use crate::bus::{Message, Publisher};
+use crate::bus::{Message, Publisher, Subscription};
 use crate::nats::Nats;
 use crate::nats::headers::HeaderBlock;
 use crate::nats::jetstream::acks::AckSubject;
@@ -55,6 +55,8 @@ pub(super) struct Task {
     reports: Vec<oneshot::Sender<()>>,
     heartbeat: Heartbeat,
     flow: Option<FlowControl>,
+    /// Lets the clients of other clusters find a stored push consumer.
+    announcement: Option<Subscription>,
     publisher: Publisher,
     last_active: Instant,
 }
@@ -81,6 +83,7 @@ impl Task {
             reports: Vec::new(),
             heartbeat: Heartbeat::new(0),
             flow: None,
+            announcement: None,
             publisher: Publisher::default(),
             last_active: Instant::now(),
         }
@@ -113,6 +116,11 @@ impl Task {
 
     fn configure(&mut self, config: ConsumerConfig) {
         self.config = config;
+        if self.key.owner == Owner::Push {
+            let Key { namespace, stream, .. } = &self.key;
+            self.announcement
+                .replace(self.nats.announce_push(namespace, stream, &self.config.deliver_subject));
+        }
         if self.is_push() {
             self.heartbeat = Heartbeat::new(self.config.idle_heartbeat);
             self.flow = self
@@ -459,7 +467,18 @@ impl Task {
             error.reason,
             reason::CONSUMER_NOT_FOUND | reason::STREAM_NOT_FOUND | reason::STREAM_REMOVED
         );
+        // After a region failover, the client's next request is routed to the new writer.
+        let has_moved = error.reason == reason::STREAM_IS_MIRROR && error.cluster.is_some();
+        if has_moved && self.key.owner == Owner::Ordered {
+            self.nats.respond(
+                &self.key.namespace,
+                &self.config.deliver_subject,
+                HeaderBlock::sequence_gap(),
+                &[],
+            );
+        }
         self.end_pulls(|pull| match (is_missing, pull.is_established) {
+            _ if has_moved => Some(pull.expired()),
             (true, true) => Some(HeaderBlock::status(DELETED)),
             // The request may be for a new consumer with the same name.
             (true, false) if was_bound => None,

@@ -1,0 +1,267 @@
+//! `mainstem deploy`: generates the files of every node from one deployment file. It contacts no machine.
+
+mod address;
+mod changes;
+mod config;
+mod directory;
+mod file;
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use clap::Args;
+
+use self::address::Listener;
+use self::changes::Configs;
+use self::config::{CONFIG_DIR, Config};
+use self::directory::{
+    ADMIN_KEY_FILE, CONFIG_FILE, Directory, NODE_CERTIFICATE_FILE, NODE_KEY_FILE, TOKEN_FILE, node_dir,
+};
+use self::file::{Deployment, Node, Region};
+use crate::authority::{self, Authority, CERTIFICATE_FILE, Subject};
+use crate::client::ApiKey;
+use crate::failure::Failure;
+use crate::{api_key, context, output};
+
+/// Generate the configuration, certificates and secrets of every node
+///
+/// FILE has a section such as `[regions.eu]` for each cluster, with a line such as `nodes = ["eu1", "eu2", "eu3"]`. The
+/// command writes one directory per node, and saves a context per region. The clusters are closed, use TLS, and mirror
+/// each other's streams. Run it again after you add a node or a region: it keeps existing secrets, and lists the files
+/// to copy. It contacts no machine. See docs/operate/deploy.md.
+#[derive(Debug, Args)]
+pub struct DeployArgs {
+    /// Deployment file (TOML)
+    file: PathBuf,
+    /// Output directory [default: FILE without its extension]
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// Renew all node certificates, and not only those in the last third of their lifetime
+    #[arg(long)]
+    renew: bool,
+}
+
+fn generate_configs(deployment: &Deployment, out: &Path) -> Result<Configs, Failure> {
+    let mut configs = Configs::new();
+    for region in &deployment.regions {
+        for node in &region.nodes {
+            configs.insert(node.name.clone(), Config::generate(deployment, region, node, out)?);
+        }
+    }
+    Ok(configs)
+}
+
+fn generate_token() -> String {
+    format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>())
+}
+
+impl DeployArgs {
+    pub(super) fn run(self) -> Result<(), Failure> {
+        let mut deployment = Deployment::read(&self.file)?;
+        let out = self.out.unwrap_or_else(|| self.file.with_extension(""));
+        if out.exists() && !out.is_dir() {
+            return Err(Failure::usage(format!("{} is not a directory", out.display()))
+                .hint("choose the output directory with --out DIR"));
+        }
+        let directory = Directory::open(&out)?;
+        let absolute = out.canonicalize()?;
+        let previous = directory.configs()?;
+        changes::reconcile(&mut deployment, &previous)?;
+        let current = generate_configs(&deployment, &absolute)?;
+
+        // Load every shared secret before any node's files change.
+        if !previous.is_empty() {
+            directory.require(Path::new(CERTIFICATE_FILE))?;
+        }
+        let authority = Authority::open(&out)?;
+        directory.secret(Path::new(ADMIN_KEY_FILE), !previous.is_empty(), || {
+            ApiKey::generate().expose().to_owned()
+        })?;
+        let admin_key = api_key::read(&out.join(ADMIN_KEY_FILE))?;
+        let mut tokens = Vec::new();
+        for region in &deployment.regions {
+            let in_use = previous.values().any(|config| config.region() == region.name);
+            tokens.push(directory.secret(&Path::new("tokens").join(&region.name), in_use, generate_token)?);
+        }
+
+        let generator = Generator {
+            deployment,
+            directory,
+            previous,
+            current,
+            authority,
+            admin_key,
+            renew: self.renew,
+        };
+        let mut updates = Vec::new();
+        for (region, token) in generator.deployment.regions.iter().zip(&tokens) {
+            for node in &region.nodes {
+                updates.push(generator.write_node(region, node, token)?);
+            }
+        }
+        let contexts = generator.save_contexts(&absolute.join(CERTIFICATE_FILE));
+        generator.report(&updates, &contexts)
+    }
+}
+
+struct Generator {
+    deployment: Deployment,
+    directory: Directory,
+    previous: Configs,
+    current: Configs,
+    authority: Authority,
+    admin_key: ApiKey,
+    renew: bool,
+}
+
+/// The changes to one node's directory.
+struct Update<'a> {
+    node: &'a Node,
+    files: Vec<&'static str>,
+    expiry: Option<SystemTime>,
+}
+
+impl Generator {
+    fn write_node<'a>(&self, region: &Region, node: &'a Node, token: &str) -> Result<Update<'a>, Failure> {
+        let (directory, dir) = (&self.directory, node_dir(&node.name));
+        let key_text = match directory.read(&dir.join(NODE_KEY_FILE))? {
+            Some(text) => text,
+            None => authority::generate_key()?.serialize_pem(),
+        };
+        let key = authority::parse_key(&key_text, &directory.path.join(&dir).join(NODE_KEY_FILE))?;
+        let mut hosts = region.aliases.clone();
+        hosts.push(node.address.host.clone());
+        let subject = Subject {
+            name: &node.name,
+            cluster: &region.name,
+            hosts: &hosts,
+        };
+        let certificate = match directory.read(&dir.join(NODE_CERTIFICATE_FILE))? {
+            Some(text) if !self.renew && self.authority.is_current(&text, &subject, &key) => text,
+            _ => self
+                .authority
+                .sign(&subject, &key, Some(self.deployment.certificate_lifetime))?,
+        };
+        let mut update = Update {
+            node,
+            files: Vec::new(),
+            expiry: authority::expiry(&certificate),
+        };
+        let mut files = vec![
+            (CERTIFICATE_FILE, self.authority.trusted.clone()),
+            (NODE_KEY_FILE, key_text),
+            (NODE_CERTIFICATE_FILE, certificate),
+            (TOKEN_FILE, token.to_owned()),
+        ];
+        if node.bootstraps {
+            files.push((ADMIN_KEY_FILE, format!("{}\n", self.admin_key.expose())));
+        }
+        // The configuration is written last, because it marks the directory as complete.
+        files.push((CONFIG_FILE, self.current[&node.name].to_toml()));
+        for (name, text) in files {
+            if directory.write(&dir.join(name), &text)? {
+                update.files.push(name);
+            }
+        }
+        Ok(update)
+    }
+
+    /// Returns the names of the saved contexts. A failure is only a warning, because the nodes' files are complete.
+    fn save_contexts(&self, ca: &Path) -> Vec<String> {
+        let mut names = Vec::new();
+        for region in &self.deployment.regions {
+            let servers = region
+                .nodes
+                .iter()
+                .map(|node| node.address.advertised(Listener::Client));
+            match context::save_generated(&region.name, servers.collect(), ca, &self.admin_key) {
+                Ok(name) => names.push(name),
+                Err(error) => output::warning(format!("no context was saved for {}: {}", region.name, error.message)),
+            }
+        }
+        names
+    }
+
+    /// Describes how the operator applies an update.
+    fn next_step(&self, update: &Update<'_>) -> String {
+        let (name, files) = (&update.node.name, &update.files);
+        let in_place = update.node.address.is_loopback();
+        let Some(previous) = self.previous.get(name) else {
+            return if in_place {
+                "start the node"
+            } else {
+                "copy all files; start the node"
+            }
+            .to_owned();
+        };
+        if files.is_empty() {
+            return "unchanged".to_owned();
+        }
+        let has_new_settings = previous.without_bootstrap() != self.current[name].without_bootstrap();
+        let action = if has_new_settings || files.contains(&TOKEN_FILE) {
+            "restart the node"
+        } else if files.contains(&NODE_CERTIFICATE_FILE) || files.contains(&CERTIFICATE_FILE) {
+            "reload the node"
+        } else {
+            "no restart is needed"
+        };
+        format!(
+            "{} {}; {action}",
+            if in_place { "updated" } else { "copy" },
+            files.join(" ")
+        )
+    }
+
+    fn report(&self, updates: &[Update<'_>], contexts: &[String]) -> Result<(), Failure> {
+        let path = |file: PathBuf| output::shell_word(&self.directory.path.join(file).to_string_lossy());
+        for update in updates {
+            output::line(format!(
+                "{}: {}",
+                path(node_dir(&update.node.name)),
+                self.next_step(update)
+            ))?;
+        }
+        if let Some(update) = updates.iter().find(|update| !update.files.is_empty()) {
+            output::line(if update.node.address.is_loopback() {
+                format!(
+                    "\nThe nodes run in place, and reload on SIGHUP. To start a node:\n  mainstem server --config {}",
+                    path(node_dir(&update.node.name).join(CONFIG_FILE))
+                )
+            } else {
+                format!(
+                    "\nOn each machine, install the copied files, and start, reload or restart the service:\n  \
+                     sudo install -D -g mainstem -m 640 -t {CONFIG_DIR} FILE...\n  \
+                     sudo systemctl enable --now mainstem    # or reload, or restart one node at a time"
+                )
+            })?;
+        }
+        output::line("\nTo check the result:")?;
+        for name in contexts {
+            output::line(format!(
+                "  mainstem --context {name} cluster health --exit-when-healthy"
+            ))?;
+        }
+        if let Some(expiry) = updates.iter().filter_map(|update| update.expiry).min() {
+            let date = humantime::format_rfc3339_seconds(expiry).to_string();
+            output::line(format!("\nRenew the certificates with --renew before {date:.10}."))?;
+        }
+        let out = self.directory.path.display();
+        output::line(format!(
+            "Back up {out} and keep it private: it holds the CA's key and the admin key."
+        ))?;
+
+        for region in &self.deployment.regions {
+            changes::warnings(region, &self.previous, &self.current)
+                .iter()
+                .for_each(output::warning);
+        }
+        for name in self.previous.keys().filter(|name| !self.current.contains_key(*name)) {
+            output::warning(format!(
+                "node {name} is no longer in the file, but stays in its cluster; run `mainstem node drain {name}` and \
+                 `mainstem node remove {name}`, and then delete {}",
+                path(node_dir(name))
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,258 @@
+//! Copies of the users of linked clusters.
+//!
+//! A copy has all the grants that the user has at home. The link and its policy are applied on each lookup, so changing
+//! them rewrites no user and needs no contact with the home cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::Outcome;
+use super::link_scope::LinkScope;
+use super::validate::{bad_grant, bad_user};
+use super::view::{AccessView, UserView, certificate_name, parse_grants};
+use crate::machine::meta::shared_map::SharedMap;
+use crate::machine::port::{MetaKind, ShardSink};
+use crate::machine::{LoadError, MetaMachine, MetaRejection};
+use crate::model::access::split_user_name;
+use crate::model::limits::USERS_MAX;
+use crate::wire::access::GrantError;
+use crate::wire::internal::v1 as pb;
+use crate::wire::v1;
+
+/// Maximum number of copies per link. It leaves space for the users that a rebuilt cluster had before.
+const COPIES_MAX: usize = 2 * USERS_MAX;
+/// Above this number of blocked credentials, those that no copy has any more are forgotten.
+const BLOCKED_PRUNE_LIMIT: usize = 256;
+
+type Login<'a> = (&'a Arc<UserView>, &'a v1::Credential);
+
+/// The stored copy of a user of a linked cluster.
+#[derive(Debug, Clone, PartialEq)]
+pub struct UserCopy {
+    pub user: Arc<UserView>,
+    /// The ID that the home cluster had when it sent the user.
+    pub cluster_id: Arc<str>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Copies {
+    pub users: SharedMap<Arc<str>, UserCopy>,
+    /// The holders of each credential ID and certificate name. Several clusters can have the same credential.
+    holders: SharedMap<Arc<str>, Vec<Arc<UserView>>>,
+    /// The links on which this cluster shares users, derived from the cluster record.
+    links: BTreeMap<String, Arc<LinkScope>>,
+}
+
+fn index_keys(user: &UserView) -> impl Iterator<Item = &str> {
+    let credentials = user.record.credentials.iter();
+    credentials.flat_map(|held| [held.id.as_str()].into_iter().chain(certificate_name(held)))
+}
+
+impl Copies {
+    fn holders<'a>(&'a self, key: &str) -> &'a [Arc<UserView>] {
+        self.holders.get(key).map_or(&[][..], Vec::as_slice)
+    }
+
+    fn insert(&mut self, stored: pb::CarriedUser) -> Result<(), GrantError> {
+        let record = stored.user.unwrap_or_default();
+        let grants = parse_grants(&record.grants)?;
+        self.remove(&record.name);
+        let user = Arc::new(UserView { record, grants });
+        for key in index_keys(&user) {
+            let mut holders = self.holders(key).to_vec();
+            holders.push(user.clone());
+            holders.sort_by(|one, other| one.name().cmp(other.name()));
+            self.holders.insert(key.into(), holders);
+        }
+        let (name, cluster_id) = (user.name().into(), stored.cluster_id.into());
+        self.users.insert(name, UserCopy { user, cluster_id });
+        Ok(())
+    }
+
+    fn remove(&mut self, name: &str) {
+        let Some(copy) = self.users.remove(name) else {
+            return;
+        };
+        for key in index_keys(&copy.user) {
+            let mut holders = self.holders.remove(key).unwrap_or_default();
+            holders.retain(|holder| holder.name() != name);
+            if !holders.is_empty() {
+                self.holders.insert(key.into(), holders);
+            }
+        }
+    }
+}
+
+impl AccessView {
+    /// Returns the link to `cluster` if this cluster shares users on it.
+    pub fn sharing_link(&self, cluster: &str) -> Option<&Arc<LinkScope>> {
+        self.copies.links.get(cluster)
+    }
+
+    /// Returns the clusters whose users must be copied, or whose copies must be deleted. A name can appear twice.
+    pub fn copied_clusters(&self) -> impl Iterator<Item = &String> {
+        self.copies.links.keys().chain(self.record.carried_revisions.keys())
+    }
+
+    /// Returns the revision of the last change to the copies of a cluster's users.
+    pub fn carried_revision(&self, cluster: &str) -> u64 {
+        self.record.carried_revisions.get(cluster).copied().unwrap_or(0)
+    }
+
+    /// Returns the copies of a cluster's users whose names in that cluster sort after `after`, in order.
+    pub fn copies_after<'a>(&'a self, cluster: &str, after: &str) -> impl Iterator<Item = &'a UserCopy> + use<'a> {
+        let prefix = format!("{cluster}/");
+        let entries = self.copies.users.after(format!("{prefix}{after}").as_str());
+        entries
+            .take_while(move |(name, _)| name.starts_with(&prefix))
+            .map(|(_, copy)| copy)
+    }
+
+    /// Returns a user and the link to its home, if the user has a grant on a stream that the link's policy protects.
+    pub(super) fn carried(&self, name: &str) -> Option<(&Arc<UserView>, &Arc<LinkScope>)> {
+        let home = self.sharing_link(split_user_name(name).0?)?;
+        let user = &self.copies.users.get(name)?.user;
+        let is_carried = user
+            .grants
+            .iter()
+            .any(|grant| home.protected_parts(grant).next().is_some());
+        is_carried.then_some((user, home))
+    }
+
+    /// Returns whether a carried credential was revoked in this cluster.
+    pub fn is_blocked(&self, credential: &v1::Credential) -> bool {
+        let blocked = self.record.blocked_credentials.get(&credential.id);
+        // A certificate name can be registered again, but a revoked key never becomes safe.
+        blocked.is_some_and(|created_us| certificate_name(credential).is_none() || credential.created_us <= *created_us)
+    }
+
+    fn carried_login(&self, key: &str, is_wanted: impl Fn(&v1::Credential) -> bool) -> Option<Login<'_>> {
+        self.copies.holders(key).iter().find_map(|user| {
+            self.carried(user.name())?;
+            let credential = user.record.credentials.iter().find(|held| is_wanted(held))?;
+            (!self.is_blocked(credential)).then_some((user, credential))
+        })
+    }
+
+    /// Like [`credential`](Self::credential), but falls back to carried users.
+    pub fn any_credential(&self, id: &str) -> Option<Login<'_>> {
+        self.credential(id)
+            .or_else(|| self.carried_login(id, |held| held.id == id))
+    }
+
+    /// Like [`certificate`](Self::certificate), but falls back to carried users.
+    pub fn any_certificate(&self, name: &str) -> Option<Login<'_>> {
+        self.certificate(name)
+            .or_else(|| self.carried_login(name, |held| certificate_name(held) == Some(name)))
+    }
+
+    /// Blocks every carried copy of a revoked credential.
+    pub(super) fn block(&mut self, id: &str) {
+        let held = self.copies.holders(id).iter().filter_map(|user| user.credential(id));
+        let Some(created_us) = held.map(|held| held.created_us).max() else {
+            return;
+        };
+        let blocked = &mut self.record.blocked_credentials;
+        if blocked.len() >= BLOCKED_PRUNE_LIMIT {
+            blocked.retain(|id, _| !self.copies.holders(id).is_empty());
+        }
+        blocked.insert(id.to_owned(), created_us);
+    }
+
+    pub(super) fn load_copy(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        let stored = pb::CarriedUser::decode(bytes).map_err(|error| LoadError::new("a carried user", error))?;
+        self.copies
+            .insert(stored)
+            .map_err(|error| LoadError::new("a carried user", error))
+    }
+}
+
+impl MetaMachine {
+    /// Derives the limits of carried users from the cluster record. Returns whether they have changed.
+    pub(in crate::machine::meta) fn derive_link_scopes(&mut self) -> bool {
+        let Some(record) = &self.cluster else {
+            return false;
+        };
+        let sharing = record
+            .remotes
+            .iter()
+            .filter(|remote| record.sharing(&remote.name).users);
+        let links: BTreeMap<_, _> = sharing
+            .map(|remote| (remote.name.clone(), Arc::new(LinkScope::new(record, remote))))
+            .collect();
+        let has_changed = links != self.access.copies.links;
+        if has_changed {
+            Arc::make_mut(&mut self.access).copies.links = links;
+        }
+        has_changed
+    }
+
+    pub(in crate::machine::meta) fn carry_users(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        carry: &pb::CarryUsers,
+    ) -> Outcome {
+        let cluster = &carry.cluster;
+        let link = self.access.sharing_link(cluster);
+        let (is_shared, cluster_id) = (link.is_some(), link.map_or("", |link| link.cluster_id.as_str()));
+        // A delayed command of a former leader must not bring back a revoked key.
+        if carry.base_revision != self.access.carried_revision(cluster) || carry.cluster_id != cluster_id {
+            let why = format!("the link to cluster {cluster:?} or its users have changed");
+            return Err(MetaRejection::BadChange { why });
+        }
+        let is_new = |user: &&v1::User| self.access.copies.users.get(user.name.as_str()).is_none();
+        if self.access.copies_after(cluster, "").count() + carry.stored.iter().filter(is_new).count() > COPIES_MAX {
+            return Err(MetaRejection::TooMany {
+                what: "users of one linked cluster",
+                max: COPIES_MAX as u64,
+            });
+        }
+        for user in &carry.stored {
+            let stored = pb::CarriedUser {
+                user: Some(user.clone()),
+                cluster_id: carry.cluster_id.clone(),
+            };
+            let bytes = stored.encode_to_vec();
+            Arc::make_mut(&mut self.access)
+                .copies
+                .insert(stored)
+                .map_err(bad_grant)?;
+            sink.put_meta(MetaKind::Access, user.name.as_bytes(), &bytes);
+        }
+        for name in &carry.deleted {
+            self.drop_copy(sink, name);
+        }
+        let revision = self.revision().get() + 1;
+        let access = Arc::make_mut(&mut self.access);
+        if is_shared || access.copies_after(cluster, "").next().is_some() {
+            access.record.carried_revisions.insert(cluster.clone(), revision);
+        } else {
+            access.record.carried_revisions.remove(cluster);
+        }
+        self.commit_access(sink);
+        Ok(self.access_outcome(pb::AccessChange::default()))
+    }
+
+    fn drop_copy(&mut self, sink: &mut dyn ShardSink, name: &str) {
+        Arc::make_mut(&mut self.access).copies.remove(name);
+        sink.drop_meta(MetaKind::Access, name.as_bytes());
+    }
+
+    /// Deletes a carried user whose home has been rebuilt. Returns false if the user is not carried.
+    pub(super) fn delete_orphan(&mut self, sink: &mut dyn ShardSink, name: &str) -> Result<bool, MetaRejection> {
+        let (Some((_, home)), Some(copy)) = (self.access.carried(name), self.access.copies.users.get(name)) else {
+            return Ok(false);
+        };
+        if *copy.cluster_id == *home.cluster_id {
+            return Err(bad_user(format!(
+                "user {name:?} is carried from cluster {:?}; remove it there, or disable it here with `mainstem user \
+                 edit {name} --disable`",
+                home.cluster
+            )));
+        }
+        self.drop_copy(sink, name);
+        Ok(true)
+    }
+}

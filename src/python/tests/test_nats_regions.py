@@ -1,0 +1,125 @@
+"""Tests JetStream between two closed regions with nats-py."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import nats
+import pytest
+from nats.js import JetStreamContext
+from nats.js.errors import APIError
+
+from .conftest import ANY_PORT, Server, cli, program, until
+from .nats_support import TIMEOUT, listener, run
+
+RIGHTS = "read,publish,mirror,take-over,messages"
+
+
+def admin(server: Server, line: str) -> None:
+    """Repeats a command until it succeeds."""
+    command = [program(), "-s", server.address, "--key-file", str(server.folder / "admin.key"), *line.split()]
+    until(lambda: subprocess.run(command, check=False, timeout=60).returncode == 0)
+
+
+@pytest.fixture
+def regions(tmp_path: Path) -> Iterator[tuple[Server, Server]]:
+    """Two closed regions that share names and users over TLS. `us` protects the streams of `eu`."""
+    subprocess.check_output([program(), "certs", "--clusters", "eu,us", "--out", str(tmp_path)])
+    with contextlib.ExitStack() as servers:
+
+        def start(name: str) -> Server:
+            flags = f"--cluster-name {name} --gateway-listen {ANY_PORT} --gateway-ca {tmp_path}/ca.pem"
+            flags += f" --gateway-cert {tmp_path}/{name}.pem --gateway-key {tmp_path}/{name}-key.pem"
+            server = servers.enter_context(listener(tmp_path / name, *flags.split()))
+            cli(server.address, "user", "create", "admin", "--role", "admin", "--key-out", f"{server.folder}/admin.key")
+            admin(server, "access close --yes")
+            return server
+
+        eu, us = start("eu"), start("us")
+        admin(eu, f"gateway add us --url {us.gateway} --allow {RIGHTS} --share names,users")
+        admin(us, f"gateway add eu --url {eu.gateway} --allow {RIGHTS} --share names,users")
+        admin(eu, "stream create orders")
+        admin(eu, "kv create state --history 20")
+        grants = "--publish orders --consume orders --publish KV_state --read KV_state"
+        admin(eu, f"user create guest --read KV_state --key-out {tmp_path}/guest.key")
+        admin(eu, f"user create shop {grants} --key-out {tmp_path}/shop.key")
+        admin(us, "region protect --from eu */*")
+        info = [program(), "-s", us.address, "--key-file", f"{tmp_path}/shop.key", "stream", "info", "orders"]
+        until(lambda: subprocess.run(info, check=False, timeout=60).returncode == 0)
+        yield eu, us
+
+
+class Application:
+    """Publishes, pulls, subscribes and watches. It sets itself up only once."""
+
+    def __init__(self, js: JetStreamContext) -> None:
+        self.js = js
+
+    async def start(self, name: str) -> Application:
+        self.name = name
+        self.pulled = await self.js.pull_subscribe("orders", f"pull-{name}")
+        self.pushed = await self.js.subscribe("orders", durable=f"push-{name}")
+        self.state = await self.js.key_value("state")
+        self.watch = await self.state.watch(name)
+        return self
+
+    async def work(self, step: str) -> None:
+        payload = f"{self.name} {step}".encode()
+        await self.js.publish("orders", payload)
+        await self.state.put(self.name, payload)
+        assert (await self.state.get(self.name)).value == payload
+        while (message := (await self.pulled.fetch(1, timeout=TIMEOUT))[0]).data != payload:
+            await message.ack()
+        await message.ack_sync(TIMEOUT)
+        while (message := await self.pushed.next_msg(TIMEOUT)).data != payload:
+            await message.ack()
+        await message.ack_sync(TIMEOUT)
+        async for entry in self.watch:
+            if entry and entry.value == payload:
+                break
+
+
+@run
+async def test_applications_follow_failovers(regions: tuple[Server, Server], tmp_path: Path) -> None:
+    eu, us = regions
+    async with contextlib.AsyncExitStack() as clients:
+
+        async def connect(server: Server, user: str) -> JetStreamContext:
+            client = await nats.connect(server.nats, token=(tmp_path / f"{user}.key").read_text().strip())
+            return (await clients.enter_async_context(client)).jetstream(timeout=TIMEOUT)
+
+        async def after(server: Server, line: str, *applications: Application) -> None:
+            await asyncio.to_thread(admin, server, line)
+            for application in applications:
+                await application.work(line)
+
+        near = await Application(await connect(eu, "shop")).start("near")
+        far = await Application(await connect(us, "shop")).start("far")
+        await after(us, "region failover --from eu --dry-run", near, far)
+
+        guest = await connect(us, "guest")
+        for denied in [guest.publish("orders"), guest.get_msg("orders", 1), guest.consumer_info("orders", "pull-far")]:
+            with pytest.raises(APIError) as error:
+                await denied
+            assert error.value.code == 403
+
+        await after(us, "region failover --from eu --yes", near, far)
+        await after(eu, "region failback --from us --yes", near, far)
+        # A forced failover keeps only what the mirrors have copied.
+        until(
+            lambda: (
+                "far region failback" in mirrored(us, "KV_state") and "far region failback" in mirrored(us, "orders")
+            )
+        )
+        eu.kill()
+        await after(us, "region failover --from eu --force --yes", far)
+        await asyncio.to_thread(eu.start)
+        await after(eu, "region failback --yes --from us", far)
+
+
+def mirrored(server: Server, stream: str) -> str:
+    return cli(server.address, "--key-file", f"{server.folder}/admin.key", "sub", stream, "--raw")

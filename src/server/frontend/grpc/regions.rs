@@ -1,0 +1,250 @@
+//! Forwards a unary call to the region that has its stream, as if the client had selected that cluster.
+//!
+//! Sessions are redirected instead, because their clients must know which cluster they use to resume after a failover.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use super::authenticate::context_of;
+use super::response_with_permit;
+use crate::base::{Principal, reason};
+use crate::model::ack_token::AckToken;
+use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
+use crate::service::grpc_errors::forwarded;
+use crate::service::{LinkOperation, RegionRoute, RouteTarget, Service, ServiceError, Usage};
+use crate::wire::{CLUSTER_HEADER, v1};
+
+use v1::consumer_service_client::ConsumerServiceClient;
+use v1::delivery_service_client::DeliveryServiceClient;
+use v1::publish_service_client::PublishServiceClient;
+use v1::read_service_client::ReadServiceClient;
+use v1::stream_service_client::StreamServiceClient;
+
+/// Marks a call whose cluster a node has chosen. The receiver rejects the call if the stream has moved.
+const ROUTED_HEADER: &str = "mainstem-routed";
+/// Time that a call waits for the writer before the local mirror serves it.
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request extension of the client listener: services that forward each call to the cluster in its metadata.
+#[derive(Clone)]
+pub struct LinkedClusters(pub Routes);
+
+/// The request of a method that another region can serve.
+pub(super) trait Routable: Clone + Send + Sync + 'static {
+    type Response: Send + 'static;
+
+    fn send(routes: Routes, request: Request<Self>) -> BoxFuture<'static, Result<Response<Self::Response>, Status>>;
+
+    /// Returns the request's stream, or `None` if it is never routed. `token` stores the names of a decoded ack token.
+    fn target<'a>(&'a self, token: &'a mut Option<AckToken>) -> Option<RouteTarget<'a>>;
+
+    /// Adapts the response of `cluster` for the client.
+    fn finish(
+        response: Self::Response,
+        _service: &Service,
+        _cluster: &str,
+    ) -> Result<Response<Self::Response>, Status> {
+        Ok(Response::new(response))
+    }
+}
+
+/// Returns the response of another region, or `None` if this cluster handles the request.
+pub(super) async fn forward<Q: Routable>(
+    service: &Service,
+    request: &Request<Q>,
+) -> Result<Option<Response<Q::Response>>, Status> {
+    let (metadata, linked) = (request.metadata(), request.extensions().get::<LinkedClusters>());
+    let is_explicit = match linked {
+        Some(_) => metadata.get(CLUSTER_HEADER).is_some_and(|name| !name.is_empty()),
+        None => !metadata.contains_key(ROUTED_HEADER),
+    };
+    if is_explicit {
+        return Ok(None);
+    }
+    let mut token = None;
+    let Some(target) = request.get_ref().target(&mut token) else {
+        return Ok(None);
+    };
+    let context = context_of(request)?;
+    let Some(RegionRoute { cluster, has_fallback }) = service.region_route(&context, target).await? else {
+        return Ok(None);
+    };
+    let Some(LinkedClusters(routes)) = linked else {
+        let message = format!("cluster {cluster:?} writes the stream");
+        return Err(ServiceError::new(reason::STREAM_IS_MIRROR, message).into());
+    };
+    let metadata = metadata_for(metadata, &cluster)?;
+    let copy = Request::from_parts(metadata, request.extensions().clone(), request.get_ref().clone());
+    let call = Q::send(routes.clone(), copy);
+    let response = if has_fallback {
+        match tokio::time::timeout(FALLBACK_TIMEOUT, call).await {
+            Ok(response) if response.as_ref().err().is_none_or(forwarded::is_definitive) => response,
+            Ok(_) | Err(_) => return Ok(None),
+        }
+    } else {
+        call.await
+    };
+    let response = response.map_err(|status| forwarded::for_client(&status, &cluster))?;
+    Q::finish(response.into_inner(), service, &cluster).map(Some)
+}
+
+fn metadata_for(original: &MetadataMap, cluster: &str) -> Result<MetadataMap, Status> {
+    let mut metadata = original.clone();
+    // The request is encoded again, without compression.
+    metadata.remove("grpc-encoding");
+    metadata.remove("content-length");
+    let name = cluster.parse().map_err(|_| Status::internal("invalid cluster name"))?;
+    metadata.insert(CLUSTER_HEADER, name);
+    metadata.insert(ROUTED_HEADER, MetadataValue::from_static("1"));
+    Ok(metadata)
+}
+
+/// Checks a linked cluster's right to a purge. The gateway cannot, because it does not decode requests.
+pub(super) fn check_purge(service: &Service, request: &Request<v1::PurgeStreamRequest>) -> Result<(), ServiceError> {
+    let Some(Principal::Cluster { name, .. }) = request.extensions().get::<Principal>() else {
+        return Ok(());
+    };
+    let purge = request.get_ref();
+    service.check_link(name, LinkOperation::purge(&purge.name, &purge.filter))
+}
+
+fn named<'a>(namespace: &'a str, stream: &'a str, usage: Usage<'a>) -> Option<RouteTarget<'a>> {
+    (!stream.is_empty()).then_some(RouteTarget {
+        namespace,
+        stream,
+        subject: "",
+        usage,
+    })
+}
+
+fn read(consistency: v1::Consistency, linearizable: Usage<'_>) -> Usage<'_> {
+    if consistency == v1::Consistency::Local {
+        Usage::AnyCopy
+    } else {
+        linearizable
+    }
+}
+
+/// Implements [`Routable`]. The first closure gives the target. The optional second closure edits the response, and
+/// returns its memory permit.
+macro_rules! routable {
+    ($(
+        $client:ident.$call:ident: $request:ident -> $response:ident,
+        |$this:ident, $token:pat_param| $target:expr
+        $(, |$result:ident, $service:pat_param, $cluster:pat_param| $finish:expr)?;
+    )*) => {$(
+        impl Routable for v1::$request {
+            type Response = v1::$response;
+
+            fn send(routes: Routes, request: Request<Self>) -> BoxFuture<'static, Result<Response<v1::$response>, Status>> {
+                let mut client = $client::new(routes).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+                Box::pin(async move { client.$call(request).await })
+            }
+
+            fn target<'a>(&'a self, $token: &'a mut Option<AckToken>) -> Option<RouteTarget<'a>> {
+                let $this = self;
+                $target
+            }
+
+            $(fn finish(
+                mut response: v1::$response,
+                $service: &Service,
+                $cluster: &str,
+            ) -> Result<Response<v1::$response>, Status> {
+                let $result = &mut response;
+                let memory = $finish;
+                Ok(response_with_permit(response, memory))
+            })?
+        }
+    )*};
+}
+
+routable! {
+    PublishServiceClient.publish: PublishRequest -> PublishResponse,
+        |r, _| Some(RouteTarget {
+            namespace: &r.namespace,
+            stream: &r.stream,
+            subject: &r.messages.first()?.subject,
+            usage: Usage::Write,
+        }),
+        |response, _, _| {
+            response.leader = None;
+            None
+        };
+
+    ReadServiceClient.get: GetRequest -> GetResponse,
+        |r, _| named(&r.namespace, &r.stream, read(r.consistency(), Usage::Get)),
+        |response, service, _| {
+            response.leader = None;
+            Some(service.reserve_response(&*response)?)
+        };
+    ReadServiceClient.get_many: GetManyRequest -> GetManyResponse,
+        |r, _| named(&r.namespace, &r.stream, read(r.consistency(), Usage::Get)),
+        |response, service, _| {
+            response.leader = None;
+            Some(service.reserve_response(&*response)?)
+        };
+    ReadServiceClient.fetch: FetchRequest -> FetchResponse,
+        |r, _| named(&r.namespace, &r.stream, read(r.consistency(), Usage::Scan)),
+        |response, service, _| Some(service.reserve_response(&*response)?);
+    ReadServiceClient.list_subjects: ListSubjectsRequest -> ListSubjectsResponse,
+        |r, _| named(&r.namespace, &r.stream, read(r.consistency(), Usage::Scan));
+
+    StreamServiceClient.get_stream: GetStreamRequest -> GetStreamResponse,
+        |r, _| named(&r.namespace, &r.name, Usage::AnyCopy),
+        |response, _, cluster| {
+            if let Some(stream) = &mut response.stream {
+                super::fill_defaults(stream);
+                if stream.written_in.is_empty() {
+                    cluster.clone_into(&mut stream.written_in);
+                }
+            }
+            None
+        };
+    // Any wider purge must select its cluster.
+    StreamServiceClient.purge_stream: PurgeStreamRequest -> PurgeStreamResponse,
+        |r, _| if LinkOperation::purge(&r.name, &r.filter) == LinkOperation::PurgeKey {
+            named(&r.namespace, &r.name, Usage::Write)
+        } else {
+            None
+        };
+
+    DeliveryServiceClient.pull: PullRequest -> PullResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::Tokens(&r.consumer)),
+        |response, service, _| Some(service.reserve_response(&*response)?);
+    DeliveryServiceClient.settle: SettleRequest -> SettleResponse,
+        |r, token| {
+            let (namespace, stream, consumer) = token.insert(AckToken::parse(&r.acks.first()?.token)?).names();
+            named(namespace, stream, Usage::Tokens(consumer))
+        };
+
+    // Without a resume token, an ack for the writer could reach another message once the mirror is promoted.
+    ConsumerServiceClient.consume: ConsumeRequest -> ConsumeResponse,
+        |r, _| {
+            let usage = if r.resume_token.is_some() { Usage::Consumer(&r.consumer) } else { Usage::AnyCopy };
+            named(&r.namespace, &r.stream, usage)
+        },
+        |response, service, _| Some(service.reserve_response(&*response)?);
+    ConsumerServiceClient.create_consumer: CreateConsumerRequest -> CreateConsumerResponse,
+        |r, _| r.spec.as_ref().and_then(|spec| named(&spec.namespace, &spec.stream, Usage::FindConsumer(&spec.name)));
+    ConsumerServiceClient.get_consumer: GetConsumerRequest -> GetConsumerResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::FindConsumer(&r.name));
+    ConsumerServiceClient.list_consumers: ListConsumersRequest -> ListConsumersResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::AnyCopy);
+    ConsumerServiceClient.update_consumer: UpdateConsumerRequest -> UpdateConsumerResponse,
+        |r, _| r.spec.as_ref().and_then(|spec| named(&spec.namespace, &spec.stream, Usage::Consumer(&spec.name)));
+    ConsumerServiceClient.delete_consumer: DeleteConsumerRequest -> DeleteConsumerResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::Consumer(&r.name));
+    ConsumerServiceClient.reset_consumer: ResetConsumerRequest -> ResetConsumerResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::Consumer(&r.name));
+    ConsumerServiceClient.release_consumer: ReleaseConsumerRequest -> ReleaseConsumerResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::Consumer(&r.name));
+    ConsumerServiceClient.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::FindConsumer(&r.name));
+    ConsumerServiceClient.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::Consumer(&r.name));
+}

@@ -1,0 +1,69 @@
+//! Finds the linked cluster that writes a stream. The lookups use only this node's memory, and check no permissions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::Service;
+use crate::broker::namespace_or_default;
+use crate::control::view::{ListedStream, RemoteStream, StreamView};
+use crate::wire::internal::CopyRole;
+
+impl Service {
+    /// Returns true if both this cluster and `cluster` share names, as of their last contact.
+    pub fn shares_names(&self, cluster: &str) -> bool {
+        self.broker.view().directory().is_shared_with(cluster)
+    }
+
+    /// Returns the cluster that writes a stream, unless that is this cluster or the name is ambiguous.
+    pub fn remote_stream(&self, namespace: &str, name: &str) -> Option<RemoteStream> {
+        let (view, namespace) = (self.broker.view(), namespace_or_default(namespace));
+        match view.stream(namespace, name) {
+            Some(local) => self.writer_of_copy(&local),
+            None => ListedStream::select(&view.directory().by_name(namespace, name)).map(ListedStream::to_remote),
+        }
+    }
+
+    /// Like [`remote_stream`](Self::remote_stream), for the stream that accepts a subject.
+    pub fn remote_stream_by_subject(&self, namespace: &str, subject: &str) -> Option<RemoteStream> {
+        let (view, namespace) = (self.broker.view(), namespace_or_default(namespace));
+        match view.stream_by_subject(namespace, subject) {
+            Some(local) => self.writer_of_copy(&local),
+            None => ListedStream::select(&view.directory().by_subject(namespace, subject)).map(ListedStream::to_remote),
+        }
+    }
+
+    /// Lists the streams of the clusters that share names, sorted by name. Omits the names of local streams.
+    pub fn remote_streams(&self, namespace: &str) -> Vec<RemoteStream> {
+        let (view, namespace) = (self.broker.view(), namespace_or_default(namespace));
+        let stored = view.directory().stored();
+        let entries = stored.clusters.values().flat_map(|names| names.listing.entries());
+        let names: BTreeSet<&str> = entries
+            .filter(|entry| entry.namespace == namespace && view.stream(namespace, &entry.name).is_none())
+            .map(|entry| entry.name.as_str())
+            .collect();
+        let found = names.into_iter().filter_map(|name| self.remote_stream(namespace, name));
+        found.filter(|stream| stream.shared).collect()
+    }
+
+    /// Returns the subject filters that a stream's cluster has listed for it.
+    pub fn remote_subjects(&self, namespace: &str, stream: &RemoteStream) -> Vec<String> {
+        let directory = self.broker.view().directory();
+        let found = directory.by_name(namespace_or_default(namespace), &stream.name);
+        let listed = found.iter().find(|listed| listed.cluster == stream.cluster);
+        listed.map(|listed| listed.entry.subjects.clone()).unwrap_or_default()
+    }
+
+    fn writer_of_copy(&self, local: &StreamView) -> Option<RemoteStream> {
+        let cluster: Arc<str> = match local.written_elsewhere() {
+            Some(copy) if matches!(copy.role(), CopyRole::Mirror | CopyRole::Fenced) => copy.cluster.as_str().into(),
+            // A stream that is failing over stays local until the other cluster has been granted the epoch.
+            Some(_) => return None,
+            None => self.streams.operations.taken_over_by(local)?.into(),
+        };
+        (!cluster.is_empty()).then(|| RemoteStream {
+            shared: self.shares_names(&cluster),
+            cluster,
+            name: local.spec.name.as_str().into(),
+        })
+    }
+}
