@@ -5,9 +5,10 @@
 #   deploy/deps.sh --env          prints the `export` lines that cargo needs after the task `build`, if any
 #   deploy/deps.sh --pip-wheel    runs the task `python`, and prints the path of a wheel of pip
 #
-# The tasks are build (the default), python, deb, console, monitoring, nats, dist-test and network. On Debian and Ubuntu,
-# --install installs the missing packages without starting their services. For build and python, root installs them without that
-# flag, and other users get libclang and pip in ~/.cache/mainstem.
+# The tasks are build (the default), python, deb, console, monitoring, nats, dist-test, network, helm and kubernetes. On Debian
+# and Ubuntu, --install installs the missing packages without starting their services. For build and python, root installs them
+# without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian has no Helm or Kubernetes servers, so those
+# come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin.
 set -euo pipefail
 
 if [[ "$(uname -s)" != Linux ]]; then
@@ -101,12 +102,15 @@ libclang_from_apt() {
     [[ $(ldd "$library") != *'not found'* ]] || touch out/lib/needs-search-path
 }
 
-libclang_from_conda() {
+conda_create() {
     local conda
     conda=$(first_file "${MAMBA_EXE:-}" "$(type -P micromamba)" "$(type -P mamba)" "${CONDA_EXE:-}" "$(type -P conda)") &&
-        "$conda" create --quiet --yes --prefix "$PWD/out" --override-channels --channel conda-forge libclang13 &&
-        libclang_in out/lib >/dev/null
+        "$conda" create --quiet --yes --prefix "$PWD/out" --override-channels --channel conda-forge "$@"
 }
+
+libclang_from_conda() { conda_create libclang13 && libclang_in out/lib >/dev/null; }
+helm_from_conda() { conda_create kubernetes-helm=4; }
+kubernetes_from_conda() { conda_create kubernetes-server=1.34 kubernetes-client=1.34 etcd; }
 
 # `download NAME SOURCE..` creates $cache/NAME atomically, from the first source that works. It fails if the package manager is
 # going to install the tool instead.
@@ -144,6 +148,12 @@ packages=()
 # `need COMMAND [PACKAGE]`
 need() { has "$1" || packages+=("${2:-$1}"); }
 
+unavailable=''
+# `need_download TASK COMMAND..`
+need_download() {
+    type -P "${@:2}" >/dev/null || install='' download "$1" conda || unavailable+=" ${*:2}"
+}
+
 for task in $tasks; do
     case $task in
     build)
@@ -178,6 +188,11 @@ for task in $tasks; do
         need systemd-analyze systemd
         ;;
     network) need ip iproute2 ;;
+    helm) need_download helm helm ;;
+    kubernetes)
+        need openssl
+        need_download kubernetes etcd kubectl kube-{apiserver,controller-manager,scheduler}
+        ;;
     *)
         echo "unknown task '$task': see the comment in $0" >&2
         exit 2
@@ -231,6 +246,12 @@ if ((${#packages[@]})); then
         [[ " $tasks " != *' build '* ]] || echo "Other systems need a C++20 compiler, make and libclang." >&2
         exit 1
     fi
+fi
+
+if [[ -n $unavailable ]]; then
+    echo "needed:$unavailable" >&2
+    echo "Put these programs on the PATH, or install micromamba or conda so that this script can download them." >&2
+    exit 1
 fi
 
 # Under sudo, the caller's Rust installation is not on the PATH.

@@ -68,14 +68,14 @@ stage() {
     install -D -m 644 -t "$prefix/lib/systemd/system" deploy/systemd/mainstem.service
     install -D -m 644 deploy/systemd/sysusers.conf "$prefix/lib/sysusers.d/mainstem.conf"
     install -D -m 755 -t "$share/mainstem" deploy/demo.sh deploy/demo-regions.sh
-    install -D -m 644 -t "$share/mainstem" deploy/demo-lib.sh deploy/systemd/mainstem.toml
+    install -D -m 644 -t "$share/mainstem" deploy/demo-lib.sh deploy/demo_worker.py deploy/systemd/mainstem.toml
     install -D -m 644 -t "$share/mainstem/prometheus" deploy/prometheus/{prometheus,rules}.yml
     install -D -m 644 -t "$share/mainstem/grafana" deploy/grafana/mainstem.json
     mkdir -p "$share/doc/mainstem"
     "${PYTHON:-python3}" deploy/licenses.py >"$share/doc/mainstem/THIRD-PARTY-LICENSES"
     # The manual, and the files that it links to.
     tar -c --exclude=__pycache__ --exclude='.*' --exclude=venv -- *.md LICENSE docs proto/mainstem/v1 bench/README.md \
-        src/client/README.md deploy/{Dockerfile*,compose,grafana,kubernetes,prometheus,systemd} |
+        src/client/README.md deploy/{Dockerfile*,compose,grafana,helm,kubernetes,prometheus,systemd} |
         tar -x --no-same-owner -C "$share/doc/mainstem"
     chmod -R u=rwX,go=rX "$prefix"
 }

@@ -13,10 +13,14 @@
 # Clients in the same namespace connect to mainstem:7411. MAINSTEM_INSECURE allows plaintext inside the Kubernetes
 # cluster, and clients then need MAINSTEM_INSECURE_KEY or `insecure_key` to send their keys.
 #
-# For TLS, mount a secret with tls.crt, tls.key and ca.crt, and point MAINSTEM_TLS_CERT, MAINSTEM_TLS_KEY and
-# MAINSTEM_TLS_PEER_CA at its files. Issue the certificate for mainstem, mainstem-0.mainstem-nodes,
-# mainstem-1.mainstem-nodes and mainstem-2.mainstem-nodes, with both server and client usage. A renewed secret is
-# reloaded automatically within about two minutes.
+# For TLS, zones, NATS, gateways, backups and automatic draining, use the Helm chart; see docs/operate/kubernetes.md.
+# Do not add TLS to this file in a rolling update: nodes with and without TLS cannot communicate.
+#
+# `kubectl scale` can add nodes. To remove nodes, run `mainstem node drain` and `mainstem node remove` for each of the
+# highest-numbered pods. Then lower `replicas`, to no less than 3, and change the annotation in the same request:
+#
+#   kubectl -n mainstem patch statefulset mainstem \
+#       -p '{"metadata": {"annotations": {"mainstem/drained": "'$(date +%s)'"}}, "spec": {"replicas": 3}}'
 
 # DNS names of the nodes. They must resolve before the pods are ready, because the nodes become ready only after they
 # have found each other.
@@ -101,6 +105,8 @@ spec:
                 fieldRef: { fieldPath: metadata.name }
             - { name: MAINSTEM_CLUSTER_NAME, value: kubernetes }
             - { name: MAINSTEM_BOOTSTRAP, value: "true" }
+            # A pod with an empty volume, or with that of a removed node, joins as a new node if no quorum is at risk.
+            - { name: MAINSTEM_REJOIN, value: "true" }
             - { name: MAINSTEM_DEFAULT_REPLICAS, value: "3" }
             - name: MAINSTEM_JOIN
               value: mainstem-0.mainstem-nodes:7412,mainstem-1.mainstem-nodes:7412,mainstem-2.mainstem-nodes:7412
@@ -111,6 +117,11 @@ spec:
             - { name: MAINSTEM_MONITOR_LISTEN, value: "0.0.0.0:7413" }
             - { name: MAINSTEM_ADVERTISE_CLIENT, value: "$(MAINSTEM_NAME).mainstem-nodes:7411" }
             - { name: MAINSTEM_ADVERTISE_PEER, value: "$(MAINSTEM_NAME).mainstem-nodes:7412" }
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: { fieldPath: metadata.namespace }
+            - name: MAINSTEM_CONSOLE_HOSTS
+              value: mainstem,mainstem.$(NAMESPACE),mainstem.$(NAMESPACE).svc,mainstem.$(NAMESPACE).svc.cluster.local
             - { name: MAINSTEM_INSECURE, value: "true" }
             # For `kubectl exec`.
             - { name: MAINSTEM_KEY_FILE, value: /etc/mainstem/admin.key }
@@ -152,3 +163,38 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: { storage: 20Gi }
+---
+# The StatefulSet controller deletes surplus pods together, and ignores the disruption budget. This policy and its binding
+# are cluster-scoped, and need Kubernetes 1.30. If you use another namespace, change it here.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: mainstem-scale
+  labels: { app.kubernetes.io/name: mainstem }
+spec:
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: { kubernetes.io/metadata.name: mainstem }
+    resourceRules:
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [statefulsets, statefulsets/scale]
+        resourceNames: [mainstem]
+  validations:
+    - expression: >-
+        object.spec.?replicas.orValue(0) >= oldObject.spec.?replicas.orValue(0) ||
+        !(object.metadata.?annotations[?'mainstem/drained'].orValue('') in
+        ['', oldObject.metadata.?annotations[?'mainstem/drained'].orValue('')])
+      message: >-
+        deleting Mainstem pods that are not drained can cost a quorum; run `mainstem node drain` and `mainstem node remove`
+        for each, and then change `replicas` together with the annotation mainstem/drained
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: mainstem-scale
+  labels: { app.kubernetes.io/name: mainstem }
+spec:
+  policyName: mainstem-scale
+  validationActions: [Deny]

@@ -1,0 +1,77 @@
+{{/* The labels of a component. Takes a list of the root context and the component's name. */}}
+{{- define "mainstem.labels" -}}
+{{- dict "app.kubernetes.io/name" "mainstem" "app.kubernetes.io/instance" (first .).Release.Name "app.kubernetes.io/component" (last .) | toJson -}}
+{{- end }}
+
+{{- define "mainstem.nodeLabels" }}{{ include "mainstem.labels" (list . "node") }}{{ end }}
+{{- define "mainstem.clusterName" }}{{ .Values.clusterName | default .Release.Name }}{{ end }}
+{{- define "mainstem.authSecret" }}{{ .Values.authSecret | default (print .Release.Name "-auth") }}{{ end }}
+{{- define "mainstem.tlsSecret" }}{{ .Values.tls.secret | default (print .Release.Name "-tls") }}{{ end }}
+{{- define "mainstem.podDomain" }}{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
+
+{{/* The addresses of the first three pods, which always exist. Takes a list of the root context and a port. */}}
+{{- define "mainstem.seeds" -}}
+{{- range until 3 }}{{ if . }},{{ end }}{{ (first $).Release.Name }}-{{ . }}.{{ include "mainstem.podDomain" (first $) }}:{{ last $ }}{{ end -}}
+{{- end }}
+
+{{/* Every form of a Service's DNS name. Takes a list of the root context and the name. */}}
+{{- define "mainstem.names" -}}
+{{- $qualified := print (last .) "." (first .).Release.Namespace -}}
+{{ last . }},{{ $qualified }},{{ $qualified }}.svc,{{ $qualified }}.svc.{{ (first .).Values.clusterDomain }}
+{{- end }}
+
+{{- define "mainstem.clientHosts" -}}
+{{- prepend .Values.extraHosts (include "mainstem.names" (list . .Release.Name)) | join "," -}}
+{{- end }}
+
+{{- define "mainstem.podDefaults" -}}
+# Otherwise Kubernetes sets variables such as MAINSTEM_PORT, which look like settings.
+enableServiceLinks: false
+automountServiceAccountToken: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- end }}
+
+{{- define "mainstem.containerDefaults" -}}
+image: {{ quote .Values.image }}
+securityContext:
+  allowPrivilegeEscalation: false
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* Configures the command line. Takes the name of a context in the ConfigMap. */}}
+{{- define "mainstem.clientEnv" -}}
+- { name: XDG_CONFIG_HOME, value: /etc }
+- { name: MAINSTEM_CONTEXT, value: {{ . }} }
+- { name: MAINSTEM_KEY_FILE, value: /etc/mainstem/admin.key }
+{{- end }}
+
+{{/* /etc/mainstem for a client, without the nodes' secrets. A hook can run before the optional sources exist. */}}
+{{- define "mainstem.clientVolume" -}}
+- name: config
+  projected:
+    defaultMode: 0440
+    sources:
+      - configMap:
+          name: {{ .Release.Name }}
+          optional: true
+          items: [{ key: cluster.toml, path: contexts/cluster.toml }]
+      - secret:
+          name: {{ include "mainstem.authSecret" . }}
+          optional: true
+          items: [{ key: admin.key, path: admin.key }]
+      {{- if .Values.tls.enabled }}
+      - secret:
+          name: {{ include "mainstem.tlsSecret" . }}
+          optional: true
+          items: [{ key: ca.crt, path: ca.crt }]
+      {{- end }}
+{{- end }}

@@ -1,0 +1,58 @@
+{{- $backup := .Values.backup }}
+{{- if and $backup.url $backup.claim }}{{ fail "set only one of backup.url and backup.claim" }}{{ end }}
+{{- if and $backup.url (not (hasPrefix "s3://" $backup.url)) }}
+{{- fail "backup.url must start with s3://; to back up to a volume, set backup.claim" }}
+{{- end }}
+{{- if or $backup.url $backup.claim }}
+{{- $labels := include "mainstem.labels" (list . "backup") -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-backup
+  labels: {{ $labels }}
+spec:
+  replicas: 1
+  strategy: { type: Recreate }
+  selector:
+    matchLabels: {{ $labels }}
+  template:
+    metadata:
+      labels: {{ $labels }}
+    spec:
+      {{- include "mainstem.podDefaults" . | nindent 6 }}
+      {{- with $backup.serviceAccountName }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      containers:
+        - name: backup
+          {{- include "mainstem.containerDefaults" . | nindent 10 }}
+          args:
+            - backup
+            - run
+            - {{ include "mainstem.clusterName" . | quote }}
+            - --to={{ $backup.url | default "/var/lib/backup/mainstem" }}
+            - --every={{ $backup.every }}
+            - --keep={{ $backup.keep }}
+            - --all-namespaces
+            - --users
+            # The nodes start at the same time as this pod.
+            - --connect-for=5m
+          env:
+            {{- include "mainstem.clientEnv" "cluster" | nindent 12 }}
+          {{- with $backup.secret }}
+          envFrom:
+            - secretRef: { name: {{ . }} }
+          {{- end }}
+          resources: {{ toJson .Values.clientResources }}
+          volumeMounts:
+            - { name: config, mountPath: /etc/mainstem, readOnly: true }
+            {{- if $backup.claim }}
+            - { name: backup, mountPath: /var/lib/backup }
+            {{- end }}
+      volumes:
+        {{- include "mainstem.clientVolume" . | nindent 8 }}
+        {{- with $backup.claim }}
+        - name: backup
+          persistentVolumeClaim: { claimName: {{ . }} }
+        {{- end }}
+{{- end }}

@@ -1,0 +1,80 @@
+# See docs/operate/kubernetes.md. The resources are named after the release.
+
+# Required. Build it from deploy/Dockerfile.
+image: ""
+imagePullSecrets: []
+
+# The number of nodes, at least 3. Change it only with `helm upgrade`, which drains the nodes that leave.
+replicas: 3
+# Rejects other changes to the number of pods, such as `kubectl scale`. It needs two cluster-scoped resources.
+scaleGuard: true
+
+# Unique among linked clusters, and fixed after the installation. The default is the release's name.
+clusterName: ""
+clusterDomain: cluster.local
+# An existing Secret with `token` and `admin.key`. The default is RELEASE-auth.
+authSecret: ""
+
+tls:
+  # Cannot be changed by a rolling update.
+  enabled: true
+  # An existing Secret with tls.crt, tls.key and ca.crt. By default, the chart creates a CA and a certificate.
+  secret: ""
+# Further DNS names that clients use. They are added to the generated certificate and to the console's hosts.
+extraHosts: []
+
+# Spreads the pods evenly across zones, and the replicas of each shard too. Needs Kubernetes 1.35.
+zones: false
+# Two pods on one host can hold a quorum. Turn this off only for a trial.
+onePodPerHost: true
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+nats:
+  enabled: true
+
+gateway:
+  # An existing Secret with tls.crt, tls.key and ca.crt for links to other clusters. Enables the gateway port.
+  secret: ""
+  # HOST:PORT at which other clusters reach the gateway Service. By default, each pod advertises its own DNS name.
+  advertise: ""
+  # For example: ["us us.example.com:7414 allow=read,mirror"]
+  remotes: []
+  service:
+    type: ClusterIP
+    annotations: {}
+
+# Needs the Prometheus Operator.
+podMonitor:
+  enabled: false
+  labels: {}
+
+backup:
+  # Set one of these to enable backups: s3://BUCKET/PREFIX, or an existing PersistentVolumeClaim.
+  url: ""
+  claim: ""
+  every: 1h
+  keep: 7days
+  # Credentials for S3: a Secret with AWS_* variables, or a service account with a cloud identity.
+  secret: ""
+  serviceAccountName: ""
+
+storage:
+  size: 20Gi
+  className: ""
+
+resources:
+  requests: { cpu: "1", memory: 1Gi }
+  limits: { memory: 2Gi }
+# For the backup and scale-down pods.
+clientResources:
+  requests: { cpu: 100m, memory: 128Mi }
+  limits: { memory: 1Gi }
+
+# Further server settings from docs/reference/config.md, such as MAINSTEM_LOG_LEVEL: debug.
+env: {}
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
