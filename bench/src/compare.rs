@@ -103,7 +103,7 @@ impl<'a> Rounds<'a> {
     }
 }
 
-const CPU_UNIT: &str = "µs/op";
+pub const CPU_UNIT: &str = "µs/op";
 
 /// Each system's result in every round. A system that did not run has no values.
 pub struct Outcome {

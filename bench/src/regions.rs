@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use mainstem::client::proto::{CreateMirrorRequest, LinkState, Remote, RemoteRight, StreamSpec};
+use mainstem::client::Client;
+use mainstem::client::proto::{CreateMirrorRequest, LinkState, Remote, RemoteRight, Sharing, StreamSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -128,9 +129,20 @@ pub struct Regions {
 
 impl Regions {
     pub async fn start(lab: &Lab) -> Result<Self> {
+        Self::start_with(lab, &[]).await
+    }
+
+    /// Starts regions that have NATS listeners, and that share names and users.
+    pub async fn sharing(lab: &Lab) -> Result<Self> {
+        let regions = Self::start_with(lab, &[crate::nats::LISTEN_FLAG]).await?;
+        set_sharing(&regions.eu.client().await?, &regions.us.client().await?, true).await?;
+        Ok(regions)
+    }
+
+    async fn start_with(lab: &Lab, flags: &[&str]) -> Result<Self> {
         let gate = Gate::new(true);
-        let (eu, eu_at) = region(lab, "eu", &gate).await?;
-        let (us, us_at) = region(lab, "us", &gate).await?;
+        let (eu, eu_at) = region(lab, "eu", &gate, flags).await?;
+        let (us, us_at) = region(lab, "us", &gate, flags).await?;
         for (server, other, addresses) in [(&eu, "us", us_at), (&us, "eu", eu_at)] {
             let remote = Remote {
                 name: other.to_owned(),
@@ -150,19 +162,7 @@ impl Regions {
         }
         let regions = Self { eu, us, gate };
         for server in [&regions.eu, &regions.us] {
-            let client = server.client().await?;
-            let client = &client;
-            until("the link is up", || async move {
-                let links = client
-                    .remotes()
-                    .await?
-                    .remotes
-                    .into_iter()
-                    .flat_map(|remote| remote.links);
-                let up = links.filter(|link| link.state == i32::from(LinkState::Up)).count();
-                Ok(up == NODES)
-            })
-            .await?;
+            until_linked(&server.client().await?).await?;
         }
         Ok(regions)
     }
@@ -201,7 +201,36 @@ impl Regions {
     }
 }
 
-async fn region(lab: &Lab, name: &str, gate: &Gate) -> Result<(Server, Vec<String>)> {
+/// Waits until the link of every node in the client's region is up.
+pub async fn until_linked(client: &Client) -> Result<()> {
+    until("the link is up", || async move {
+        let links = client
+            .remotes()
+            .await?
+            .remotes
+            .into_iter()
+            .flat_map(|remote| remote.links);
+        Ok(links.filter(|link| link.state() == LinkState::Up).count() == NODES)
+    })
+    .await
+}
+
+/// Makes both regions share names and users, or neither.
+pub async fn set_sharing(eu: &Client, us: &Client, is_shared: bool) -> Result<()> {
+    for (client, other) in [(eu, "us"), (us, "eu")] {
+        until("the cluster has its latest version", || async move {
+            let latest = client.nodes(false).await?[0].cluster_version_max;
+            Ok(client.server_info().await?.cluster_version == latest)
+        })
+        .await?;
+        let mut sharing = Sharing::default();
+        (sharing.names, sharing.users) = (is_shared, is_shared);
+        client.set_link_sharing(other, sharing).await?;
+    }
+    Ok(())
+}
+
+async fn region(lab: &Lab, name: &str, gate: &Gate, extra_flags: &[&str]) -> Result<(Server, Vec<String>)> {
     let listen: Vec<String> = (free_ports(NODES)?.iter())
         .map(|port| format!("127.0.0.1:{port}"))
         .collect();
@@ -217,6 +246,7 @@ async fn region(lab: &Lab, name: &str, gate: &Gate) -> Result<(Server, Vec<Strin
         ];
         own.into_iter()
             .flat_map(|(flag, value)| [flag.to_owned(), value])
+            .chain(extra_flags.iter().map(ToString::to_string))
             .collect()
     };
     let server = Server::cluster_with(lab, NODES, None, flags).await;

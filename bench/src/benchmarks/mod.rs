@@ -15,6 +15,7 @@ mod many_streams;
 mod memory;
 mod mirror;
 mod nats_clients;
+mod nats_remote;
 mod publish;
 mod publish_latency;
 mod read;
@@ -23,10 +24,12 @@ mod region_failover;
 mod regions;
 mod reports;
 mod restart;
+mod revocation;
 mod rolling;
 mod scaling;
 mod scrub;
 mod shards;
+mod shared_names;
 
 use std::time::Duration;
 
@@ -360,6 +363,30 @@ pub const ALL: &[Benchmark] = &[
         about: "NATS client, three nodes: request-reply latency. Target: at most 1.3 x nats-server",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(nats_clients::compare(lab, name, nats_clients::Workload::Request)),
+    },
+    Benchmark {
+        name: "nats-remote-one",
+        about: "sequential JetStream publishes from the other region. Target: the round trip plus 5 ms",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(nats_remote::latency(lab, name)),
+    },
+    Benchmark {
+        name: "nats-remote-pub",
+        about: "pipelined JetStream publishes from the other region. Target: the rate of nats-server gateways",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(nats_remote::throughput(lab, name)),
+    },
+    Benchmark {
+        name: "remote-revoke",
+        about: "time until a revoked key stops working in the other region. Target: 2 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(revocation::delay(lab, name)),
+    },
+    Benchmark {
+        name: "shared-names",
+        about: "local publishing with shared names, with the link up and down. Target: within 3 % of that without",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(shared_names::publish_cost(lab, name)),
     },
 ];
 

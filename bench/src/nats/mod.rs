@@ -2,6 +2,7 @@
 
 pub(super) mod consumers;
 mod core;
+mod publish;
 pub(super) mod regions;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,20 +14,20 @@ use anyhow::{Context, Result, bail, ensure};
 use async_nats::jetstream::{self, consumer, context::ContextBuilder, stream};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use hdrhistogram::Histogram;
 use tempfile::TempDir;
 use tokio::sync::OnceCell;
-use tokio::task::JoinSet;
 
 use crate::compare::RunResult;
 use crate::lab::Lab;
-use crate::load::{Meter, PublishLoad, System};
+use crate::load::{PublishLoad, System};
 use crate::mainstem::{Server, node_name};
 use crate::payload::{Payloads, Subjects};
 use crate::process::{Process, free_ports};
 use regions::placement;
 
 pub const STREAM: &str = "bench";
+/// Enables the NATS listener of a Mainstem node.
+pub const LISTEN_FLAG: &str = "--nats-listen=127.0.0.1:0";
 const PUBLISHERS: usize = 2;
 /// Candidate numbers of in-flight messages per publisher. The best one is chosen before the first run.
 const WINDOWS: [usize; 3] = [256, 1_000, 4_000];
@@ -245,14 +246,19 @@ impl NatsServer {
 
     /// Starts a Mainstem cluster with NATS listeners.
     pub async fn mainstem(lab: &Lab, nodes: usize) -> Result<Self> {
-        let server = Server::cluster_with(lab, nodes, None, |_| vec!["--nats-listen=127.0.0.1:0".to_owned()]).await?;
+        let server = Server::cluster_with(lab, nodes, None, |_| vec![LISTEN_FLAG.to_owned()]).await?;
+        Self::from_mainstem(server)
+    }
+
+    /// Wraps a Mainstem cluster that was started with [`LISTEN_FLAG`].
+    pub fn from_mainstem(server: Server) -> Result<Self> {
         let endpoint = |index: usize| {
             Some(Endpoint {
                 name: node_name(index),
                 url: server.nodes()[index].nats_address()?.to_owned(),
             })
         };
-        let nodes = (0..nodes)
+        let nodes = (0..server.nodes().len())
             .map(endpoint)
             .collect::<Option<_>>()
             .context("a node has no NATS listener")?;
@@ -484,31 +490,13 @@ impl Nats {
             ..server.config(STREAM, "s")
         };
         let mut stream = server.stream_as(config).await?;
-        let meter = Meter::new(PUBLISHERS);
-        let mut publishers = JoinSet::new();
-        for publisher in 0..PUBLISHERS {
-            let context = server.context(window).await?;
-            let payloads = Payloads::new(load.message_bytes, publisher as u64);
-            let subjects = Subjects::new("s", load.subjects);
-            publishers.spawn(publish(context, publisher, window, payloads, subjects, meter.clone()));
-        }
-        let mut cpu = Vec::new();
-        let (rate, messages) = meter
-            .measure(load.warmup, load.measure, || cpu.push(server.cpu()))
-            .await;
-        while let Some(done) = publishers.join_next().await {
-            done??;
-        }
+        let (result, sent) = server.publish_pipelined(load, window, None).await?;
         let state = &stream.info().await?.state;
         let stored = match load.max_per_subject {
             0 => state.messages,
             _ => state.last_sequence,
         };
-        ensure!(
-            stored == meter.total(),
-            "{stored} messages stored, {} acknowledged",
-            meter.total()
-        );
+        ensure!(stored == sent, "{stored} messages stored, {sent} acknowledged");
         let mut details = BTreeMap::new();
         details.insert("publishers".to_owned(), PUBLISHERS.to_string());
         details.insert(
@@ -521,37 +509,17 @@ impl Nats {
             "its default: every 2 minutes"
         };
         details.insert("sync".to_owned(), sync.to_owned());
-        RunResult::new(rate).with_details(details).with_cpu(cpu, messages)
+        Ok(result.with_details(details))
     }
 
     /// Publishes sequentially, waiting for each ack, and measures the latency.
     pub async fn one_at_a_time(&self, lab: &Lab, load: &PublishLoad) -> Result<RunResult> {
         let mut server = self.start(lab, load.replicas as usize).await?;
         let mut stream = server.stream("s").await?;
-        let context = server.context(16).await?;
-        let payloads = Payloads::new(load.message_bytes, 0);
-        let subjects = Subjects::new("s", load.subjects);
-        let mut times = Histogram::<u64>::new(3)?;
-        let begin = Instant::now();
-        let mut sent = 0;
-        let mut cpu = Vec::new();
-        while begin.elapsed() < load.warmup + load.measure {
-            let measuring = begin.elapsed() >= load.warmup;
-            if measuring && times.is_empty() {
-                cpu.push(server.cpu());
-            }
-            let one = Instant::now();
-            let subject = subjects.nth(sent).to_owned();
-            context.publish(subject, payloads.nth(sent)).await?.await?;
-            sent += 1;
-            if measuring {
-                times.record(one.elapsed().as_nanos() as u64 / 1_000)?;
-            }
-        }
-        cpu.push(server.cpu());
+        let (result, sent) = server.publish_sequentially(load, None).await?;
         let stored = stream.info().await?.state.messages;
         ensure!(stored == sent, "{stored} messages stored, {sent} acknowledged");
-        RunResult::from_latencies(&times).with_cpu(cpu, times.len())
+        Ok(result)
     }
 }
 
@@ -587,33 +555,6 @@ impl System for Nats {
             self.run(lab, load, *window).await
         })
     }
-}
-
-/// Keeps a full window in flight until the meter stops, then waits for all acks.
-async fn publish(
-    context: jetstream::Context,
-    publisher: usize,
-    window: usize,
-    payloads: Payloads,
-    subjects: Subjects,
-    meter: Meter,
-) -> Result<()> {
-    let mut acks = VecDeque::with_capacity(window);
-    let mut number = 0;
-    while !meter.stopped() {
-        if acks.len() == window {
-            take_ack(&mut acks).await?;
-            meter.add(publisher, 1);
-        }
-        let subject = subjects.nth(number).to_owned();
-        acks.push_back(context.publish(subject, payloads.nth(number)).await?);
-        number += 1;
-    }
-    while !acks.is_empty() {
-        take_ack(&mut acks).await?;
-        meter.add(publisher, 1);
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,22 +1,68 @@
-//! Two nats-server clusters whose gateways use the same delayed link as Mainstem's.
+//! Two regions for NATS clients. The gateways of nats-server use the same delayed link as Mainstem's.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream;
 
+use crate::compare::RunResult;
 use crate::lab::Lab;
+use crate::load::PublishLoad;
 use crate::nats::{ClusterMember, NatsNode, NatsServer};
 use crate::payload::Payloads;
 use crate::process::free_ports;
-use crate::regions::{Gate, NODES, delay_proxy};
+use crate::regions::{Gate, NODES, Regions, delay_proxy, until};
 
 const NAMES: [&str; 2] = ["eu", "us"];
 const FORM_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub struct NatsRegions;
+/// A stream in `eu`, with clients in `us`.
+pub struct NatsRegions {
+    eu: NatsServer,
+    us: NatsServer,
+    stream: stream::Stream,
+    _gate: Gate,
+}
 
 impl NatsRegions {
+    pub async fn of_nats_server(lab: &Lab) -> Result<Self> {
+        let (gate, [eu, us]) = start(lab).await?;
+        Self::with_stream(eu, us, gate).await
+    }
+
+    pub async fn of_mainstem(lab: &Lab) -> Result<Self> {
+        let Regions { eu, us, gate } = Regions::sharing(lab).await?;
+        Self::with_stream(NatsServer::from_mainstem(eu)?, NatsServer::from_mainstem(us)?, gate).await
+    }
+
+    async fn with_stream(mut eu: NatsServer, us: NatsServer, gate: Gate) -> Result<Self> {
+        let stream = eu.stream("s").await?;
+        let context = &us.context_within(super::FORM_ATTEMPT_TIMEOUT, 16).await?;
+        until("the other region can publish", || async move {
+            Ok(context.publish("s.0", "probe".into()).await?.await.is_ok())
+        })
+        .await?;
+        Ok(Self {
+            eu,
+            us,
+            stream,
+            _gate: gate,
+        })
+    }
+
+    /// Publishes from `us`, and checks that `eu` has stored each message once. Measures the rate with `window` messages
+    /// in flight per publisher, or without a window the latency of sequential publishes.
+    pub async fn publish(&self, load: &PublishLoad, window: Option<usize>) -> Result<RunResult> {
+        let before = self.stream.get_info().await?.state.messages;
+        let (result, sent) = match window {
+            Some(window) => self.us.publish_pipelined(load, window, Some(&self.eu)).await?,
+            None => self.us.publish_sequentially(load, Some(&self.eu)).await?,
+        };
+        let stored = self.stream.get_info().await?.state.messages - before;
+        ensure!(stored == sent, "{stored} messages stored, {sent} acknowledged");
+        Ok(result)
+    }
+
     /// Fills a stream in one region, mirrors it in the other, and returns the mirrored messages per second.
     pub async fn mirror(lab: &Lab, message_bytes: usize, messages: u64) -> Result<f64> {
         let (gate, mut servers) = start(lab).await?;
