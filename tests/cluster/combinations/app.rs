@@ -32,6 +32,11 @@ pub async fn bounded<T>(what: &str, call: impl Future<Output = Result<T>>) -> Re
     result
 }
 
+/// Returns the prefix of the JetStream API. A domain selects a cluster.
+fn api_prefix(cluster: Option<&str>) -> String {
+    cluster.map_or_else(|| "$JS.API".to_owned(), |domain| format!("$JS.{domain}.API"))
+}
+
 pub struct Delivery {
     pub message: StoredMessage,
     handle: AckHandle,
@@ -132,6 +137,7 @@ impl App {
                 let response = nats
                     .request_with_headers(subject, headers, message.payload.clone())
                     .await?;
+                ensure!(response.status.is_none(), "{response:?}");
                 let ack: Value = serde_json::from_slice(&response.payload)?;
                 ensure!(ack["error"].is_null(), "{ack}");
                 Ok(ack["seq"].as_u64())
@@ -143,10 +149,13 @@ impl App {
     pub async fn read(&mut self) -> Result<Vec<StoredMessage>> {
         let stream = self.case.stream();
         let mut messages: Vec<StoredMessage> = Vec::new();
+        let client = match self.route.read_from {
+            Some(cluster) => self.client.of_cluster(cluster)?,
+            None => self.client.clone(),
+        };
         match self.read_protocol() {
             Protocol::Session => {
-                let mut reader = self
-                    .client
+                let mut reader = client
                     .reader(stream)
                     .from(Start::Beginning)
                     .stop_at_tail()
@@ -165,7 +174,7 @@ impl App {
             Protocol::Unary => {
                 let mut start = Start::Beginning;
                 loop {
-                    let page = self.client.fetch(stream, start, Vec::new(), 10).await?;
+                    let page = client.fetch(stream, start, Vec::new(), 10).await?;
                     messages.extend(page.messages);
                     if page.caught_up {
                         return Ok(messages);
@@ -176,7 +185,10 @@ impl App {
             Protocol::Nats => loop {
                 let next = messages.last().map_or(1, |last| last.sequence + 1);
                 let request = json!({"seq": next, "next_by_subj": ">"}).to_string();
-                let subject = format!("$JS.API.DIRECT.GET.{stream}");
+                let subject = format!(
+                    "{}.DIRECT.GET.{stream}",
+                    api_prefix(self.route.read_from.or(self.route.remote))
+                );
                 let response = self.nats().await?.request(subject, request.into()).await?;
                 if response.status == Some(StatusCode::NOT_FOUND) {
                     return Ok(messages);
@@ -224,7 +236,10 @@ impl App {
                 let inbox = nats.new_inbox();
                 let mut responses = nats.subscribe(inbox.clone()).await?;
                 let request = json!({"batch": 1, "expires": RECEIVE_WAIT.as_nanos() as u64}).to_string();
-                let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{CONSUMER}");
+                let subject = format!(
+                    "{}.CONSUMER.MSG.NEXT.{stream}.{CONSUMER}",
+                    api_prefix(self.route.remote)
+                );
                 nats.publish_with_reply(subject, inbox, request.into()).await?;
                 let message = responses.next().await.context("the subscription ended")?;
                 if message.status == Some(StatusCode::TIMEOUT) {

@@ -69,6 +69,11 @@ dimensions! {
         NoReplica = "no-replica",
         OtherRegion = "other-region",
     }
+    link: Link {
+        Separate = "separate",
+        SharedNames = "shared-names",
+        Protected = "protected",
+    }
     event: Event {
         Restore = "restore",
         Purge = "purge",
@@ -77,6 +82,8 @@ dimensions! {
         Revocation = "revocation",
         Promotion = "promotion",
         ForcedPromotion = "forced-promotion",
+        Failover = "failover",
+        RegionLoss = "region-loss",
         FrozenNode = "frozen-node",
         HungDisk = "hung-disk",
         DamagedDisk = "damaged-disk",
@@ -87,10 +94,21 @@ dimensions! {
 
 impl Case {
     fn is_supported(&self) -> bool {
-        // JetStream requests do not cross a link.
-        let remote_nats = self.protocol == Protocol::Nats && self.entry == Entry::OtherRegion;
+        let no_link = self.link != Link::Separate && !self.has_two_regions();
+        let no_policy = self.link != Link::Protected && matches!(self.event, Event::Failover | Event::RegionLoss);
         let no_quorum = self.entry == Entry::Standalone && matches!(self.event, Event::FrozenNode | Event::HungDisk);
-        !remote_nats && !no_quorum
+        !no_link && !no_policy && !no_quorum
+    }
+
+    pub fn has_two_regions(self) -> bool {
+        self.entry == Entry::OtherRegion || self.changes_writer()
+    }
+
+    pub fn changes_writer(self) -> bool {
+        matches!(
+            self.event,
+            Event::Promotion | Event::ForcedPromotion | Event::Failover | Event::RegionLoss
+        )
     }
 
     pub fn stream(self) -> &'static str {

@@ -6,12 +6,15 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use mainstem::client::{ApiKey, Client, ClientConfig, TlsConfig, proto};
+use mainstem::client::{ApiKey, Client, ClientConfig, Start, TlsConfig, proto};
 use tempfile::TempDir;
 
-use super::case::{Case, Entry, Event, Security};
+use super::case::{Case, Entry, Event, Link, Security};
 use crate::harness::ports::ANY_PORT;
 use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
+
+/// A protected stream that is created after a failover.
+pub const LATE: &str = "late";
 
 /// Retries `attempt` until it succeeds. Panics with the last error after [`TIMEOUT`].
 pub async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> T {
@@ -39,6 +42,8 @@ pub struct Route {
     pub key: Option<ApiKey>,
     /// The linked cluster that requests are forwarded to.
     pub remote: Option<&'static str>,
+    /// The cluster that reads are addressed to, because a local mirror can be stale.
+    pub read_from: Option<&'static str>,
 }
 
 impl Route {
@@ -121,6 +126,7 @@ impl Region {
             ca,
             key,
             remote: None,
+            read_from: None,
         };
         let admin = admin_route.client();
         eventually(async || {
@@ -194,10 +200,15 @@ impl Region {
         self.shards(stream).await[shard as usize].leader_node.unwrap() as usize - 1
     }
 
-    async fn link_to(&self, other: &Region) {
+    async fn link_to(&self, other: &Region, link: Link) {
+        let share = match link {
+            Link::Separate => "",
+            Link::SharedNames => " --share names",
+            Link::Protected => " --share names,users",
+        };
         let url = address(&other.cluster[0], "gateway");
         self.run(&format!(
-            "gateway add {} --url {url} --allow read,publish,mirror,take-over",
+            "gateway add {} --url {url} --allow read,publish,mirror,take-over{share}",
             other.name
         ))
         .await;
@@ -205,7 +216,10 @@ impl Region {
 }
 
 fn app_user(name: &str, stream: &str) -> proto::User {
-    crate::harness::access::user(name, &[&format!("publish,read,consume {stream}")])
+    crate::harness::access::user(
+        name,
+        &[&format!("publish,read,consume {stream}"), &format!("publish {LATE}")],
+    )
 }
 
 pub struct Deployment {
@@ -230,16 +244,23 @@ impl Deployment {
             Entry::NoReplica => 4,
         };
         let mut regions = vec![Region::start("eu", nodes, case, dir.path().into()).await];
-        if case.entry == Entry::OtherRegion || matches!(case.event, Event::Promotion | Event::ForcedPromotion) {
+        if case.has_two_regions() {
             regions.push(Region::start("us", 1, case, dir.path().into()).await);
             for (here, there) in [(&regions[0], &regions[1]), (&regions[1], &regions[0])] {
-                here.link_to(there).await;
-                let user = app_user(&format!("{}/app", there.name), case.stream());
-                here.admin.create_user(user).await.unwrap();
+                here.link_to(there, case.link).await;
+                if case.link != Link::Protected {
+                    let user = app_user(&format!("{}/app", there.name), case.stream());
+                    here.admin.create_user(user).await.unwrap();
+                }
             }
         }
         for region in &mut regions {
-            if case.security == Security::ClosedTls || case.event == Event::Revocation {
+            let has_user = if case.link == Link::Protected {
+                region.name == "eu"
+            } else {
+                case.security == Security::ClosedTls || case.event == Event::Revocation
+            };
+            if has_user {
                 region.create_app_user(case.stream()).await;
             }
             until("the links are up", async || {
@@ -250,11 +271,24 @@ impl Deployment {
             })
             .await;
         }
+        if case.link == Link::Protected {
+            regions[1]
+                .run(&format!("region protect --from eu {} {LATE}", case.stream()))
+                .await;
+        }
         Self {
             home: regions.remove(0),
             other: regions.pop(),
             _dir: dir,
         }
+    }
+
+    /// Waits until the policy has mirrored the stream, and the application's key from home can read the mirror.
+    pub async fn wait_for_protection(&mut self, stream: &str) {
+        let other = self.other.as_mut().unwrap();
+        other.app_key.clone_from(&self.home.app_key);
+        let app = other.route(0).client().of_cluster(other.name).unwrap();
+        eventually(async || Ok(app.fetch(stream, Start::Beginning, Vec::new(), 1).await?)).await;
     }
 
     /// Returns a route through the entry node of the case. The node's role refers to the first shard.
@@ -268,7 +302,11 @@ impl Deployment {
             Entry::NoReplica => (1..=4).min_by_key(|id| has_replica(*id)),
             Entry::OtherRegion => {
                 let mut route = self.other.as_ref().unwrap().route(0);
-                route.remote = Some(self.home.name);
+                if case.link == Link::Separate {
+                    route.remote = Some(self.home.name);
+                } else if case.link == Link::Protected || case.changes_writer() {
+                    route.read_from = Some(self.home.name);
+                }
                 return route;
             }
         };

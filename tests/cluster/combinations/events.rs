@@ -7,13 +7,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use mainstem::client::{Message, Start};
 use rand::Rng as _;
 use rand::seq::IteratorRandom as _;
 use tokio::time::{sleep, timeout};
 
 use super::app::{App, CONSUMER, Delivery, bounded};
-use super::case::{Entry, Event, Kind, Protocol, Security};
-use super::deployment::eventually;
+use super::case::{Entry, Event, Kind, Link, Protocol, Security};
+use super::deployment::{LATE, eventually};
 use super::model::{Ack, Position, position};
 use super::workload::{BYSTANDER, SUBJECTS, Workload};
 use crate::harness::files;
@@ -31,6 +32,8 @@ pub async fn run(w: &mut Workload) {
         Event::Revocation => revoke(w).boxed_local(),
         Event::Promotion => promote(w).boxed_local(),
         Event::ForcedPromotion => force_promotion(w).boxed_local(),
+        Event::Failover => fail_over(w).boxed_local(),
+        Event::RegionLoss => lose_region(w).boxed_local(),
         Event::FrozenNode => freeze_node(w).boxed_local(),
         Event::HungDisk => hang_disk(w).boxed_local(),
         Event::DamagedDisk | Event::DamagedTable => damage_disk(w).boxed_local(),
@@ -146,30 +149,21 @@ async fn reset(w: &mut Workload) {
 async fn revoke(w: &mut Workload) {
     w.round().await;
     let stream = w.case.stream();
-    let user = if w.case.entry == Entry::OtherRegion {
-        "us/app"
-    } else {
-        "app"
-    };
+    let is_remote_user = w.case.entry == Entry::OtherRegion && w.case.link != Link::Protected;
+    let user = if is_remote_user { "us/app" } else { "app" };
     if w.case.security == Security::ClosedTls && w.rng.random_bool(0.5) {
         let grants = format!("{user} publish,read,consume {stream}");
         w.deployment.home.run(&format!("revoke {grants}")).await;
         check_denied(w).await;
         w.deployment.home.run(&format!("grant {grants}")).await;
-    } else {
-        w.deployment
-            .other
-            .as_ref()
-            .unwrap_or(&w.deployment.home)
-            .run("user rm app --yes")
-            .await;
+    } else if is_remote_user {
+        w.deployment.other.as_ref().unwrap().run("user rm app --yes").await;
         check_denied(w).await;
-        w.deployment
-            .other
-            .as_mut()
-            .unwrap_or(&mut w.deployment.home)
-            .create_app_user(stream)
-            .await;
+        w.deployment.other.as_mut().unwrap().create_app_user(stream).await;
+    } else {
+        w.deployment.home.run("user rm app --yes").await;
+        check_denied(w).await;
+        w.deployment.home.create_app_user(stream).await;
     }
     w.reconnect().await;
     w.read().await;
@@ -180,6 +174,8 @@ async fn check_denied(w: &mut Workload) {
     sleep(Duration::from_secs(2)).await;
     let published = timeout(REJECTION_WAIT, w.try_publish()).await;
     assert!(!matches!(published, Ok(Ok(()))), "a revoked user published a message");
+    // A mirror must also reject the read.
+    w.app.route.read_from = None;
     let read = timeout(REJECTION_WAIT, w.try_read()).await;
     assert!(!matches!(read, Ok(Ok(()))), "a revoked user read the stream");
     let received = timeout(REJECTION_WAIT, w.try_receive()).await;
@@ -189,11 +185,36 @@ async fn check_denied(w: &mut Workload) {
     );
 }
 
+async fn create_mirror(w: &Workload) {
+    if w.case.link != Link::Protected {
+        let mirror = format!("mirror create {} --from eu --replicas 1", w.case.stream());
+        w.deployment.other.as_ref().unwrap().run(&mirror).await;
+    }
+}
+
+/// Consumes all messages, waits until the mirror has caught up, and returns its tails.
+async fn drain_and_mirror(w: &mut Workload) -> Vec<u64> {
+    let stream = w.case.stream();
+    w.round().await;
+    w.drain().await;
+    // A promoted stream may keep messages whose deletion was in flight, which the model does not allow.
+    let us = w.deployment.other.as_ref().unwrap();
+    let mirrored = w.model.tails.clone();
+    eventually(async || {
+        us.admin.of_cluster(us.name)?.get_consumer(stream, CONSUMER).await?;
+        let shards = us.shards(stream).await;
+        let tails: Vec<u64> = shards.iter().map(|shard| shard.tail).collect();
+        let messages: u64 = shards.iter().map(|shard| shard.messages).sum();
+        ensure!(tails == mirrored && messages == w.model.retained().count() as u64);
+        Ok(())
+    })
+    .await;
+    mirrored
+}
+
 /// Moves the stream to the other region and back, with planned promotions.
 async fn promote(w: &mut Workload) {
-    let stream = w.case.stream();
-    let mirror = format!("mirror create {stream} --from eu --replicas 1");
-    w.deployment.other.as_ref().unwrap().run(&mirror).await;
+    create_mirror(w).await;
     let mut slow = SlowWorker::start(w).await;
     switch_writer(w).await;
     let is_confirmed = bounded("the late ack", slow.app.ack(slow.delivery)).await.is_ok();
@@ -214,8 +235,8 @@ async fn switch_writer(w: &mut Workload) {
         }
     })
     .await;
-    if w.case.protocol == Protocol::Session && w.app.route.remote.is_none() {
-        // Sessions follow the writer.
+    if w.case.link != Link::Separate || (w.case.protocol != Protocol::Unary && w.app.route.remote.is_none()) {
+        // Sessions and NATS clients follow the writer. With shared names, unary calls do too.
         w.publish().await;
         w.consume().await;
     }
@@ -227,22 +248,9 @@ async fn switch_writer(w: &mut Workload) {
 /// Cuts the link, promotes the mirror while the old writer has newer messages and acks, and fails back.
 async fn force_promotion(w: &mut Workload) {
     let stream = w.case.stream();
-    let mirror = format!("mirror create {stream} --from eu --replicas 1");
-    w.deployment.other.as_ref().unwrap().run(&mirror).await;
-    w.round().await;
-    w.drain().await;
-    // A promoted stream may keep messages whose deletion was in flight, which the model does not allow.
+    create_mirror(w).await;
+    let mirrored = drain_and_mirror(w).await;
     let us = w.deployment.other.as_ref().unwrap();
-    let mirrored = w.model.tails.clone();
-    eventually(async || {
-        us.admin.get_consumer(stream, CONSUMER).await?;
-        let shards = us.shards(stream).await;
-        let tails: Vec<u64> = shards.iter().map(|shard| shard.tail).collect();
-        let messages: u64 = shards.iter().map(|shard| shard.messages).sum();
-        ensure!(tails == mirrored && messages == w.model.retained().count() as u64);
-        Ok(())
-    })
-    .await;
     us.run("gateway pause eu").await;
     us.run(&format!("mirror promote {stream} --force --yes")).await;
 
@@ -266,9 +274,89 @@ async fn force_promotion(w: &mut Workload) {
     w.repeat_publishes().await;
 }
 
+/// Fails the region over and back. The application keeps its connections and its key.
+async fn fail_over(w: &mut Workload) {
+    w.round().await;
+    move_region(w, "region failover --from eu --yes").await;
+    w.deployment.home.run(&format!("stream create {LATE}")).await;
+    check_late_stream(w, 1).await;
+    move_region(w, "region failback --from us --yes").await;
+    check_late_stream(w, 2).await;
+}
+
+/// Kills the home region, forces a failover, and fails back. The application keeps its key.
+async fn lose_region(w: &mut Workload) {
+    let mirrored = drain_and_mirror(w).await;
+    for node in 0..w.deployment.home.cluster.nodes.len() {
+        w.deployment.home.cluster.kill(node).await;
+    }
+    // Any ack can be lost.
+    w.model.restore(&vec![0; mirrored.len()], mirrored);
+    if w.case.entry == Entry::OtherRegion {
+        swap_regions(w);
+    } else {
+        use_other_region(w);
+    }
+    w.deployment.home.run("region failover --from eu --force --yes").await;
+    w.read().await;
+    w.round().await;
+    w.deployment.home.run(&format!("stream create {LATE}")).await;
+
+    let eu = w.deployment.other.as_mut().unwrap();
+    futures_util::future::join_all(eu.cluster.nodes.iter_mut().map(|node| node.restart())).await;
+    check_late_stream(w, 1).await;
+    move_region(w, "region failback --from us --yes").await;
+    check_late_stream(w, 2).await;
+}
+
+/// Runs a command that makes the other region the writer, while the application publishes and consumes.
+async fn move_region(w: &mut Workload, command: &str) {
+    during(w.deployment.other.as_ref().unwrap().spawn(0, command), async || {
+        w.publish().await;
+        w.consume().await;
+    })
+    .await;
+    swap_regions(w);
+    w.round().await;
+    w.repeat_publishes().await;
+}
+
+/// Checks that the home region writes the stream that was created after the failover, that the application may publish
+/// to it, and that the other region's mirror then has `messages` messages.
+async fn check_late_stream(w: &Workload, messages: usize) {
+    let (home, other) = (&w.deployment.home, w.deployment.other.as_ref().unwrap());
+    let app = home.route(0).client().of_cluster(home.name).unwrap();
+    let message = Message::new(LATE, "x").with_message_id(messages.to_string());
+    eventually(async || {
+        let writer = home.admin.get_stream(LATE).await?.written_in;
+        ensure!(
+            writer.is_empty() || writer == home.name,
+            "{LATE} is written in {writer}"
+        );
+        app.publish(LATE, vec![message.clone()], None).await?;
+        let mirror = other.admin.of_cluster(other.name)?;
+        ensure!(
+            mirror
+                .fetch(LATE, Start::Beginning, Vec::new(), 10)
+                .await?
+                .messages
+                .len()
+                == messages
+        );
+        Ok(())
+    })
+    .await;
+}
+
+/// Records that the other region has become the writer.
+fn swap_regions(w: &mut Workload) {
+    std::mem::swap(&mut w.deployment.home, w.deployment.other.as_mut().unwrap());
+    w.app.route.read_from = Some(w.deployment.home.name);
+}
+
 /// Moves the application to the new writer, because reads in the former writer's region can be stale.
 fn use_other_region(w: &mut Workload) {
-    std::mem::swap(&mut w.deployment.home, w.deployment.other.as_mut().unwrap());
+    swap_regions(w);
     w.app = App::new(w.case, w.deployment.home.route(0));
 }
 

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
 use super::app::{App, CONSUMER, Delivery, bounded};
-use super::case::{Case, Event, Fill, Kind};
+use super::case::{Case, Event, Fill, Kind, Link};
 use super::deployment::{Deployment, eventually};
 use super::model::{Ack, Draft, Model, Position, position};
 use crate::harness::TIMEOUT;
@@ -62,7 +62,7 @@ impl Workload {
             pending: None,
             withheld: None,
         };
-        workload.declare(&format!("stream create {BYSTANDER}")).await;
+        workload.declare(BYSTANDER, &format!("stream create {BYSTANDER}")).await;
         workload.check_bystander().await;
         workload.create_stream().await;
         workload.reconnect().await;
@@ -70,13 +70,28 @@ impl Workload {
     }
 
     pub async fn reconnect(&mut self) {
+        if self.case.link == Link::Protected {
+            self.deployment.wait_for_protection(self.case.stream()).await;
+        }
         self.app = App::new(self.case, self.deployment.route(self.case).await);
     }
 
-    async fn declare(&self, command: &str) {
+    /// Creates a stream at home. With shared names, the same command in the other region must give that stream.
+    async fn declare(&self, stream: &str, command: &str) {
         let home = &self.deployment.home;
-        home.run(&format!("{command} --replicas {}", home.cluster.nodes.len().min(3)))
-            .await;
+        let command = format!("{command} --replicas {}", home.cluster.nodes.len().min(3));
+        home.run(&command).await;
+        if self.case.link != Link::Separate {
+            let other = self.deployment.other.as_ref().unwrap();
+            other.run(&command).await;
+            let original = retry(async || Ok(home.admin.get_stream(stream).await?)).await;
+            let spec = original.spec.unwrap();
+            let (declared, _) = retry(async || Ok(other.admin.create_stream(spec.clone()).await?)).await;
+            assert_eq!(
+                declared.stream_id, original.stream_id,
+                "each region has its own {stream}"
+            );
+        }
     }
 
     /// Creates the stream with its consumer, and one batch in each shard that has a message for each subject.
@@ -90,7 +105,7 @@ impl Workload {
             Kind::Ttl => "stream create s --allow-ttl",
             Kind::Counters => "stream create s --counters --max-per-subject 1",
         };
-        self.declare(&format!("{command} --shards {}", case.shard_count()))
+        self.declare(stream, &format!("{command} --shards {}", case.shard_count()))
             .await;
         let admin = self.deployment.home.admin.clone();
         let consumer = ConsumerConfig::new(CONSUMER).ack_wait(ACK_WAIT).build();
@@ -115,10 +130,12 @@ impl Workload {
 
     pub async fn remove_stream(&mut self) {
         self.app.drop_consumer();
-        self.deployment
-            .home
-            .run(&format!("stream rm {} --now --yes", self.case.stream()))
-            .await;
+        let remove = format!("stream rm {} --now --yes", self.case.stream());
+        self.deployment.home.run(&remove).await;
+        if self.case.link == Link::Protected {
+            // A policy never deletes a mirror.
+            self.deployment.other.as_ref().unwrap().run(&remove).await;
+        }
     }
 
     /// A bucket must span several pieces of a backup, so that its values change between the pieces.

@@ -7,14 +7,17 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
 use mainstem::base::RetryClass;
+use mainstem::client::ApiKey;
 use mainstem::raft::transport::Dial as _;
 use mainstem::wire::v1;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
+use v1::access_service_client::AccessServiceClient;
 use v1::cluster_service_client::ClusterServiceClient;
 use v1::consumer_service_client::ConsumerServiceClient;
 use v1::gateway_service_client::GatewayServiceClient;
+use v1::link_policy_service_client::LinkPolicyServiceClient;
 use v1::publish_service_client::PublishServiceClient;
 use v1::quarantine_service_client::QuarantineServiceClient;
 use v1::read_service_client::ReadServiceClient;
@@ -92,6 +95,8 @@ pub struct Api {
     channels: Arc<Mutex<[Vec<Channel>; 2]>>,
     history: Arc<Mutex<History>>,
     rng: Arc<Mutex<Rng>>,
+    is_routed: bool,
+    key: Option<ApiKey>,
 }
 
 /// Defines methods that make one call to a random node of a region.
@@ -100,6 +105,7 @@ macro_rules! calls {
         $(
             pub async fn $method(&self, region: Region, request: v1::$request) -> Result<v1::$response, CallError> {
                 let mut client = $client::new(self.channel(region));
+                let request = self.request(region, request);
                 let response = tokio::time::timeout(CALL_TIMEOUT, client.$method(request)).await;
                 Ok(response.map_err(|_| tonic::Status::deadline_exceeded("timed out"))??.into_inner())
             }
@@ -126,7 +132,36 @@ impl Api {
             channels: Arc::new(Mutex::new(channels)),
             history: Arc::new(Mutex::new(History::new(scenario))),
             rng: Arc::new(Mutex::new(Rng::new(seed, 3))),
+            is_routed: false,
+            key: None,
         }
+    }
+
+    /// Returns a client whose calls the server may forward to a stream's writer. Other calls stay in their region.
+    pub fn routed(&self) -> Self {
+        Self {
+            is_routed: true,
+            ..self.clone()
+        }
+    }
+
+    pub fn with_key(&self, key: &ApiKey) -> Self {
+        Self {
+            key: Some(key.clone()),
+            ..self.clone()
+        }
+    }
+
+    fn request<T>(&self, region: Region, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        let metadata = request.metadata_mut();
+        if self.scenario.shared && !self.is_routed {
+            metadata.insert("mainstem-cluster", region.to_string().parse().unwrap());
+        }
+        if let Some(key) = &self.key {
+            metadata.insert("authorization", format!("Bearer {}", key.expose()).parse().unwrap());
+        }
+        request
     }
 
     pub fn history(&self) -> MutexGuard<'_, History> {
@@ -185,6 +220,15 @@ impl Api {
         GatewayServiceClient.promote_mirror: PromoteMirrorRequest -> PromoteMirrorResponse;
         GatewayServiceClient.rejoin_mirror: RejoinMirrorRequest -> RejoinMirrorResponse;
         RegionServiceClient.protect_region: ProtectRegionRequest -> ProtectRegionResponse;
+        ClusterServiceClient.get_report: GetReportRequest -> GetReportResponse;
+        LinkPolicyServiceClient.set_link_sharing: SetLinkSharingRequest -> SetLinkSharingResponse;
+        LinkPolicyServiceClient.record_failover: RecordFailoverRequest -> RecordFailoverResponse;
+        LinkPolicyServiceClient.get_protection: GetProtectionRequest -> GetProtectionResponse;
+        AccessServiceClient.who_am_i: WhoAmIRequest -> WhoAmIResponse;
+        AccessServiceClient.set_access_mode: SetAccessModeRequest -> SetAccessModeResponse;
+        AccessServiceClient.create_user: CreateUserRequest -> CreateUserResponse;
+        AccessServiceClient.update_user: UpdateUserRequest -> UpdateUserResponse;
+        AccessServiceClient.delete_user: DeleteUserRequest -> DeleteUserResponse;
         QuarantineServiceClient.list_quarantined: ListQuarantinedRequest -> ListQuarantinedResponse;
         QuarantineServiceClient.read_quarantined: ReadQuarantinedRequest -> ReadQuarantinedResponse;
         QuarantineServiceClient.drop_quarantined: DropQuarantinedRequest -> DropQuarantinedResponse;

@@ -37,23 +37,8 @@ impl From<CallError> for Violation {
 pub async fn regions_are_independent(api: Api) -> Verdict {
     for region in Region::BOTH {
         let name = format!("local-{region}");
-        let create = v1::CreateStreamRequest {
-            spec: Some(v1::StreamSpec {
-                name: name.clone(),
-                subjects: vec![name.clone()],
-                ..v1::StreamSpec::default()
-            }),
-            ..v1::CreateStreamRequest::default()
-        };
-        operator::retry(&api, INDEPENDENCE, || api.create_stream(region, create.clone())).await?;
-        let publish = v1::PublishRequest {
-            messages: vec![v1::Message {
-                subject: name,
-                ..v1::Message::default()
-            }],
-            ..v1::PublishRequest::default()
-        };
-        operator::retry(&api, INDEPENDENCE, || api.publish(region, publish.clone())).await?;
+        operator::retry(&api, INDEPENDENCE, || operator::declare(&api, region, &name)).await?;
+        operator::retry(&api, INDEPENDENCE, || operator::probe(&api, region, &name)).await?;
     }
     Ok(())
 }
@@ -138,7 +123,7 @@ async fn check_stream(api: &Api, stream: &'static str) -> Verdict {
 }
 
 /// Returns the writer if the other region mirrors it. Rejoins a fenced copy.
-async fn find_writer(api: &Api, stream: &'static str) -> Result<Region, Violation> {
+pub async fn find_writer(api: &Api, stream: &'static str) -> Result<Region, Violation> {
     let mut roles = Vec::new();
     for region in Region::BOTH {
         if api.scenario.rescue && region == Region::Eu {

@@ -20,7 +20,7 @@ pub fn spawn(api: &Api, runtime: &Runtime) -> Vec<JoinHandle<()>> {
     let mut publishers = Vec::new();
     for stream in STREAMS {
         for region in Region::BOTH {
-            publishers.push(runtime.spawn(publish(api.clone(), stream, region)));
+            publishers.push(runtime.spawn(publish(api.routed(), stream, region)));
             if CONSUMED.contains(&stream) {
                 runtime.spawn(work(api.clone(), stream, region));
             }

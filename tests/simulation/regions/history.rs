@@ -7,7 +7,9 @@ use mainstem::wire::v1;
 use super::Scenario;
 use super::api::Region;
 use super::lifecycle::Incarnation;
+use super::names::Declaration;
 use super::new_consumers::NewConsumer;
+use super::users::Key;
 use crate::env::host;
 use crate::invariants::{Violation, violation};
 use crate::trace::Trace;
@@ -77,6 +79,8 @@ pub struct History {
     pub replaced_at: BTreeMap<(Region, &'static str), u64>,
     pub new_consumers: Vec<NewConsumer>,
     pub incarnations: Vec<Incarnation>,
+    pub declarations: Vec<Declaration>,
+    pub keys: Vec<Key>,
     /// The messages that the operator has exported from quarantined shards.
     pub exported: Vec<Contents>,
     pub messages: BTreeMap<Token, Message>,
@@ -99,6 +103,8 @@ impl History {
             replaced_at: BTreeMap::new(),
             new_consumers: Vec::new(),
             incarnations: Vec::new(),
+            declarations: Vec::new(),
+            keys: Vec::new(),
             exported: Vec::new(),
             messages: BTreeMap::new(),
             positions: BTreeMap::new(),

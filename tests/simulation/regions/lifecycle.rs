@@ -8,7 +8,7 @@ use super::api::{Api, CallError, Region, if_found};
 use super::checks::{DURABILITY, EQUAL_COPIES, read};
 use super::clients::Batch;
 use super::history::Token;
-use super::{operator, rescue};
+use super::{operator, protection, rescue};
 use crate::env::host;
 use crate::invariants::{Verdict, violation};
 
@@ -30,7 +30,7 @@ pub struct Incarnation {
 pub async fn protect(api: &Api) -> Result<(), CallError> {
     let request = v1::ProtectRegionRequest {
         cluster: Region::Eu.to_string(),
-        patterns: vec!["temp-*".to_owned()],
+        patterns: vec!["temp-*".to_owned(), protection::PATTERN.to_owned()],
         ..v1::ProtectRegionRequest::default()
     };
     api.protect_region(Region::Us, request).await.map(drop)
@@ -55,11 +55,11 @@ pub async fn run(api: Api) {
 }
 
 /// Repeats a command until it succeeds, so that no outcome stays unknown. The phase's timeout bounds the wait.
-async fn persist<T, F: Future<Output = Result<T, CallError>>>(api: &Api, command: impl Fn() -> F) -> T {
+pub async fn persist<T, F: Future<Output = Result<T, CallError>>>(api: &Api, command: impl Fn() -> F) -> T {
     loop {
         match command().await {
             Ok(response) => return response,
-            Err(error) => api.note(format!("a stream command is retried: {error}")),
+            Err(error) => api.note(format!("a command is retried: {error}")),
         }
         api.pause(1_500).await;
     }
@@ -125,7 +125,7 @@ async fn retire(api: &Api, index: usize) {
     stream.is_deleted = true;
 }
 
-async fn delete(api: &Api, region: Region, name: &str, id: &str, grace_us: u64) -> Result<(), CallError> {
+pub async fn delete(api: &Api, region: Region, name: &str, id: &str, grace_us: u64) -> Result<(), CallError> {
     let request = v1::DeleteStreamRequest {
         name: name.to_owned(),
         stream_id: id.to_owned(),
@@ -140,7 +140,7 @@ async fn tokens(api: &Api, region: Region, name: &str) -> Result<BTreeSet<Token>
 }
 
 /// Returns the ID of the stream that has the name.
-async fn id_of(api: &Api, region: Region, name: &str) -> Result<Option<String>, CallError> {
+pub async fn id_of(api: &Api, region: Region, name: &str) -> Result<Option<String>, CallError> {
     let request = v1::GetStreamRequest {
         name: name.to_owned(),
         ..v1::GetStreamRequest::default()

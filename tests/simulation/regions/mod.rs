@@ -9,11 +9,14 @@ mod clients;
 mod faults;
 mod history;
 mod lifecycle;
+mod names;
 mod new_consumers;
 mod node;
 mod operator;
+mod protection;
 mod rescue;
 mod retention;
+mod users;
 mod world;
 
 use std::collections::BTreeMap;
@@ -56,6 +59,8 @@ pub struct Scenario {
     forced: bool,
     /// Loses a majority of `eu` halfway through the faults, and rescues its catalog.
     rescue: bool,
+    /// The link shares names and users. The seed decides this.
+    shared: bool,
 }
 
 impl Scenario {
@@ -74,6 +79,7 @@ impl Scenario {
             chaos: Duration::from_secs(20),
             forced,
             rescue,
+            shared: false,
         })
     }
 }
@@ -81,7 +87,9 @@ impl Scenario {
 /// Runs one simulation on the current thread.
 pub fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
     host::limit_cpu_time(CPU_SECONDS_MAX);
-    let mut world = World::new(seed, scenario, dir);
+    // The period is coprime with that of the rotation, so every scenario runs with both kinds of link.
+    let shared = seed % 7 < 3;
+    let mut world = World::new(seed, Scenario { shared, ..scenario }, dir);
     let verdict = world.run();
     world.stop();
     let mut history = world.api.history();
@@ -148,6 +156,9 @@ fn all_scenarios() {
             "forced promotions",
             "rescues",
             "streams created",
+            "concurrent declarations",
+            "revocations",
+            "region failbacks",
         ] {
             assert!(totals.contains_key(event), "there were no {event}");
         }

@@ -77,27 +77,68 @@ where
     }
 }
 
+/// Creates or changes a region's link, which gives the other region these rights.
+pub async fn set_link(api: &Api, region: Region, rights: &[RemoteRight]) -> Result<(), CallError> {
+    let first_node = if region == Region::Eu {
+        api.scenario.nodes[0] + 1
+    } else {
+        1
+    };
+    let request = v1::SetRemoteRequest {
+        remote: Some(v1::Remote {
+            name: region.other().to_string(),
+            addresses: vec![format!("node-{first_node}:{GATEWAY_PORT}")],
+            rights: rights.iter().copied().map(i32::from).collect(),
+            ..v1::Remote::default()
+        }),
+        ..v1::SetRemoteRequest::default()
+    };
+    api.set_remote(region, request).await.map(drop)
+}
+
+/// Declares a stream with default settings, and returns its ID.
+pub async fn declare(api: &Api, region: Region, name: &str) -> Result<String, CallError> {
+    let request = v1::CreateStreamRequest {
+        spec: Some(v1::StreamSpec {
+            name: name.to_owned(),
+            subjects: vec![name.to_owned()],
+            ..v1::StreamSpec::default()
+        }),
+        ..v1::CreateStreamRequest::default()
+    };
+    let response = api.routed().create_stream(region, request).await?;
+    Ok(response.stream.unwrap_or_default().stream_id)
+}
+
+/// Publishes an empty message by subject to a stream from [`declare`], and returns the ID of the stream that stored it.
+pub async fn probe(api: &Api, region: Region, name: &str) -> Result<String, CallError> {
+    let request = v1::PublishRequest {
+        messages: vec![v1::Message {
+            subject: name.to_owned(),
+            ..v1::Message::default()
+        }],
+        ..v1::PublishRequest::default()
+    };
+    Ok(api.routed().publish(region, request).await?.stream_id)
+}
+
 pub async fn set_up(api: Api) -> Verdict {
     const NAME: &str = "the regions can be set up";
-    let nodes = api.scenario.nodes;
+    let rights = [
+        RemoteRight::Read,
+        RemoteRight::Publish,
+        RemoteRight::Mirror,
+        RemoteRight::TakeOver,
+    ];
     for region in Region::BOTH {
-        let first_node = if region == Region::Eu { nodes[0] + 1 } else { 1 };
-        let rights = [
-            RemoteRight::Read,
-            RemoteRight::Publish,
-            RemoteRight::Mirror,
-            RemoteRight::TakeOver,
-        ];
-        let request = v1::SetRemoteRequest {
-            remote: Some(v1::Remote {
-                name: region.other().to_string(),
-                addresses: vec![format!("node-{first_node}:{GATEWAY_PORT}")],
-                rights: rights.map(i32::from).to_vec(),
-                ..v1::Remote::default()
-            }),
-            ..v1::SetRemoteRequest::default()
-        };
-        retry(&api, NAME, || api.set_remote(region, request.clone())).await?;
+        retry(&api, NAME, || set_link(&api, region, &rights)).await?;
+        if api.scenario.shared {
+            let mut request = v1::SetLinkSharingRequest::default();
+            request.cluster = region.other().to_string();
+            let sharing = request.sharing.get_or_insert_default();
+            (sharing.names, sharing.users) = (true, true);
+            retry(&api, NAME, || api.set_link_sharing(region, request.clone())).await?;
+        }
     }
     for stream in STREAMS {
         let request = v1::CreateStreamRequest {

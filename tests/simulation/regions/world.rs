@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 
 use super::api::{Api, CLIENT_HOST, Region};
 use super::node::{Node, new_runtime};
-use super::{Scenario, checks, clients, lifecycle, operator, rescue, retention};
+use super::{Scenario, checks, clients, lifecycle, names, operator, protection, rescue, retention, users};
 use crate::control_plane::founder;
 use crate::env::host::{self, UntilIdle};
 use crate::env::net::{MS, Net, NodeNo};
@@ -99,9 +99,18 @@ impl World {
         writers.extend(operator::spawn(&self.api, &self.clients));
         writers.extend(retention::spawn(&self.api, &self.clients));
         writers.push(self.clients.spawn(lifecycle::run(self.api.clone())));
+        let Scenario { shared, rescue, .. } = self.scenario;
+        if shared {
+            writers.extend(users::spawn(&self.api, &self.clients));
+        }
+        // These workloads do not confine their streams to the node that survives a rescue.
+        if !rescue {
+            writers.push(self.clients.spawn(protection::fail_over(self.api.clone())));
+            writers.extend(shared.then(|| self.clients.spawn(names::run(self.api.clone()))));
+        }
         self.clients_deadline = Some(host::now());
         self.inject_faults(self.scenario.chaos / 2)?;
-        if self.scenario.rescue {
+        if rescue {
             self.lose_majority_and_rescue()?;
         }
         self.inject_faults(self.scenario.chaos / 2)?;
@@ -115,15 +124,32 @@ impl World {
             Ok(())
         })?;
         self.complete("convergence check", checks::converge(self.api.clone()))?;
+        if shared {
+            self.complete("concurrent declarations", names::race(self.api.clone()))?;
+            self.complete("comparison of the keys", users::converge(self.api.clone()))?;
+            self.cut_link();
+        }
         for no in 1..=self.nodes.len() {
             self.crash(no, true, 100 * MS)?;
         }
+        if shared {
+            self.complete("keys during a partition", users::check_partitioned(self.api.clone()))?;
+            self.complete("names during a partition", names::check_partitioned(self.api.clone()))?;
+            self.heal();
+            self.complete("revocation after a partition", users::converge(self.api.clone()))?;
+            self.complete("removal of duplicates", names::converge(self.api.clone()))?;
+        }
         self.complete("check after a power failure", checks::converge(self.api.clone()))?;
-        if self.scenario.rescue {
+        if rescue {
             self.complete(
                 "removal of quarantined shards",
                 rescue::drop_quarantined(self.api.clone()),
             )?;
+        } else {
+            self.complete("failback", protection::fail_back(self.api.clone()))?;
+        }
+        if shared {
+            self.complete("check of carried grants", users::check_grants(self.api.clone()))?;
         }
         Ok(())
     }
