@@ -128,3 +128,18 @@ async fn backup_of_version_4_is_restored() {
     let _node = restore(&mut shell, options).await;
     assert_version_4_content(&shell).await;
 }
+
+/// `tests/golden/write-regions.sh` wrote the archive.
+#[tokio::test(flavor = "multi_thread")]
+async fn region_of_version_4_keeps_the_names_users_and_failover_of_its_link() {
+    let mut shell = unpack(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/regions-v4.tar.gz"));
+    let mut node = Node::new("us", Options::plain().flag("--cluster-name", "us"));
+    node.set_data(&shell.home.path().join("data"));
+    node.restart().await;
+    shell.servers = node.client_addr();
+    assert!(shell.ok("user whoami --key-file shop.key").contains("eu/shop"));
+    shell.ok("pub orders second --key-file shop.key");
+    assert_eq!(shell.ok("sub orders --raw"), "first\nsecond\n");
+    assert!(shell.ok("region status").contains("a failover from eu is in effect"));
+    shell.fails(4, "stream create unprotected --timeout 1s", "belongs to cluster \"eu\"");
+}
