@@ -86,10 +86,9 @@ async fn shared_names_reach_the_other_region() {
     let orders = far.create_stream(config("orders", 1)).await.unwrap();
     far.update_stream(config("orders", 1)).await.unwrap();
     far.create_stream(config("local", 1)).await.unwrap();
-    assert_eq!(
-        far.stream_names().try_collect::<Vec<_>>().await.unwrap(),
-        ["local", "orders"]
-    );
+    let mut names: Vec<_> = far.stream_names().try_collect().await.unwrap();
+    names.sort();
+    assert_eq!(names, ["local", "orders"]);
     assert_eq!(far.streams().try_collect::<Vec<_>>().await.unwrap().len(), 2);
     assert_eq!(far.stream_by_subject("orders.*").await.unwrap(), "orders");
     expect(&client, "$JS.us.API.STREAM.INFO.orders", "", "stream not found").await;
