@@ -11,7 +11,7 @@ from pathlib import Path
 import nats
 import pytest
 from nats.js import JetStreamContext
-from nats.js.errors import APIError
+from nats.js.errors import APIError, NotFoundError
 
 from .conftest import ANY_PORT, Server, cli, program, until
 from .nats_support import TIMEOUT, listener, run
@@ -119,6 +119,23 @@ async def test_applications_follow_failovers(regions: tuple[Server, Server], tmp
         await after(us, "region failover --from eu --force --yes", far)
         await asyncio.to_thread(eu.start)
         await after(eu, "region failback --yes --from us", far)
+
+
+@run
+async def test_consumer_is_usable_while_its_mirror_is_created(regions: tuple[Server, Server], tmp_path: Path) -> None:
+    eu, us = regions
+    admin(eu, "grant shop consume jobs*")
+    async with await nats.connect(us.nats, token=(tmp_path / "shop.key").read_text().strip()) as client:
+        js = client.jetstream(timeout=TIMEOUT)
+        until(lambda: "jobs" in cli(us.address, "--key-file", f"{tmp_path}/shop.key", "user", "whoami"))
+        for stream in ["jobs1", "jobs2", "jobs3"]:
+            admin(eu, f"stream create {stream}")
+            mirror = asyncio.create_task(asyncio.to_thread(admin, us, "region protect --from eu */*"))
+            while not mirror.done():
+                with pytest.raises(NotFoundError):
+                    await js.consumer_info(stream, "worker")
+            await js.add_consumer(stream, durable_name="worker")
+            admin(eu, f"consumer info {stream} worker")
 
 
 def mirrored(server: Server, stream: str) -> str:

@@ -124,6 +124,7 @@ impl Service {
                     .await
                 {
                     Ok(found) if found.is_standby => matches!(target.usage, Usage::FindConsumer(_)),
+                    Err(error) if error.reason == reason::STREAM_CREATING && remote.shared => false,
                     Err(error) if error.reason != reason::CONSUMER_NOT_FOUND => return Err(error),
                     Err(_) if remote.shared => false,
                     Ok(_) | Err(_) => return Ok(None),

@@ -90,6 +90,8 @@ impl Locator {
                     Ok(Err(error)) if matches!(error.reason, reason::STREAM_IS_MIRROR | reason::HANDING_OVER) => {
                         ConsumerState::Standby
                     }
+                    // A mirror that is being created serves no consumers. This state is too brief to cache.
+                    Ok(Err(error)) if error.reason == reason::STREAM_CREATING => return ConsumerState::Unknown,
                     Ok(Err(error)) if error.retry == crate::base::RetryClass::CannotWork => ConsumerState::Unknown,
                     // The consumer may be local, and the writer may have another one with the same name.
                     Ok(Err(_)) | Err(_) => ConsumerState::Active,
