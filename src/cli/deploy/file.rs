@@ -237,6 +237,18 @@ impl Deployment {
                 format!("a region can be linked to at most {REMOTES_MAX} others"),
             ));
         }
+        for (index, (name, _)) in entries.iter().enumerate() {
+            let mut earlier = entries[..index].iter().map(|(other, _)| other);
+            if let Some(other) = earlier.find(|other| other.get_ref().eq_ignore_ascii_case(name.get_ref())) {
+                let message = format!(
+                    "region {} conflicts with {} on line {}: names must differ in more than case",
+                    name.get_ref(),
+                    other.get_ref(),
+                    source.line(other.span().start)
+                );
+                return Err(source.error(name.span().start, message));
+            }
+        }
         let regions = entries
             .into_iter()
             .map(|(name, entry)| source.region(name, entry, &names));

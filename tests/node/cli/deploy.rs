@@ -168,6 +168,14 @@ fn mistakes_are_reported_with_their_line() {
             "nodes = ['localhost',\n'127.0.0.1:7415']",
             "3: node 127.0.0.1-7415 conflicts",
         ),
+        (
+            "nodes = ['a']\n[regions.EU]\nnodes = ['b']",
+            "3: region EU conflicts with eu on line 1",
+        ),
+        (
+            "nodes = ['a',\n{ host = 'b', name = 'A' }]",
+            "3: node A conflicts with a on line 2",
+        ),
         ("nodes = ['a']\nstandby = ['us']", "3: the standby"),
         ("nodes = ['a']\nprotect = ['*x']", "3: invalid pattern"),
         ("nodes = ['a']\n[settings]\nnode.name = 'b'", "4: node.name is derived"),
