@@ -77,7 +77,8 @@ pub(super) async fn hidden_streams_note(client: &Client) -> Option<String> {
     let caller = caller(client).await?;
     (caller.mode() == AccessMode::Closed && !is_admin(&caller)).then(|| {
         format!(
-            "user {} sees only the streams on which it has a grant; `mainstem user whoami` lists the grants",
+            "user {} sees only the streams on which it has a grant; `mainstem user whoami` lists the grants in \
+             this cluster. A stream of a linked region also needs a grant in that region",
             caller.user
         )
     })

@@ -246,6 +246,7 @@ async fn existing_commands_need_only_their_own_grant() {
     app.ok("mainstem kv purge flags shop.a");
     app.reports(7, "mainstem lock weekly -- true", "PERMISSION_DENIED");
     app.reports(3, "mainstem pub orders.eu hello", "sees only the streams");
+    app.reports(3, "mainstem pub orders.eu hello", "needs a grant in that region");
     anna.user("read")
         .reports(7, "seq 3 | mainstem pub orders", "mainstem grant read publish orders");
 
