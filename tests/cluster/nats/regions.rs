@@ -271,3 +271,28 @@ async fn planned_failovers_keep_core_publishes_in_order() {
         assert_numbers(&regions[0].0, stream, publisher.await.unwrap()).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purges_follow_planned_failovers() {
+    let (eu, us) = two_regions("read,publish,mirror,take-over,admin").await;
+    let near = super::jetstream(&eu.node).await;
+    near.create_stream(config("orders", 1)).await.unwrap();
+    us.says("mirror create orders --from eu");
+    let done = std::sync::Arc::new(AtomicBool::new(false));
+    let purgers = [near.client(), connect(&us.node).await].map(|client| {
+        let done = done.clone();
+        tokio::spawn(async move {
+            while !done.load(Relaxed) {
+                expect(&client, "$JS.API.STREAM.PURGE.orders", "", "\"success\":true").await;
+            }
+        })
+    });
+    for region in [&us, &eu] {
+        let output = region.says("mirror promote orders --yes");
+        assert!(!output.contains("error"), "{output}");
+    }
+    done.store(true, Relaxed);
+    for purger in purgers {
+        purger.await.unwrap();
+    }
+}

@@ -120,7 +120,7 @@ impl Account<'_> {
         }
     }
 
-    pub(super) async fn handle(self, request: Request) {
+    pub(super) async fn handle(self, request: Request, upstream: &super::Upstream) {
         let Request {
             call,
             has_domain,
@@ -136,7 +136,10 @@ impl Account<'_> {
             }
             _ => {
                 // Boxed, so that the frequent requests above need only a small future.
-                let (kind, result) = Box::pin(self.call(&tokens, &body, has_domain)).await;
+                let attempts = self.call_writer(upstream, &tokens, &reply, &body, has_domain);
+                let Some((kind, result)) = Box::pin(attempts).await else {
+                    return;
+                };
                 self.nats.totals.api_requests.fetch_add(1, Relaxed);
                 self.nats.totals.api_errors.fetch_add(result.is_err().into(), Relaxed);
                 let mut response = result.unwrap_or_else(|error| json!({ "error": error }));
@@ -147,7 +150,7 @@ impl Account<'_> {
     }
 
     /// Returns the type of the response, and its content.
-    async fn call(&self, tokens: &[&str], body: &[u8], has_domain: bool) -> (&'static str, ApiResult) {
+    pub(super) async fn call(&self, tokens: &[&str], body: &[u8], has_domain: bool) -> (&'static str, ApiResult) {
         if let Err(error) = check_size(body) {
             return ("system", Err(error));
         }

@@ -11,6 +11,9 @@ pub struct ApiError {
     pub code: u16,
     pub err_code: u16,
     pub description: String,
+    /// The request had no effect, because its stream is failing over or has another writer.
+    #[serde(skip)]
+    pub(super) needs_writer: bool,
 }
 
 pub(super) type ApiResult<T = serde_json::Value> = Result<T, ApiError>;
@@ -21,6 +24,7 @@ impl ApiError {
             code,
             err_code,
             description: description.to_string(),
+            needs_writer: false,
         }
     }
 
@@ -56,6 +60,18 @@ impl ApiError {
 
 impl From<ServiceError> for ApiError {
     fn from(error: ServiceError) -> Self {
+        let has_moved = error.reason == reason::STREAM_IS_MIRROR && error.cluster.is_some();
+        let is_failover = has_moved || error.reason == reason::HANDING_OVER;
+        let needs_writer = is_failover && error.retry != RetryClass::MayHaveHappened;
+        Self {
+            needs_writer,
+            ..Self::from_reason(error)
+        }
+    }
+}
+
+impl ApiError {
+    fn from_reason(error: ServiceError) -> Self {
         let text = error.message;
         match error.reason {
             // Clients retry "temporarily unavailable" automatically, so an unknown outcome needs another code.

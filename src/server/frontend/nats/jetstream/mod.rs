@@ -184,6 +184,7 @@ impl Session {
         self.acks.flush(&self.caller).await;
         let Some(request) = self.request.take() else { return };
         let (nats, client) = (self.caller.nats.clone(), self.caller.client.clone());
+        let upstream = self.caller.upstream.clone();
         let permit = self.requests.clone().acquire_owned().await;
         let earlier_writes = request.observes_writes().then(|| {
             let next = Caller::new(nats.clone(), client.clone(), self.caller.upstream.clone());
@@ -202,7 +203,7 @@ impl Session {
                     nats: &nats,
                     access: &client.access,
                 }
-                .handle(request)
+                .handle(request, &upstream)
                 .await;
                 drop(permit);
             });

@@ -4,6 +4,7 @@
 //! sends them through tunnels. The other cluster executes them in an ordinary [`Session`](super::Session).
 
 mod call;
+mod failover;
 mod forwarder;
 mod host;
 mod list;
