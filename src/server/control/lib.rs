@@ -28,6 +28,7 @@ pub mod membership;
 pub mod mirrors;
 pub mod operations;
 mod origin;
+mod orphaned_mirror;
 mod peer_service;
 pub mod placement;
 pub mod quarantine;

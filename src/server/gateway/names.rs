@@ -327,7 +327,7 @@ impl StreamNames {
         Ok(response.into_inner())
     }
 
-    /// Handles a declaration from a linked cluster.
+    /// Handles a declaration or a removal notice from a linked cluster.
     pub(super) async fn handle_declaration(
         &self,
         caller: &str,
@@ -339,7 +339,9 @@ impl StreamNames {
         if shares && stream.stream_id.is_empty() {
             return Ok(view.check_declaration(&stream));
         }
-        if shares && (!self.has_outage(caller) || self.links.client(caller).is_ok()) {
+        if shares && stream.name.is_empty() {
+            self.local.control.streams().set_orphan_aside(caller, &stream).await?;
+        } else if shares && (!self.has_outage(caller) || self.links.client(caller).is_ok()) {
             view.await_listed(caller, &stream, DECLARE_TIMEOUT).await;
         }
         Ok(pb::DeclareResponse {

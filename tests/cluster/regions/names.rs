@@ -8,6 +8,7 @@ use mainstem::wire::v1;
 
 use super::forwarding::{Region, link_named, share, spec};
 use super::multi_node::{region, wait_until_linked};
+use super::policy::{has_state, regions, run};
 use super::{eventually, links_are, two_regions_with_wan, wait_for, wait_for_output};
 use crate::harness::Node;
 use crate::harness::net::{Flow, Link};
@@ -161,4 +162,28 @@ async fn partition_keeps_known_names_and_health_reports_new_duplicates() {
     us.says("gateway add eu --share none");
     let create = async || us.client().create_stream(spec("orders")).await;
     assert_eq!(eventually("the name is free", create).await.0.written_in, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_sets_the_mirror_aside_and_frees_the_name() {
+    let (eu, us) = regions().await;
+    share(&eu, &us, "names");
+    run(&us, "region protect --from eu *", 0);
+    for (round, flags) in [(1, ""), (2, " --now")] {
+        for region in [&eu, &us] {
+            run(region, &format!("stream create D --subject d.{round}"), 0);
+        }
+        run(&us, &format!("pub d.{round} payload{round}"), 0);
+        has_state(&us, "D", "mirrored").await;
+        wait_for_output(&us.node, "sub D --from beginning --count 1", &format!("payload{round}")).await;
+        run(&eu, &format!("stream rm D --yes{flags}"), 0);
+    }
+    expect(&us, "stream create D", "is created");
+    for round in [1, 2] {
+        expect(
+            &us,
+            &format!("sub D-aside-{round} --from beginning --count 1"),
+            &format!("payload{round}"),
+        );
+    }
 }

@@ -139,6 +139,19 @@ async fn tokens(api: &Api, region: Region, name: &str) -> Result<BTreeSet<Token>
     Ok(read(api, region, name).await?.into_values().collect())
 }
 
+/// Returns the messages of the mirrors with this name that `us` has set aside.
+async fn aside_tokens(api: &Api, name: &str) -> Result<BTreeSet<Token>, CallError> {
+    let mut all = BTreeSet::new();
+    for number in 1..u64::MAX {
+        let aside = format!("{name}-aside-{number}");
+        if id_of(api, Region::Us, &aside).await?.is_none() {
+            break;
+        }
+        all.extend(tokens(api, Region::Us, &aside).await?);
+    }
+    Ok(all)
+}
+
 /// Returns the ID of the stream that has the name.
 pub async fn id_of(api: &Api, region: Region, name: &str) -> Result<Option<String>, CallError> {
     let request = v1::GetStreamRequest {
@@ -183,6 +196,8 @@ pub async fn check(api: &Api) -> Verdict {
         let is_mirrored = id_of(api, Region::Us, name).await?.as_ref() == Some(id);
         let mirrored = if is_mirrored {
             tokens(api, Region::Us, name).await?
+        } else if api.scenario.shared && !stream.mirrored.is_empty() {
+            aside_tokens(api, name).await?
         } else {
             BTreeSet::new()
         };

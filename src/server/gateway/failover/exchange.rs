@@ -25,6 +25,8 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time spent processing the stream roles that another cluster has announced, before responding to that
 /// cluster.
 const APPLY_STATE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time that one exchange spends on the mirrors of removed streams. The next exchange continues the work.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of streams for which another cluster's announcement is processed concurrently.
 const MAX_CONCURRENT_APPLIES: usize = 16;
 /// Maximum number of streams whose role and writer epoch are announced in one request.
@@ -66,10 +68,46 @@ impl Gateway {
                         });
                     }
                 }
-                calls.drive_until(tokio::time::sleep(EXCHANGE_INTERVAL)).await;
+                let pause = async {
+                    let cleanup = tokio::time::timeout(REMOVAL_TIMEOUT, this.remove_placeholders());
+                    let _ = tokio::join!(cleanup, tokio::time::sleep(EXCHANGE_INTERVAL));
+                };
+                calls.drive_until(pause).await;
             }
         };
         token.run_until_cancelled(work).await.unwrap_or(())
+    }
+
+    /// Completes the removal notices whose handling was interrupted.
+    async fn remove_placeholders(&self) {
+        for stream in self.own_copies() {
+            if stream.is_placeholder()
+                && let Err(error) = self.local.control.streams().remove_placeholder(&stream).await
+            {
+                tracing::debug!(stream = %stream.spec.name, %error, "cannot free the name of a mirror; retrying");
+            }
+        }
+    }
+
+    /// Notifies a cluster that shares names if it still mirrors streams that this cluster has removed.
+    async fn repeat_removal_notices(&self, cluster: &str, announced: &[pb::CopyState]) {
+        let view = self.local.control.view();
+        if !view.directory().is_shared_with(cluster) {
+            return;
+        }
+        let mut notices = Vec::new();
+        for theirs in announced {
+            if theirs.role() == pb::CopyRole::Mirror && *theirs.cluster == *self.local.cluster_name {
+                let stream = StreamId::parse(&theirs.stream_id).and_then(|id| view.stream_by_id(id));
+                notices.extend(stream.and_then(|stream| stream.removal_notice()));
+            }
+        }
+        let send = |notice: pb::DirectoryEntry| async move {
+            let _ = self.names.declare(cluster, &notice).await;
+        };
+        futures_util::stream::iter(notices)
+            .for_each_concurrent(MAX_CONCURRENT_APPLIES, send)
+            .await;
     }
 
     async fn exchange_states(&self, cluster: &str, copies: &[Arc<StreamView>]) {
@@ -153,6 +191,9 @@ impl Gateway {
                     ..pb::CopyState::default()
                 },
             });
+        }
+        if is_current {
+            let _ = tokio::time::timeout(REMOVAL_TIMEOUT, self.repeat_removal_notices(caller, announced)).await;
         }
         copies.extend(self.unlisted_copies(&request.copies));
         pb::CompareCopiesResponse {

@@ -275,6 +275,20 @@ impl StreamHandler {
         join_all(clusters.map(|cluster| self.operations.declare_in(cluster, &entry))).await;
     }
 
+    /// Waits until the clusters that share names have set their mirrors of a removed stream aside. A cluster that does
+    /// not respond is notified again during the stream's grace period.
+    pub(super) async fn announce_removal(&self, stream: &StreamView) {
+        if let Some(notice) = stream.removal_notice() {
+            let clusters = self.broker.view().directory().offered_to();
+            join_all(
+                clusters
+                    .iter()
+                    .map(|cluster| self.operations.declare_in(cluster, &notice)),
+            )
+            .await;
+        }
+    }
+
     /// Logs a warning if a cluster that does not share names has another stream with the name of a new stream.
     pub(super) fn warn_if_duplicate(&self, stream: &StreamView) {
         let (namespace, name) = stream.key();

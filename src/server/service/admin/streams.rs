@@ -209,6 +209,7 @@ impl StreamHandler {
                 let namespace = namespace_or_default(&request.namespace);
                 self.resolver.with_cluster_hint(error.into(), namespace, &request.name)
             })?;
+        self.announce_removal(&stream).await;
         Ok(v1::DeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
