@@ -337,13 +337,16 @@ async fn find(client: &Client, name: &str) -> Result<RemoteStatus, Failure> {
 
 /// Waits until the link reaches a final state: paused if `paused` is set, and otherwise up, refused, or "not called"
 /// (no address is configured). Returns its status at that point, or after [`LINK_STATE_TIMEOUT`].
-async fn await_link_state(client: &Client, name: &str, paused: bool) -> Result<RemoteStatus, Failure> {
+///
+/// A link that was just `renewed` reports its earlier refusal until it has reconnected, so that state is not final.
+async fn await_link_state(client: &Client, name: &str, paused: bool, renewed: bool) -> Result<RemoteStatus, Failure> {
     let started = Instant::now();
     loop {
         let status = find(client, name).await?;
         let state = representative_link(&status).map_or(LinkState::Unspecified, GatewayLink::state);
         let is_final = match state {
-            LinkState::Up | LinkState::Refused | LinkState::NotCalled => !paused,
+            LinkState::Up | LinkState::NotCalled => !paused,
+            LinkState::Refused => !paused && !renewed,
             LinkState::Paused => paused,
             LinkState::Down | LinkState::Unspecified => false,
         };
@@ -401,7 +404,7 @@ impl GatewayArgs {
                 if let Some(share) = share {
                     set_sharing(&client, &name, &share).await?;
                 }
-                let status = await_link_state(&client, &name, false).await?;
+                let status = await_link_state(&client, &name, false, renew).await?;
                 print_outcome(&status, &link_policies(&client).await?, format)
             }
             GatewayCommand::Rm { name } => {
@@ -456,7 +459,7 @@ async fn pause(client: &Client, name: &str, paused: bool) -> Result<(), Failure>
     remote.paused = paused;
     client.set_remote(remote, false).await?;
     print_outcome(
-        &await_link_state(client, name, paused).await?,
+        &await_link_state(client, name, paused, false).await?,
         &link_policies(client).await?,
         FormatArg { format: Format::Table },
     )

@@ -67,7 +67,8 @@ async fn both_sides_explain_wrong_name_and_rebuilt_region() {
     let before = connections();
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(connections() - before <= 4, "{}", connections() - before);
-    eu.says("gateway add us --renew");
+    let renewed = eu.says("gateway add us --renew");
+    assert!(!renewed.contains(renew), "{renewed}");
     link(&eu, &us, "read").await;
     us.node.kill9().await;
 }
