@@ -1,5 +1,7 @@
 //! Warns of the users that a failover or failback would lock out.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::plan::{Mode, Selection};
@@ -13,6 +15,22 @@ use crate::units::show_quantity;
 pub(super) struct Lockout {
     user: String,
     reason: String,
+}
+
+/// Returns one warning per reason, so that a reason that many users share does not hide the others.
+fn describe(lockouts: &[Lockout]) -> Vec<String> {
+    let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for lockout in lockouts {
+        by_reason
+            .entry(lockout.reason.as_str())
+            .or_default()
+            .push(lockout.user.as_str());
+    }
+    let warnings = by_reason.into_iter().map(|(reason, users)| {
+        let noun = if users.len() == 1 { "user" } else { "users" };
+        format!("{noun} {} would be locked out: {reason}", users.join(", "))
+    });
+    warnings.collect()
 }
 
 /// Prints and returns the users that would lose access to `streams`. A failed check never stops a failover.
@@ -38,8 +56,10 @@ pub(super) async fn warn(client: &Client, selection: &Selection, streams: &[&Reg
     let mut lockouts = Vec::new();
     for lockout in response.lockouts {
         let (user, reason) = (lockout.user, lockout.reason);
-        output::warning(format!("user {user} would be locked out: {reason}"));
         lockouts.push(Lockout { user, reason });
+    }
+    for warning in describe(&lockouts) {
+        output::warning(warning);
     }
     if response.unlisted > 0 {
         output::warning(format!(
@@ -51,4 +71,24 @@ pub(super) async fn warn(client: &Client, selection: &Selection, streams: &[&Reg
         output::warning(format!("not all users could be checked: {}", response.problem));
     }
     lockouts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Lockout, describe};
+
+    #[test]
+    fn users_with_the_same_reason_share_a_warning() {
+        let lockouts = [("a", "no key"), ("b", "no grant"), ("c", "no key")].map(|(user, reason)| Lockout {
+            user: user.to_owned(),
+            reason: reason.to_owned(),
+        });
+        assert_eq!(
+            describe(&lockouts),
+            [
+                "user b would be locked out: no grant",
+                "users a, c would be locked out: no key"
+            ]
+        );
+    }
 }
