@@ -112,7 +112,8 @@ async fn one_key_works_through_failover_loss_and_rebuild() {
     assert!(lockouts(&us, &key, "eu", true).await.is_empty());
     us_admin.run("region failover --from eu orders --force --yes");
     run_application(&shop, "forced");
-    us_admin.run(&format!("key revoke {}", leaked.key_id()));
+    let revoked = us_admin.paste(&format!("mainstem key revoke {} 2>&1", leaked.key_id()));
+    assert!(revoked.contains("cluster eu and its other standbys"), "{revoked}");
     us_admin.run("user edit eu/batch --disable");
     assert_fails(&leaked, "user whoami", "was revoked");
     assert_fails(&batch, "user whoami", "is disabled");
