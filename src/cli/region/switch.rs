@@ -1,6 +1,6 @@
 //! Runs a failover or a failback: polls the status of all streams, and runs their next steps concurrently.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,8 @@ use super::plan::{Action, Mode, Selection, Step};
 use super::status::{StreamJson, describe_lag, stream_json};
 use super::{POLL_INTERVAL, PROGRESS_INTERVAL, SwitchArgs, display_name, fetch};
 use crate::client::proto::{
-    CreateMirrorRequest, QualifiedStreamName, RecordFailoverRequest, RegionStatus, RegionStream, RejoinMirrorResponse,
+    CreateMirrorRequest, QualifiedStreamName, RecordFailoverRequest, RegionStatus, RegionStream, RegionStreamState,
+    RejoinMirrorResponse,
 };
 use crate::client::{Client, ClientError};
 use crate::confirm::confirm;
@@ -223,6 +224,40 @@ async fn initial_status(client: &Client, selection: &Selection) -> Result<Region
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Refuses a failback of streams that reached the other cluster through a third one, because it would end neither
+/// failover. Explicit patterns only cause a warning, so that a failback is possible while the third cluster is lost.
+async fn check_failback_order(client: &Client, selection: &Selection, region: &RegionStatus) -> Result<(), Failure> {
+    let from = &region.cluster;
+    let written_there = region.streams.iter().filter(|stream| stream.written_there);
+    let written_there: BTreeSet<String> = written_there.map(display_name).collect();
+    let mut query = selection.query.clone();
+    query.cluster.clear();
+    let regions = client.region_status(query).await?.regions;
+    for other in regions.iter().filter(|other| other.cluster != *from) {
+        // The third cluster still has to return such a stream, but the local copy no longer follows that cluster.
+        let moved_on = other.streams.iter().find(|stream| {
+            stream.created_here
+                && stream.state() == RegionStreamState::Unprotected
+                && written_there.contains(&display_name(stream))
+        });
+        let Some(stream) = moved_on else { continue };
+        let (name, via) = (display_name(stream), &other.cluster);
+        let problem = format!("{name} is written in {from}, but is part of a failover to {via}");
+        if selection.query.patterns.is_empty() {
+            let hint = format!(
+                "run `mainstem region failback --from {from}` in {via}, and then `mainstem region failback --from {via}` \
+                 here; if {via} is lost, pass the names of the streams to move"
+            );
+            return Err(Failure::new(Exit::Unhealthy, format!("{problem}; nothing was changed")).hint(hint));
+        }
+        output::warning(format!(
+            "{problem}. This command moves only the matching streams. The failover from {via} stays in effect until you \
+             run `mainstem region adopt --from {via}` in {from}"
+        ));
+    }
+    Ok(())
 }
 
 /// Moves the selected streams, including those that are created in the meantime. Updates `region` as it does so.
@@ -438,6 +473,9 @@ pub(super) async fn run(
     args: &SwitchArgs,
 ) -> Result<(), Failure> {
     let mut region = initial_status(client, selection).await?;
+    if selection.mode == Mode::Failback {
+        check_failback_order(client, selection, &region).await?;
+    }
     let selected: Vec<_> = region.streams.iter().filter(|s| selection.includes(s)).collect();
     if selected.is_empty() {
         selection.warn_of_left_behind(&region);

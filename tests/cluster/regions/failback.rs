@@ -98,6 +98,10 @@ async fn three_regions_that_protect_each_other_take_back_only_their_own_streams(
 
     // The streams of eu have moved on to ap, so the failovers are reversed in the opposite order.
     expect(&eu, "region failback --from us --yes", 10, "follows cluster ap");
+    let (_, refusal) = run(&eu, "region failback --from ap --yes", 10);
+    assert!(refusal.contains("failback --from ap` in us"), "{refusal}");
+    let (_, warning) = run(&eu, "region failback --from ap of-eu --dry-run", 0);
+    assert!(warning.contains("adopt --from us` in ap"), "{warning}");
     expect(&us, "region failback --from ap --yes", 0, "3 of 3 streams");
     shows(&us, "region status --from eu", "eu mirrors 3 of 3").await;
     expect(&eu, "region failback --from us --yes", 0, "2 of 2 streams");

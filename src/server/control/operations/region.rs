@@ -215,17 +215,23 @@ impl Operations {
                 view.stream(&held.namespace, &held.name),
             );
         }
+        // The stored scopes let a forced failover select the mirrors of a failover when no report is available.
+        let stored = record.link(cluster).and_then(|link| link.protection.as_ref());
+        let scopes = stored.into_iter().flat_map(|summary| &summary.failover_scopes);
+        let scopes: Vec<_> = scopes.map(StreamSelector::of).collect();
         for stream in view.copies() {
-            if stream.state != v1::StreamState::Removed && is_shared_with(&stream, cluster) {
+            // Without a report, the scopes also identify the streams that have moved on to a third cluster.
+            let (namespace, name) = stream.key();
+            let may_be_held = failover.protection.report.summary.is_none()
+                && stream.written_elsewhere().is_some()
+                && stream.copy.as_ref().is_some_and(|copy| copy.first_origin.is_empty())
+                && scopes.iter().any(|scope| scope.matches(&namespace, &name));
+            if stream.state != v1::StreamState::Removed && (may_be_held || is_shared_with(&stream, cluster)) {
                 streams.insert(stream.key(), Some(stream));
             }
         }
         streams.retain(|(namespace, name), _| selector.matches(namespace, name));
         let rule = MirrorRule::new(record, cluster, failover);
-        // The stored scopes let a forced failover select the mirrors of a failover when no report is available.
-        let stored = record.link(cluster).and_then(|link| link.protection.as_ref());
-        let scopes = stored.into_iter().flat_map(|summary| &summary.failover_scopes);
-        let scopes: Vec<_> = scopes.map(StreamSelector::of).collect();
         let describe = |(key, local): ((String, String), Option<Arc<StreamView>>)| {
             let (id, held) = (remote.streams.get(&key), failover.protection.held(&key.0, &key.1));
             let coverage = match held.or(id.map(String::as_str)) {
