@@ -297,8 +297,8 @@ impl RegionArgs {
                 )?;
                 client.end_failover(&from).await?;
                 output::status(format!(
-                    "no failover from {from} is in effect; to protect new streams, run `mainstem region protect` in \
-                     {from}"
+                    "adopted all streams that failed over from {from}; to protect new streams, run \
+                     `mainstem region protect` in {from}"
                 ));
                 return Ok(());
             }

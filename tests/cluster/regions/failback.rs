@@ -72,7 +72,8 @@ async fn protection_follows_the_writer_and_gaps_are_reported() {
         "{out}"
     );
     expect(&eu, "sub refunds --raw", 0, "first");
-    run(&us, "region adopt --from eu --yes", 0);
+    let (_, status) = run(&us, "region adopt --from eu --yes", 0);
+    assert!(status.contains("adopted all streams"), "{status}");
     run(&us, "stream create later", 0);
     expect(&eu, "region failback --from us", 0, "4 of 4 streams");
     run(&us, "cluster health --within 20s", 0);
