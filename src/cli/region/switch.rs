@@ -422,6 +422,7 @@ fn report_result(
     region: &RegionStatus,
     tasks: &[Task],
     locked_out: &[Lockout],
+    is_mutual_failback: bool,
     format: Format,
 ) -> Result<(), Failure> {
     let failed: Vec<_> = tasks.iter().filter(|task| task.phase != Phase::Done).collect();
@@ -450,7 +451,14 @@ fn report_result(
             output::line(table)?;
         }
     }
-    selection.warn_of_left_behind(region);
+    if is_mutual_failback {
+        // The unselected streams that the local policy protects belong to the other region.
+        let mut unprotected = region.clone();
+        unprotected.streams.retain(|stream| !stream.in_policy);
+        selection.warn_of_left_behind(&unprotected);
+    } else {
+        selection.warn_of_left_behind(region);
+    }
     if failed.is_empty() {
         if selection.mode == Mode::Failback && !region.problem.is_empty() {
             let message = format!(
@@ -516,5 +524,19 @@ pub(super) async fn run(
         confirm(args.yes, &format!("Move {streams} from {} to this cluster?", args.from))?;
     }
     let tasks = execute(client, client_in, selection, args, &mut region).await?;
-    report_result(selection, &region, &tasks, &locked_out, args.format.format)
+    // An earlier release reports no policy. It does not record failovers either, so its streams need the warning.
+    let is_mutual_failback = selection.mode == Mode::Failback
+        && region.policy.is_some()
+        && client
+            .protection(&args.from)
+            .await
+            .is_ok_and(|theirs| theirs.policy.is_some());
+    report_result(
+        selection,
+        &region,
+        &tasks,
+        &locked_out,
+        is_mutual_failback,
+        args.format.format,
+    )
 }

@@ -186,7 +186,9 @@ async fn destroyed_region_gets_back_its_streams_and_users() {
     run(&eu, "stream create recent", 0);
     expect(&us, "region failover --from eu --yes", 0, "3 of 3 streams");
     publish(&us, "again");
-    expect(&eu, "region failback --from us --yes", 0, "3 of 3 streams");
+    let (out, warnings) = run(&eu, "region failback --from us --yes", 0);
+    assert!(out.contains("3 of 3 streams"), "{out}");
+    assert!(!warnings.contains("stay in us"), "{warnings}");
     assert!(states(&eu)["native"].starts_with("mirrored"));
     run(&eu, "cluster health --within 20s", 0);
     run(&us, "cluster health --within 20s", 0);
