@@ -225,7 +225,18 @@ impl PubArgs {
     pub(super) async fn run(mut self, globals: &Globals) -> Result<(), Failure> {
         self.add_flag_headers()?;
         let client = self.connect.client(globals)?;
-        self.resolve_subject(&client).await?;
+        if let Err(unresolved) = self.resolve_subject(&client).await {
+            let is_single = self.message.as_deref().is_some_and(|message| message != "-");
+            if unresolved.exit != Exit::NotFound || !is_single || self.atomic || self.jsonl {
+                return Err(unresolved);
+            }
+            // The server routes a single message by its subject, and also knows the streams of linked regions.
+            self.subject = Some(std::mem::take(&mut self.stream));
+            return match self.publish(&client).await {
+                Err(failure) if matches!(failure.exit, Exit::NotFound | Exit::Denied) => Err(unresolved),
+                result => result,
+            };
+        }
         suggest::for_stream(&client, self.stream.clone(), self.publish(&client).await).await
     }
 
