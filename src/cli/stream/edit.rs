@@ -82,7 +82,7 @@ impl Edit {
 
     /// Returns whether the edit adds, removes or moves replicas.
     pub(super) fn moves_replicas(&self) -> bool {
-        self.paths.iter().any(|path| path == "replicas" || path == "placement")
+        self.spec.dedicated || self.paths.iter().any(|path| path == "replicas" || path == "placement")
     }
 
     pub(super) async fn apply(&self, client: &Client) -> Result<Stream, ClientError> {

@@ -298,8 +298,11 @@ impl StreamArgs {
                     Format::Json => output::json(&stream_json(&stream))?,
                     Format::Table => output::data(show::describe(&stream).as_bytes())?,
                 }
+                if !edit.spec.dedicated && edit.paths.iter().any(|path| path == "dedicated") {
+                    output::status("shards that already have their own Raft group keep it");
+                }
                 if edit.moves_replicas() && !edit.no_wait {
-                    progress::wait(&client, &edit.spec.name, edit.within).await
+                    progress::wait(&client, &edit.spec, edit.within).await
                 } else {
                     Ok(())
                 }

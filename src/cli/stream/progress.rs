@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::client::Client;
-use crate::client::proto::{GetReportResponse, GroupReport, PlanResponse, ReplicaState, ShardReport};
+use crate::client::proto::{GetReportResponse, GroupReport, PlanResponse, ReplicaState, ShardReport, StreamSpec};
 use crate::copy_progress;
 use crate::copy_progress::ProgressPrinter;
 use crate::failure::{Exit, Failure};
@@ -122,13 +122,14 @@ impl Progress {
 
 /// Waits until the stream's replicas match its settings. Fails after `within` if that is set, and otherwise when the
 /// change stalls.
-pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) -> Result<(), Failure> {
+pub(super) async fn wait(client: &Client, spec: &StreamSpec, within: Option<Duration>) -> Result<(), Failure> {
+    let name = &spec.name;
     let started = Instant::now();
     let mut printer = ProgressPrinter::default();
     // The last time that a server responded, and the last time that every group had a leader.
     let (mut last_answer, mut led) = (started, started);
     loop {
-        let progress = match fetch_progress(client, name).await {
+        let progress = match fetch_progress(client, spec).await {
             Ok(progress) => {
                 last_answer = Instant::now();
                 progress
@@ -176,14 +177,21 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
     }
 }
 
-async fn fetch_progress(client: &Client, name: &str) -> Result<Progress, crate::client::ClientError> {
-    let report = client.cluster_report(Some(name), Vec::new()).await?;
+async fn fetch_progress(client: &Client, spec: &StreamSpec) -> Result<Progress, crate::client::ClientError> {
+    let report = client.cluster_report(Some(&spec.name), Vec::new()).await?;
     let plan = match client.plan().await {
         // The plan covers the whole cluster, and only explains why a change is waiting.
         Err(error) if error.is_access_denied() => PlanResponse::default(),
         plan => plan?,
     };
-    Ok(Progress::from_report(&report, &plan))
+    let mut progress = Progress::from_report(&report, &plan);
+    let is_pooled = |shard: &ShardReport| report.groups.iter().any(|g| g.group_id == shard.group_id && g.pooled);
+    if spec.dedicated && progress.waits.is_empty() && report.shards.iter().any(is_pooled) {
+        progress
+            .waits
+            .push("its shards will move to dedicated groups".to_owned());
+    }
+    Ok(progress)
 }
 
 #[cfg(test)]

@@ -18,8 +18,6 @@ pub(super) struct ImmutableSettings {
     #[arg(long, alias = "partitioning", hide = true)]
     partition_by: Option<String>,
     #[arg(long, hide = true)]
-    dedicated: bool,
-    #[arg(long, hide = true)]
     retention: Option<String>,
     #[arg(long, alias = "max-msgs-per-subject", hide = true)]
     max_per_subject: Option<String>,
@@ -35,7 +33,6 @@ impl ImmutableSettings {
     /// Returns the name of the first immutable flag that was passed, apart from `--shards` and `--partition-by`.
     fn other(&self) -> Option<&'static str> {
         let flags = [
-            (self.dedicated, "--dedicated"),
             (self.retention.is_some(), "--retention"),
             (self.max_per_subject.is_some(), "--max-per-subject"),
             (self.counters, "--counters"),

@@ -252,6 +252,9 @@ pub(super) struct EditArgs {
     /// Replicas per shard; publishing continues during the change
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
+    /// Move each shard to its own Raft group while publishing continues. With `false`, the shards keep their groups
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    dedicated: Option<bool>,
     #[command(flatten)]
     pub(super) fixed: ImmutableSettings,
     /// Remove this metadata key; repeatable
@@ -444,6 +447,7 @@ impl EditArgs {
             paths.push("metadata".to_owned());
         }
         spec.replicas = self.replicas.unwrap_or_default();
+        spec.dedicated = self.dedicated.unwrap_or_default();
         if paths.is_empty() {
             return Err(
                 Failure::usage("no setting to change was given").hint("pass a setting, such as --max-age 7days")

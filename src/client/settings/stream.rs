@@ -204,7 +204,7 @@ impl StreamConfig {
         "transform": fn transform(spec, filter: impl Into<String>, subject: impl Into<String>) {
             spec.transform = Some(v1::SubjectTransform { filter: filter.into(), subject: subject.into() });
         }
-        /// Gives each shard its own Raft group. Fixed after creation.
+        /// Gives each shard its own Raft group. If an edit turns this off, the shards keep their groups.
         "dedicated": fn dedicated(spec, enabled: bool) { spec.dedicated = enabled; }
         /// Makes each subject a counter. Fixed after creation.
         "counters": fn counters(spec, enabled: bool) { spec.counters = enabled; }

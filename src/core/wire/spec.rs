@@ -362,9 +362,14 @@ pub fn changes(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
         .collect()
 }
 
-/// Like [`difference`], but compares only the immutable fields.
-pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String> {
-    differing(current, requested, is_fixed)
+/// The first cluster version in which an update can change `dedicated`.
+pub const DEDICATED_EDITABLE_FROM: u32 = 4;
+
+/// Like [`difference`], but compares only the fields that are immutable in the given cluster version.
+pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec, version: u32) -> Option<String> {
+    differing(current, requested, |path| {
+        is_fixed(path) || (path == "dedicated" && version < DEDICATED_EDITABLE_FROM)
+    })
 }
 
 /// Returns the normalised spec `current` with the fields in `paths` taken from `wanted`. The result is validated and

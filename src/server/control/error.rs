@@ -12,8 +12,8 @@ pub enum AdminError {
     #[error("there is no stream {name:?} in namespace {namespace:?}; `mainstem stream ls` lists the streams")]
     NotFound { namespace: String, name: String },
     #[error(
-        "cluster {cluster:?} writes stream {name:?} and controls its settings; only replicas and placement can be \
-         changed here"
+        "cluster {cluster:?} writes stream {name:?} and controls its settings; only replicas, placement and \
+         dedicated groups can be changed here"
     )]
     IsMirror { name: String, cluster: String },
     #[error("{0}")]

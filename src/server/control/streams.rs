@@ -361,7 +361,9 @@ impl StreamAdmin {
         }
         // `base_revision` ensures that no region failover starts between this check and the commit.
         if let Some(copy) = current.written_elsewhere()
-            && !paths.iter().all(|path| path == "replicas" || path == "placement")
+            && !paths
+                .iter()
+                .all(|path| matches!(path.as_str(), "replicas" | "placement" | "dedicated"))
         {
             let (name, cluster) = (requested.name.clone(), copy.cluster.clone());
             return Err(AdminError::IsMirror { name, cluster });
@@ -374,6 +376,7 @@ impl StreamAdmin {
         }
         self.check_feature_level(&spec)?;
         self.check_added_subjects(&current.spec, &spec)?;
+        self.check_dedicated(&current, &spec)?;
         Ok(pb::UpdateStream {
             namespace: namespace.to_owned(),
             name: requested.name.clone(),
@@ -382,6 +385,23 @@ impl StreamAdmin {
             stream_id: current.id.to_string(),
             ..pb::UpdateStream::default()
         })
+    }
+
+    /// Rejects a change of `dedicated` that this cluster cannot carry out.
+    fn check_dedicated(&self, current: &StreamView, new: &v1::StreamSpec) -> Result<(), AdminError> {
+        if current.spec.dedicated == new.dedicated {
+            return Ok(());
+        }
+        let view = &self.local.view;
+        let mut groups = current.shards.iter().filter_map(|place| view.group_record(place.group));
+        let why = if view.feature_level() < spec::DEDICATED_EDITABLE_FROM {
+            "changing it needs cluster version 4; see `mainstem cluster upgrade`"
+        } else if new.dedicated && self.local.peers.is_none() && groups.any(|group| group.pooled) {
+            "a node without a peer listener cannot move shards between Raft groups"
+        } else {
+            return Ok(());
+        };
+        Err(AdminError::Invalid(format!("dedicated: {why}")))
     }
 
     pub(super) async fn wait_for_outcome(

@@ -89,6 +89,30 @@ async fn set_replicas(cluster: &Cluster, client: &Client, flow: &Workload, repli
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_becomes_dedicated_under_load() {
+    let cluster = Cluster::start(3, Options::plain()).await;
+    let (client, api) = (client(&cluster), cluster[0].api().await);
+    until("cluster version 4 is active", async || {
+        api.info().await.is_ok_and(|info| info.cluster_version >= 4)
+    })
+    .await;
+    create(&client, "busy", 2, 3, false).await;
+    let flow = Workload::start(&cluster, "busy", 0);
+    for dedicated in [true, false] {
+        flow.wait_for_progress(20).await;
+        run_ok(
+            &cluster[0],
+            &format!("stream edit busy --dedicated={dedicated} --within 60s"),
+        )
+        .await;
+        let report = client.cluster_report(Some("busy"), Vec::new()).await.unwrap();
+        assert!(report.groups.iter().all(|g| !g.pooled && g.shards == 1), "{report:#?}");
+        assert_eq!(api.stream("busy").await.unwrap().spec.unwrap().dedicated, dedicated);
+    }
+    flow.end(&cluster[1]).await;
+}
+
 /// Scales a pooled stream and a dedicated stream from one replica to three, five and back to one.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_count_changes_under_load() {

@@ -15,6 +15,9 @@ async fn holds_groups(node: &Node, count: f64) {
 async fn standalone_node_stops_dedicated_groups_with_their_stream() {
     let mut node = Node::start(Options::plain()).await;
     node.cli_output("stream create kept --dedicated");
+    node.cli_output("stream create pooled");
+    let said = node.cli_output("stream edit pooled --dedicated");
+    assert!(said.contains("cannot move shards"), "{said}");
     node.cli_output("pub kept hello");
     node.cli_output("stream rm kept --yes");
     // Add one for the catalog's own group.

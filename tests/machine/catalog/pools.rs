@@ -356,3 +356,27 @@ fn planned_groups_of_removed_stream_count_toward_limit() {
         stream_id: None,
     }));
 }
+
+fn set_dedicated_op(catalog: &Catalog, name: &str, dedicated: bool) -> Op {
+    let mut op = set_replicas_op(catalog, name, 1);
+    if let Op::UpdateStream(update) = &mut op {
+        update.spec.as_mut().unwrap().dedicated = dedicated;
+    }
+    op
+}
+
+#[test]
+fn dedicated_is_editable_from_version_4_within_the_limit() {
+    let mut catalog = Catalog::new(1);
+    catalog.upgrade(3);
+    catalog.apply_ok(create_op(&catalog, "wide", DEDICATED_GROUPS_PER_NODE_MAX, false));
+    catalog.apply_ok(create_op(&catalog, "one", 1, false));
+    let rejection = catalog.apply_rejected(set_dedicated_op(&catalog, "wide", true));
+    assert!(rejection.to_string().contains("dedicated ("), "{rejection}");
+
+    catalog.upgrade(4);
+    catalog.apply_ok(set_dedicated_op(&catalog, "wide", true));
+    assert_limit_reached(&mut catalog, |catalog| set_dedicated_op(catalog, "one", true));
+    catalog.apply_ok(set_dedicated_op(&catalog, "wide", false));
+    catalog.apply_ok(set_dedicated_op(&catalog, "one", true));
+}

@@ -61,7 +61,7 @@ pub const OPTIONS: &[StreamOption] = &[
     }).editable().flag("duplicate-ids"),
     option!(metadata, |s| Value::Pairs(&s.metadata)).editable().flag("metadata"),
     option!(durability, |s| Value::Durability(s.durability())),
-    option!(dedicated).flag("dedicated"),
+    option!(dedicated).editable().flag("dedicated"),
     option!(placement, |s| Value::Placement(s.placement.as_ref())).editable().flag("placement"),
     option!(sources, |s| Value::Sources(&s.sources)).since(2).editable().flag("source"),
     option!(retention, |s| Value::Retention(s.retention())).since(2).flag("retention"),

@@ -1,6 +1,6 @@
 //! The limit on dedicated Raft groups per node.
 //!
-//! A shard gets a dedicated group if its stream is created with `dedicated`. It also gets one if an update changes the
+//! A shard gets a dedicated group if its stream has the `dedicated` setting. It also gets one if an update changes the
 //! stream's replica count or placement so that the shard's shared group no longer fits.
 //!
 //! The limit is checked when a stream is created or updated. It does not apply to the planner, because replacing a lost
@@ -68,15 +68,14 @@ impl MetaMachine {
         (self.cluster_version() >= LIMITED_FROM).then(|| self.load_with(None))
     }
 
-    /// Rejects a stream update if its new replica count or placement would exceed the limit on dedicated groups per
-    /// node.
+    /// Rejects a stream update that would exceed the limit on dedicated groups per node.
     pub(super) fn check_dedicated_groups(
         &self,
         stream: &pb::StreamRecord,
         new: &StreamSpec,
     ) -> Result<(), MetaRejection> {
         let old = spec_of(stream);
-        if old.replicas == new.replicas && old.placement == new.placement {
+        if old.replicas == new.replicas && old.placement == new.placement && old.dedicated == new.dedicated {
             return Ok(());
         }
         let Some(before) = self.dedicated_load() else {
@@ -107,7 +106,8 @@ impl MetaMachine {
                 let Some(group) = self.groups.get(&GroupId::new(group_id)) else {
                     continue;
                 };
-                if group.pooled && wanted_replicas(group) == spec.replicas && group.placement == spec.placement {
+                let fits = wanted_replicas(group) == spec.replicas && group.placement == spec.placement;
+                if group.pooled && fits && !spec.dedicated {
                     continue;
                 }
                 // A shard that leaves a shared group first gets a dedicated group on the same nodes.

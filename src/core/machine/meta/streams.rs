@@ -147,7 +147,7 @@ impl MetaMachine {
             why: "the command contains no spec".into(),
         })?;
         let old = spec_of(&stream);
-        if let Some(fields) = spec::fixed_difference(old, new) {
+        if let Some(fields) = spec::fixed_difference(old, new, self.cluster_version()) {
             return Err(MetaRejection::Fixed { name: name(), fields });
         }
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.

@@ -209,7 +209,8 @@ impl MoveShape {
     }
 }
 
-/// A shard that must leave its shared group because its stream needs a different replica count or placement.
+/// A shard that must leave its shared group because its stream is dedicated, or needs a different replica count or
+/// placement.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SplitShape {
     pub stream: StreamId,
@@ -342,7 +343,7 @@ impl ClusterShape {
                 continue;
             }
             let Some(now) = self.groups.get(&group) else { continue };
-            let differs = now.wanted != spec.replicas || now.placement != spec.placement;
+            let differs = spec.dedicated || now.wanted != spec.replicas || now.placement != spec.placement;
             if stream.state() == StreamState::Active && now.pooled && differs {
                 self.splits.push(SplitShape {
                     stream: id,

@@ -146,7 +146,10 @@ fn differences_are_named() {
         difference(&a, &b).as_deref(),
         Some("shards (1 there, 4 asked); limits.max_bytes (none there, 5 asked)")
     );
-    assert_eq!(fixed_difference(&a, &b).as_deref(), Some("shards (1 there, 4 asked)"));
+    assert_eq!(
+        fixed_difference(&a, &b, 4).as_deref(),
+        Some("shards (1 there, 4 asked)")
+    );
     let key = normalise(&spec(|s| {
         s.partitioning = Some(Partitioning {
             by: Some(By::Key(ByKey {})),
@@ -203,7 +206,7 @@ fn placements_are_normalised_and_compared() {
         difference(&a, &b).as_deref(),
         Some("placement (zone=a,b there, any asked)")
     );
-    assert_eq!(fixed_difference(&a, &b), None);
+    assert_eq!(fixed_difference(&a, &b, 4), None);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Plans shard moves: the next step of each move in progress, and new moves for shards whose stream needs a different
-//! replica count or placement than their pooled group.
+//! Plans shard moves: the next step of each move in progress, and new moves for shards whose stream is dedicated, or
+//! needs a different replica count or placement than their pooled group.
 
 use super::{Planner, Step};
 use crate::machine::placement::{GroupShape, MoveShape, ReplicaShape};
@@ -14,7 +14,7 @@ impl Planner<'_> {
         let view = self.view;
         for moving in &view.moves {
             let why = if moving.record.reason() == ChangeReason::Scale {
-                "its stream needs a different replica count or placement than its group has".to_string()
+                "its stream's settings need a dedicated group".to_string()
             } else {
                 format!("moving from {} to {}", moving.from, moving.to)
             };
@@ -125,14 +125,18 @@ impl Planner<'_> {
                 shard: split.shard,
                 from: split.group,
             };
-            let why = format!(
-                "stream {} wants {} replicas ({}), its pooled group has {} ({})",
-                split.name,
-                split.wanted,
-                crate::wire::spec::placement_text(split.placement.as_ref()),
-                group.wanted,
-                crate::wire::spec::placement_text(group.placement.as_ref()),
-            );
+            let why = if split.wanted == group.wanted && split.placement == group.placement {
+                format!("stream {} is dedicated", split.name)
+            } else {
+                format!(
+                    "stream {} wants {} replicas ({}), its pooled group has {} ({})",
+                    split.name,
+                    split.wanted,
+                    crate::wire::spec::placement_text(split.placement.as_ref()),
+                    group.wanted,
+                    crate::wire::spec::placement_text(group.placement.as_ref()),
+                )
+            };
             let changing = group.change.is_some()
                 || self.actions.iter().any(|action| {
                     matches!(action.step, Step::ChangeReplicas { .. }) && action.step.group() == Some(group.id)
