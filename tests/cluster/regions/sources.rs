@@ -222,3 +222,30 @@ async fn edited_filter_continues_from_the_same_position() {
         "an additional source starts at the beginning"
     );
 }
+
+/// Follows "Move to more shards" in `docs/develop/streams.md`.
+#[tokio::test(flavor = "multi_thread")]
+async fn cutover_to_more_shards_keeps_each_subject_in_order() {
+    let eu = Region::start("eu", &[]).await;
+    eu.says("stream create visits --subjects visits.>");
+    publish(&eu, "visits", 0, 50).await;
+    eu.says("stream create visits-v2 --shards 4 --source visits");
+    publish(&eu, "visits", 50, 50).await;
+    eu.says("stream edit visits --subjects visits-retired");
+    eu.says("pub visits late --subject visits.even");
+    assert_eq!(wait_for(&eu, "visits-v2", 100).await, read(&eu, "visits").await);
+    eu.says("stream edit visits-v2 --source none --subjects visits.>");
+    eu.says("pub visits.even 100");
+    eu.says("pub visits.odd 101");
+    eu.says("stream rm visits --now --yes");
+
+    let client = eu.client();
+    let reader = client.reader("visits-v2").from(Start::Beginning).stop_at_tail().open();
+    let (mut reader, mut expected) = (reader.await.unwrap(), [0, 1]);
+    while let Some(message) = reader.next().await.unwrap() {
+        let next = &mut expected[usize::from(message.subject.ends_with("odd"))];
+        assert_eq!(String::from_utf8_lossy(&message.payload), next.to_string());
+        *next += 2;
+    }
+    assert_eq!(expected, [102, 103]);
+}
