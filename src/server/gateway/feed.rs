@@ -12,6 +12,7 @@ use tonic::Status;
 
 use super::feed_consumers::ConsumerFeed;
 use super::local::LocalCluster;
+use super::pacer::Pacer;
 use crate::base::reason;
 use crate::broker::Consistency;
 use crate::broker::error::ReadError;
@@ -50,6 +51,7 @@ struct Feed {
     broker: Arc<Broker>,
     access: ShardAccess,
     parts: ChunkReader,
+    pacer: Pacer,
     /// The response message to send next: the first one, or the rest of one that was split.
     queued: Option<pb::FollowFrame>,
     /// The sequence below which the receiving cluster has the deduplication state.
@@ -126,6 +128,7 @@ pub(super) async fn follow(
         broker,
         access,
         parts,
+        pacer: local.pacer.clone(),
         sent: from,
         floor: Sequence::FIRST,
         removed: None,
@@ -320,7 +323,11 @@ impl Feed {
     fn add_consumers(&mut self, frame: &mut pb::FollowFrame) -> Result<bool, ReadError> {
         // The cluster version can be raised while the feed is open.
         if self.wants_consumers && self.consumers.is_none() && mirrors_consumers(&self.broker) {
-            self.consumers = Some(ConsumerFeed::new(self.broker.clone(), self.access.clone()));
+            self.consumers = Some(ConsumerFeed::new(
+                self.broker.clone(),
+                self.access.clone(),
+                self.pacer.clone(),
+            ));
         }
         let Some(consumers) = &mut self.consumers else {
             return Ok(false);
@@ -391,7 +398,7 @@ impl Feed {
         if *self.draining.borrow() {
             return Err(ServiceError::stopping());
         }
-        let heartbeat_at = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
+        let heartbeat_at = self.pacer.tick_start() + HEARTBEAT_INTERVAL;
         loop {
             let deleted = self.deleted().await?;
             let part = self.parts.next().await?;
@@ -415,6 +422,7 @@ impl Feed {
                 || frame.ids.is_some()
                 || frame.deletions_sent.is_some()
             {
+                self.pacer.record_frame();
                 return Ok(Some(frame));
             }
             if let Some(stream) = self.broker.view().stream_of(self.access.place.shard) {
@@ -434,6 +442,17 @@ impl Feed {
                 }
                 () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
             }
+            if self.may_wait() {
+                self.pacer.wait().await;
+            }
         }
+    }
+
+    /// Returns whether the next frame may wait for other feeds. A source could miss messages that are deleted in the
+    /// meantime, and a sealed stream rejects publishes until its mirror has caught up.
+    fn may_wait(&self) -> bool {
+        let stream = self.broker.view().stream_of(self.access.place.shard);
+        let copy = stream.as_ref().and_then(|stream| stream.copy.as_ref());
+        self.purges.is_some() && copy.is_none_or(|copy| copy.role() != pb::CopyRole::HandingOver)
     }
 }

@@ -18,10 +18,13 @@ use crate::broker::error::ReadError;
 use crate::broker::{Broker, ShardAccess, ShardSource};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, micros};
+use crate::pacer::Pacer;
 use crate::wire::internal as pb;
 
 /// Minimum interval between exports. All changes within the interval are coalesced into one checkpoint per consumer.
 const EXPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// Replaces `EXPORT_INTERVAL` while many feeds are active. Slow streams would otherwise send a checkpoint per message.
+const BUSY_EXPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Additional delay per exported KiB, which limits a feed's checkpoints to about 4 MiB per second.
 const DELAY_PER_KIB: Duration = Duration::from_micros(250);
 /// Maximum additional delay after a large export. It must be well below the time that a planned promotion may take.
@@ -64,6 +67,7 @@ struct Round {
 pub(super) struct ConsumerFeed {
     broker: Arc<Broker>,
     access: ShardAccess,
+    pacer: Pacer,
     state: State,
     round: Round,
     /// Created before the current round's first export, so that it detects every seal that the round may have missed.
@@ -122,7 +126,7 @@ fn export(
 }
 
 impl ConsumerFeed {
-    pub(super) fn new(broker: Arc<Broker>, access: ShardAccess) -> Self {
+    pub(super) fn new(broker: Arc<Broker>, access: ShardAccess, pacer: Pacer) -> Self {
         let round = Round {
             is_first: true,
             ..Round::default()
@@ -132,6 +136,7 @@ impl ConsumerFeed {
             state: export(&broker, &access, round.since, None, Duration::ZERO),
             broker,
             access,
+            pacer,
             round,
             complete_at: None,
             is_idle: false,
@@ -211,7 +216,12 @@ impl ConsumerFeed {
         }
         self.is_idle = round.bytes == 0 && !round.was_early;
         let kib = u32::try_from(round.bytes >> 10).unwrap_or(u32::MAX);
-        let delay = EXPORT_INTERVAL + (DELAY_PER_KIB * kib).min(DELAY_MAX);
+        let interval = if self.pacer.is_busy() {
+            BUSY_EXPORT_INTERVAL
+        } else {
+            EXPORT_INTERVAL
+        };
+        let delay = interval + (DELAY_PER_KIB * kib).min(DELAY_MAX);
         let wait = if self.is_idle { IDLE_WAIT } else { Duration::ZERO };
         let seal = std::mem::replace(&mut self.seal, SealWatch::new(&self.broker, &self.access));
         self.state = export(&self.broker, &self.access, self.round.since, Some((delay, seal)), wait);

@@ -24,6 +24,7 @@ mod local;
 mod messages;
 mod mirror;
 mod names;
+mod pacer;
 mod policy;
 mod protection;
 mod retention;
@@ -104,6 +105,7 @@ impl Gateway {
         draining: watch::Receiver<bool>,
     ) -> Arc<Self> {
         let local = Arc::new(LocalCluster {
+            pacer: pacer::Pacer::new(),
             control,
             broker,
             clock,

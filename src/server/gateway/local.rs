@@ -7,6 +7,7 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 
 use super::caller;
+use super::pacer::Pacer;
 use crate::base::clock::Clock;
 use crate::base::{ForwardedCaller, reason};
 use crate::broker::error::ReadError;
@@ -32,6 +33,7 @@ pub(super) struct LocalCluster {
     pub clock: Clock,
     pub cluster_name: String,
     pub node_name: String,
+    pub pacer: Pacer,
 }
 
 impl LocalCluster {
