@@ -95,28 +95,39 @@ impl StreamAdmin {
                 return Err(AdminError::NotReady("the stream no longer exists".into()));
             };
             let copy = match decide(&now.copy.clone().unwrap_or_default()) {
-                Ok(Some(copy)) => super::failover::at_level(copy, self.local.view.feature_level()),
+                Ok(Some(copy)) => copy,
                 Ok(None) => return Ok(Ok(None)),
                 Err(refused) => return Ok(Err(refused)),
             };
-            let set = pb::SetCopy {
-                stream_id: stream.to_string(),
-                base_revision: now.revision.get(),
-                copy: Some(copy),
-            };
-            let outcome = self.catalog.propose_as(origin.clone(), Op::SetCopy(set)).await?;
-            if matches!(outcome, MetaOutcome::Rejected(MetaRejection::RevisionMismatch { .. })) {
-                continue;
+            if let Some(changed) = self.replace_copy(origin.clone(), &now, copy).await? {
+                return Ok(Ok(Some(changed)));
             }
-            let (namespace, name) = now.key();
-            return self
-                .wait_for_outcome(&namespace, &name, outcome, |_| true)
-                .await
-                .map(|stream| Ok(Some(stream)));
         }
         Err(AdminError::NotReady(
             "the stream is being modified concurrently; try again".into(),
         ))
+    }
+
+    /// Commits a new failover state without a read barrier. Returns `None` if `stream` is no longer the latest revision.
+    pub async fn replace_copy(
+        &self,
+        origin: Origin,
+        stream: &StreamView,
+        copy: pb::StreamCopy,
+    ) -> Result<Option<Arc<StreamView>>, AdminError> {
+        let set = pb::SetCopy {
+            stream_id: stream.id.to_string(),
+            base_revision: stream.revision.get(),
+            copy: Some(super::failover::at_level(copy, self.local.view.feature_level())),
+        };
+        let outcome = self.catalog.propose_as(origin, Op::SetCopy(set)).await?;
+        if matches!(outcome, MetaOutcome::Rejected(MetaRejection::RevisionMismatch { .. })) {
+            return Ok(None);
+        }
+        let (namespace, name) = stream.key();
+        self.wait_for_outcome(&namespace, &name, outcome, |_| true)
+            .await
+            .map(Some)
     }
 
     /// Sets a stream's data aside under a new name (quarantines it), and creates an empty mirror with the stream's

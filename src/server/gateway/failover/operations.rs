@@ -9,9 +9,9 @@ use tokio::time::timeout;
 use super::exchange::RESPONSE_TIMEOUT;
 use crate::Gateway;
 use crate::broker::{ShardAccess, ShardSource};
-use crate::control::AdminError;
 use crate::control::failover::{Change, Operation, Outcome, Position};
 use crate::control::view::StreamView;
+use crate::control::{AdminError, Origin};
 use crate::error::{CallError, PromotionError};
 use crate::machine::MetaRejection;
 use crate::model::{Revision, Sequence, StreamId};
@@ -105,7 +105,19 @@ impl Gateway {
     async fn commit(&self, stream: &StreamView, change: &Change) -> Outcome {
         let name = &stream.spec.name;
         let apply = |own: &pb::StreamCopy| Ok::<_, Infallible>(change.apply(own));
-        match self.local.control.streams().change_copy(stream.id, apply).await {
+        let streams = self.local.control.streams();
+        let committed = async {
+            // Publishes are paused during these steps, so skip the read barrier. Each step continues a promotion that
+            // this node has just read from the catalog, and the commit is conditional on that revision.
+            if matches!(change, Change::Grant(_) | Change::Accept(_))
+                && let Some(copy) = stream.copy.as_ref().and_then(|own| change.apply(own))
+                && let Some(changed) = streams.replace_copy(Origin::step_of(None), stream, copy).await?
+            {
+                return Ok(Ok(Some(changed)));
+            }
+            streams.change_copy(stream.id, apply).await
+        };
+        match committed.await {
             Ok(Ok(Some(changed))) => {
                 if let Some(cluster) = changed.taken_over_by() {
                     tracing::warn!(stream = %name, cluster, "the stream has failed over to another cluster");

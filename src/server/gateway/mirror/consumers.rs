@@ -76,7 +76,7 @@ impl<'a> ConsumerImport<'a> {
         let may_differ = self.is_summary_stale || !self.summary.conflicts.is_empty();
         let is_due = self.summary_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL);
         if may_differ && (is_due || self.received.len() != known) {
-            self.refresh_summary().await?;
+            self.refresh_summary()?;
         }
         Ok(())
     }
@@ -101,12 +101,9 @@ impl<'a> ConsumerImport<'a> {
         }
     }
 
-    async fn refresh_summary(&mut self) -> Result<(), MirrorError> {
-        let (broker, origin) = (&self.writer.local.broker, self.writer.origin);
-        let stream = broker.view().stream_by_id(origin.stream);
-        let stream = stream.ok_or_else(|| MirrorError::OriginChanged(origin.cluster.clone()))?;
-        let access = broker.shard(&stream, origin.index)?;
-        self.summary = broker.consumers().consumer_summary(&access, false).await?;
+    /// Needs no read barrier, because the local replica has applied all of this feed's imports.
+    fn refresh_summary(&mut self) -> Result<(), MirrorError> {
+        (self.summary, _) = self.writer.shard.consumer_summary().ok_or(MirrorError::NotLeader)?;
         (self.summary_at, self.is_summary_stale) = (Some(Instant::now()), false);
         // A consumer that is neither followed nor in conflict was skipped because of a local consumer that has since
         // been removed.
