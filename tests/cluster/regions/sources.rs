@@ -249,3 +249,26 @@ async fn cutover_to_more_shards_keeps_each_subject_in_order() {
     }
     assert_eq!(expected, [102, 103]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_single_messages_are_copied_together() {
+    const PROPOSALS: &str = "mainstem_raft_proposals_total";
+    let ((eu, proxy), us) = (Region::behind_proxy("eu").await, Region::start("us", &[]).await);
+    link(&eu, &us, "mirror").await;
+    eu.says("stream create orders");
+    us.says("stream create copy --source eu:orders");
+    publish(&eu, "orders", 0, 1).await;
+    wait_for(&us, "copy", 1).await;
+
+    let before = us.node.metric(PROPOSALS).await;
+    let publisher = eu.client().publisher("orders").open().await.unwrap();
+    proxy.stall(true);
+    for n in 1..=40 {
+        let message = Message::new("orders.even".to_owned(), n.to_string());
+        publisher.publish(&message).await.unwrap().await.unwrap();
+    }
+    proxy.stall(false);
+    assert_eq!(wait_for(&us, "copy", 41).await.len(), 41);
+    let proposals = us.node.metric(PROPOSALS).await - before;
+    assert!(proposals < 25.0, "{proposals}");
+}

@@ -9,19 +9,33 @@ use super::ENTRY_BYTES;
 use crate::liveness::{FeedError, RemoteFeed};
 use crate::wire::internal as pb;
 
-pub(super) struct Frames {
+pub(crate) struct Frames {
     feed: RemoteFeed,
+    is_source: bool,
     /// A frame or error that was received early and could not be merged into the previous frame. It is returned next.
     ahead: Option<Result<pb::FollowFrame, FeedError>>,
 }
 
 impl Frames {
-    pub(super) fn new(feed: RemoteFeed) -> Self {
-        Self { feed, ahead: None }
+    pub(crate) fn new(feed: RemoteFeed) -> Self {
+        Self {
+            feed,
+            is_source: false,
+            ahead: None,
+        }
+    }
+
+    /// Like [`new`](Self::new), but a later frame's floor never hides the messages of an earlier frame. A source must
+    /// copy every message that it has received.
+    pub(crate) fn of_source(feed: RemoteFeed) -> Self {
+        Self {
+            is_source: true,
+            ..Self::new(feed)
+        }
     }
 
     /// Returns the next frame, merged with any that have already arrived after it. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
+    pub(crate) async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
         let mut all = match self.ahead.take() {
             Some(ahead) => ahead?,
             None => self.feed.next().await?,
@@ -31,7 +45,10 @@ impl Frames {
             && let Some(next) = self.feed.next().now_or_never()
         {
             match next {
-                Ok(next) if continues(&all, &next) => {
+                Ok(mut next) if continues(&all, &next) && !(self.is_source && is_partly_trimmed(&next)) => {
+                    if self.is_source {
+                        next.floor = all.floor;
+                    }
                     bytes += size(&next);
                     all = join(all, next);
                 }
@@ -43,6 +60,10 @@ impl Frames {
         }
         Ok(all)
     }
+}
+
+fn is_partly_trimmed(frame: &pb::FollowFrame) -> bool {
+    frame.batches.first().is_some_and(|first| first.base < frame.floor)
 }
 
 fn size(frame: &pb::FollowFrame) -> usize {

@@ -5,7 +5,7 @@
 
 mod consumers;
 mod error;
-mod frames;
+pub(super) mod frames;
 mod pipeline;
 mod store;
 

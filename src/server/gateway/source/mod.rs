@@ -21,8 +21,8 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use self::error::SourceError;
 use self::store::{positions, store};
 use super::link::LinkSet;
-use super::liveness::RemoteFeed;
 use super::local::LocalCluster;
+use super::mirror::frames::Frames;
 use super::retry::retry_until_cancelled;
 use crate::base::Tasks;
 use crate::broker::Consistency;
@@ -92,8 +92,8 @@ struct Part {
 /// A reader of a local or remote source shard.
 enum Feed {
     /// A source in this cluster. The token is cancelled when the source stream is removed or quarantined.
-    Local(ChunkReader, CancellationToken),
-    Remote(RemoteFeed),
+    Local(Box<ChunkReader>, CancellationToken),
+    Remote(Box<Frames>),
 }
 
 impl Feed {
@@ -299,7 +299,8 @@ impl Sources {
                 gathers: true,
                 ..pb::FollowRequest::default()
             };
-            return Ok(Feed::Remote(self.links.open_feed(&source.cluster, request).await?));
+            let feed = self.links.open_feed(&source.cluster, request).await?;
+            return Ok(Feed::Remote(Box::new(Frames::of_source(feed))));
         }
         // Look up by id, because the name may now refer to another stream.
         let stream = self
@@ -319,7 +320,7 @@ impl Sources {
             .broker
             .mirroring()
             .chunk_reader(&ready, Sequence::new(from.max(1)));
-        Ok(Feed::Local(parts, stream.removal.clone()))
+        Ok(Feed::Local(Box::new(parts), stream.removal.clone()))
     }
 
     /// Reads one source shard, one writer epoch at a time. A writer epoch is the range of messages that one cluster
