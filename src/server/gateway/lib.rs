@@ -18,6 +18,7 @@ mod feed_consumers;
 mod forward;
 mod in_flight;
 mod inbound;
+mod leadership;
 mod link;
 mod liveness;
 mod local;

@@ -15,8 +15,8 @@ use crate::broker::{Broker, Consistency, ShardAccess};
 use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
-use crate::model::StreamId;
 use crate::model::access::SYSTEM_NAMESPACE;
+use crate::model::{Revision, StreamId};
 use crate::raft::Positions;
 use crate::service::ServiceError;
 use crate::wire::{internal as pb, v1};
@@ -40,6 +40,11 @@ impl LocalCluster {
     /// Returns the catalog's cluster record, which is empty until the catalog has been loaded.
     pub(super) fn record(&self) -> pb::ClusterRecord {
         self.control.view().cluster().unwrap_or_default()
+    }
+
+    /// Returns a number that increases after each change of this node's catalog.
+    pub(super) fn catalog_revision(&self) -> Revision {
+        *self.control.view().watch().borrow()
     }
 
     /// Returns an active local stream by id, for another cluster. If the stream is not found, the lookup is repeated

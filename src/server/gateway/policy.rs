@@ -19,13 +19,14 @@ use super::local::LocalCluster;
 use super::names::StreamNames;
 use super::protection::ProtectionReports;
 use crate::control::mirrors::localize_sources;
-use crate::control::region::{Coverage, MirrorRule, RemoteFailover};
+use crate::control::region::{Coverage, MirrorRule, Protection, RemoteFailover, RemoteStreams};
 use crate::control::{AdminError, Origin};
 use crate::machine::meta::StreamSelector;
+use crate::model::Revision;
 use crate::wire::spec::{self, SpecError};
 use crate::wire::{internal as pb, v1};
 
-/// Interval at which the policies are compared with the cached stream lists.
+/// Interval at which the inputs of each policy are checked for changes.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before a mirror that could not be created is attempted again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -58,6 +59,24 @@ struct Failure {
     retry_at: Instant,
 }
 
+/// Everything that determines the result of a scan.
+struct ScanInputs {
+    revision: Revision,
+    remote: RemoteStreams,
+    protection: Protection,
+}
+
+impl ScanInputs {
+    /// Compares the inputs in constant time. A changed list of streams is always a new allocation.
+    fn is_same(&self, other: &Self) -> bool {
+        self.revision == other.revision
+            && Arc::ptr_eq(&self.remote.streams, &other.remote.streams)
+            && self.remote.problem == other.remote.problem
+            && self.protection.report.version == other.protection.report.version
+            && self.protection.problem == other.protection.problem
+    }
+}
+
 /// Creates the mirrors that the region policies select, and tracks the failures.
 pub(super) struct Policies {
     local: Arc<LocalCluster>,
@@ -66,6 +85,8 @@ pub(super) struct Policies {
     pub(super) reports: ProtectionReports,
     /// The failures of each linked cluster's policy. A new catalog leader finds them again.
     failures: Mutex<BTreeMap<String, BTreeMap<StreamKey, Failure>>>,
+    /// The inputs of each linked cluster's last scan, if that scan found no missing mirror.
+    settled: Mutex<BTreeMap<String, ScanInputs>>,
 }
 
 impl Policies {
@@ -76,6 +97,7 @@ impl Policies {
             links,
             names,
             failures: Mutex::default(),
+            settled: Mutex::default(),
         }
     }
 
@@ -93,6 +115,7 @@ impl Policies {
         {
             let clusters = self.enforced();
             self.failures.lock().retain(|cluster, _| clusters.contains(cluster));
+            self.settled.lock().retain(|cluster, _| clusters.contains(cluster));
             for cluster in clusters {
                 calls.start(cluster.clone(), async move { self.enforce(&cluster).await });
             }
@@ -112,8 +135,22 @@ impl Policies {
     }
 
     async fn enforce(&self, cluster: &str) {
-        let failover = &RemoteFailover::new(self.local.control.view(), self.reports.cached(cluster));
-        let missing = self.scan(cluster, failover);
+        let inputs = ScanInputs {
+            revision: self.local.catalog_revision(),
+            remote: self.names.cached(cluster),
+            protection: self.reports.cached(cluster),
+        };
+        if self
+            .settled
+            .lock()
+            .get(cluster)
+            .is_some_and(|last| last.is_same(&inputs))
+        {
+            return;
+        }
+        self.settled.lock().remove(cluster);
+        let failover = &RemoteFailover::new(self.local.control.view(), inputs.protection.clone());
+        let missing = self.scan(cluster, failover, inputs);
         let create = |key: StreamKey| async move {
             let created = tokio::time::timeout(CREATE_TIMEOUT, self.create_mirror(cluster, failover, &key)).await;
             self.record_result(cluster, key, created.unwrap_or(Err(CreateError::TimedOut)));
@@ -124,8 +161,9 @@ impl Policies {
     }
 
     /// Drops the failures that no longer apply, records name conflicts, and returns the mirrors to create now.
-    fn scan(&self, cluster: &str, failover: &RemoteFailover) -> Vec<StreamKey> {
-        let (record, remote) = (self.local.record(), self.names.cached(cluster));
+    fn scan(&self, cluster: &str, failover: &RemoteFailover, inputs: ScanInputs) -> Vec<StreamKey> {
+        let (record, remote) = (self.local.record(), &inputs.remote);
+        let mut is_settled = true;
         let rule = MirrorRule::new(&record, cluster, failover);
         let previous = self.failures.lock().get(cluster).cloned().unwrap_or_default();
         let (now, mut failures, mut missing) = (Instant::now(), BTreeMap::new(), Vec::new());
@@ -142,6 +180,7 @@ impl Policies {
             if coverage.is_conflict() {
                 failures.insert(key.clone(), failure(coverage.obstacle().unwrap_or_default()));
             } else if coverage == Coverage::Missing {
+                is_settled = false;
                 let failed = previous.get(key);
                 if remote.problem.is_none() && failed.is_none_or(|failed| failed.retry_at <= now) {
                     missing.push(key.clone());
@@ -150,6 +189,9 @@ impl Policies {
             }
         }
         self.failures.lock().insert(cluster.to_owned(), failures);
+        if is_settled {
+            self.settled.lock().insert(cluster.to_owned(), inputs);
+        }
         missing
     }
 

@@ -17,7 +17,7 @@ use super::local::{LocalCluster, is_shared};
 use super::policy::MAX_REPORTED_FAILURES;
 use crate::control::Origin;
 use crate::control::region::{Protection, held_streams};
-use crate::model::StreamId;
+use crate::model::{Revision, StreamId};
 use crate::service::ServiceError;
 use crate::wire::{internal as pb, v1};
 
@@ -37,6 +37,11 @@ pub(super) struct ProtectionReports {
     reports: Mutex<BTreeMap<String, Protection>>,
     /// When each stream of a failover was first found without a mirror, by original region.
     gaps: Mutex<BTreeMap<String, BTreeMap<StreamId, Instant>>>,
+    /// The catalog revision and the report version from which each entry of `gaps` was computed. The version is `None`
+    /// after a failed request.
+    gap_inputs: Mutex<BTreeMap<String, (Revision, Option<u64>)>>,
+    /// The catalog revision and the version of the last report that was built for each linked cluster.
+    sent: Mutex<BTreeMap<String, (Revision, u64)>>,
 }
 
 impl ProtectionReports {
@@ -46,6 +51,8 @@ impl ProtectionReports {
             links,
             reports: Mutex::default(),
             gaps: Mutex::default(),
+            gap_inputs: Mutex::default(),
+            sent: Mutex::default(),
         }
     }
 
@@ -64,6 +71,10 @@ impl ProtectionReports {
             self.gaps
                 .lock()
                 .retain(|cluster, _| is_leader && links.contains(cluster));
+            self.gap_inputs
+                .lock()
+                .retain(|cluster, _| is_leader && links.contains(cluster));
+            self.sent.lock().retain(|cluster, _| links.contains(cluster));
             polls = (polls + 1) % POLLS_PER_COUNT_UPDATE;
             if is_leader {
                 for cluster in links {
@@ -99,6 +110,11 @@ impl ProtectionReports {
     }
 
     fn track_gaps(&self, cluster: &str, protection: &Protection) {
+        let version = protection.problem.is_none().then_some(protection.report.version);
+        let inputs = (self.local.catalog_revision(), version);
+        if self.gap_inputs.lock().insert(cluster.to_owned(), inputs) == Some(inputs) {
+            return;
+        }
         let mut held = held_streams(self.local.control.view(), cluster);
         held.retain(|stream| stream.written_elsewhere().is_none() && !protection.has_mirror(stream));
         let mut gaps = self.gaps.lock();
@@ -114,6 +130,9 @@ impl ProtectionReports {
         for (cluster, gaps) in gaps {
             let overdue = gaps.iter().filter(|(_, since)| since.elapsed() >= GAP_TIMEOUT);
             let overdue: BTreeSet<StreamId> = overdue.map(|(id, _)| *id).collect();
+            if overdue.is_empty() {
+                continue;
+            }
             let mut held = held_streams(self.local.control.view(), &cluster);
             held.retain(|stream| overdue.contains(&stream.id));
             let failure = |(namespace, name): (String, String), reason: String| pb::PolicyFailure {
@@ -173,6 +192,25 @@ impl ProtectionReports {
     pub(super) async fn respond(&self, caller: &str, known: u64) -> Result<pb::CompareCopiesResponse, ServiceError> {
         // With a stale catalog, a failback could miss a stream and still succeed.
         self.local.control.catch_up().await?;
+        let revision = self.local.catalog_revision();
+        let mut report = pb::ProtectionReport {
+            version: known,
+            ..pb::ProtectionReport::default()
+        };
+        if self.sent.lock().get(caller) != Some(&(revision, known)) {
+            let current = self.build_report(caller);
+            self.sent.lock().insert(caller.to_owned(), (revision, current.version));
+            if current.version != known {
+                report = current;
+            }
+        }
+        Ok(pb::CompareCopiesResponse {
+            copies: Vec::new(),
+            protection: Some(report),
+        })
+    }
+
+    fn build_report(&self, caller: &str) -> pb::ProtectionReport {
         let (view, record) = (self.local.control.view(), self.local.record());
         let mut report = pb::ProtectionReport::default();
         for stream in view.copies() {
@@ -203,12 +241,6 @@ impl ProtectionReports {
             mirrors: report.mirrors.len() as u64,
         });
         let version = xxhash_rust::xxh3::xxh3_64(&report.encode_to_vec()).max(1);
-        if version == known {
-            report = pb::ProtectionReport::default();
-        }
-        Ok(pb::CompareCopiesResponse {
-            copies: Vec::new(),
-            protection: Some(pb::ProtectionReport { version, ..report }),
-        })
+        pb::ProtectionReport { version, ..report }
     }
 }

@@ -11,7 +11,7 @@ mod store;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use self::frames::Frames;
 use self::pipeline::{NODE_IN_FLIGHT_MAX, Pipeline};
 use self::store::ShardWriter;
 use super::feed::mirrors_consumers;
+use super::leadership::Leadership;
 use super::link::{LinkSet, follow_request};
 use super::liveness::SILENCE_TIMEOUT;
 use super::local::LocalCluster;
@@ -34,8 +35,6 @@ use crate::machine::Epochs;
 use crate::model::{Sequence, ShardId, StreamId, micros};
 use crate::wire::{internal as pb, v1};
 
-/// Interval at which a node checks which shards it must mirror, in addition to reacting to changes.
-const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive updates from the origin in which a caught-up mirror must hold fewer messages than the origin
 /// before it reports that messages are permanently missing.
 const MISSING_MESSAGES_FRAMES: u32 = 3;
@@ -112,27 +111,23 @@ impl Mirrors {
 
     /// Runs a replication task for every mirrored shard that this node leads, until cancelled.
     pub(super) async fn run(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
-        let mut changes = self.local.control.view().watch();
-        let mut events = self.local.broker.groups().events();
         loop {
-            changes.borrow_and_update();
-            self.sync_mirror_tasks(self.wanted_mirrors(), &tasks, &token);
+            let mut leadership = Leadership::current(&self.local);
+            self.sync_mirror_tasks(self.wanted_mirrors(&mut leadership), &tasks, &token);
             tokio::select! {
                 () = token.cancelled() => break,
-                _ = changes.changed() => {}
-                _ = events.recv() => {}
-                () = tokio::time::sleep(SCAN_INTERVAL) => {}
+                () = leadership.changed(&self.local) => {}
             }
         }
         self.running.lock().values().for_each(|task| task.ended.cancel());
     }
 
-    fn wanted_mirrors(&self) -> BTreeMap<ShardId, Origin> {
+    fn wanted_mirrors(&self, leadership: &mut Leadership) -> BTreeMap<ShardId, Origin> {
         let mut wanted = BTreeMap::new();
         for stream in self.local.control.view().copies() {
             for place in &stream.shards {
                 if let Some(origin) = Origin::of(&stream, place.index)
-                    && self.local.broker.replicas().local_leader(place.shard).is_some()
+                    && leadership.leads(&self.local, place)
                 {
                     wanted.insert(place.shard, origin);
                 }

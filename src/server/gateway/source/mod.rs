@@ -20,6 +20,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use self::error::SourceError;
 use self::store::{positions, store};
+use super::leadership::Leadership;
 use super::link::LinkSet;
 use super::local::LocalCluster;
 use super::mirror::frames::Frames;
@@ -35,8 +36,8 @@ use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::{internal as pb, v1};
 use distributor::{Distributor, Skipped};
 
-/// Interval at which a node checks which sources it must read, in addition to reacting to changes.
-const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time that a read of a local source waits for new messages.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of source messages by which a destination shard's stored position in the source may lag, when none of
 /// them were routed to that shard. Beyond this, an empty batch advances the position, which limits how much a new
 /// leader must read again.
@@ -103,7 +104,7 @@ impl Feed {
                 let next = removal.run_until_cancelled(parts.next()).await;
                 let part = next.ok_or(SourceError::Removed)??;
                 if part.batches.is_empty() {
-                    let changed = tokio::time::timeout(SCAN_INTERVAL, parts.changed());
+                    let changed = tokio::time::timeout(READ_TIMEOUT, parts.changed());
                     let _ = removal.run_until_cancelled(changed).await.ok_or(SourceError::Removed)?;
                 }
                 Ok(Part {
@@ -181,30 +182,25 @@ impl Sources {
 
     /// Reads the sources of every stream whose first shard this node leads, until cancelled.
     pub(super) async fn run(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
-        let mut changes = self.local.control.view().watch();
-        let mut events = self.local.broker.groups().events();
         loop {
-            changes.borrow_and_update();
-            self.sync_source_tasks(self.wanted_sources(), &tasks, &token);
+            let mut leadership = Leadership::current(&self.local);
+            self.sync_source_tasks(self.wanted_sources(&mut leadership), &tasks, &token);
             tokio::select! {
                 () = token.cancelled() => break,
-                _ = changes.changed() => {}
-                _ = events.recv() => {}
-                () = tokio::time::sleep(SCAN_INTERVAL) => {}
+                () = leadership.changed(&self.local) => {}
             }
         }
     }
 
-    fn wanted_sources(&self) -> BTreeMap<SourceKey, (Arc<StreamView>, v1::StreamSource)> {
+    fn wanted_sources(&self, leadership: &mut Leadership) -> BTreeMap<SourceKey, (Arc<StreamView>, v1::StreamSource)> {
         let mut wanted = BTreeMap::new();
         for stream in self.local.control.view().streams_with_sources() {
             let is_written_here = stream.state == v1::StreamState::Active && stream.written_elsewhere().is_none();
-            let replicas = self.local.broker.replicas();
             if !is_written_here
                 || stream
                     .shards
                     .first()
-                    .is_none_or(|first| replicas.local_leader(first.shard).is_none())
+                    .is_none_or(|first| !leadership.leads(&self.local, first))
             {
                 continue;
             }
