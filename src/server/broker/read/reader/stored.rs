@@ -23,7 +23,10 @@ impl ShardReader {
             return Ok((fetched.batches, epochs, below));
         }
         self.ahead.clear();
-        if let Err(error) = self.fill().await {
+        // A feed checks for new messages after every frame and heartbeat. At the tail, that needs no disk read.
+        if self.next < self.positions().tail
+            && let Err(error) = self.fill().await
+        {
             Box::pin(self.read_elsewhere(error)).await?;
             return Err(replica_unavailable());
         }
