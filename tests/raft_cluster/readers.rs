@@ -169,7 +169,11 @@ async fn read_step(
 ) -> ControlFlow<()> {
     match reader.step(credit, 1 << 20).await {
         Ok(Step::Deliver(delivery)) => {
-            for (sequence, record) in delivery.records().unwrap() {
+            let mut records = delivery.records().unwrap();
+            for (delivery, _) in reader.take_prefetched(3, credit - delivery.messages, 1 << 20) {
+                records.extend(delivery.records().unwrap());
+            }
+            for (sequence, record) in records {
                 events.push(ReceivedEvent::Message {
                     sequence: sequence.get(),
                     subject: record.subject,

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::SessionPermit;
 use crate::base::budget::{ByteBudget, BytePermit};
 
-/// Maximum number of frames queued for one client.
+/// Maximum number of frames queued for one client. The frames of one [`Sender::send_all`] count as one.
 const QUEUED_FRAMES_MAX: usize = 4;
 /// Maximum number of bytes in flight to one client. A new frame is built only when half of this limit is free, or all
 /// of it if the node is short of memory.
@@ -85,7 +85,9 @@ impl FramePermit {
 }
 
 struct State<T> {
-    queue: VecDeque<(T, Option<FramePermit>)>,
+    queue: VecDeque<(Vec<T>, Option<FramePermit>)>,
+    /// The remaining frames that share the permit in `sending`.
+    current: std::vec::IntoIter<T>,
     /// Memory reserved for the frame that the transport is currently sending.
     sending: Option<FramePermit>,
     /// Time at which the transport last took a frame, or a frame was added to the empty queue.
@@ -126,6 +128,7 @@ pub(super) fn outgoing<T>(memory: ByteBudget, permit: SessionPermit) -> (Sender<
     let shared = Arc::new(Shared {
         state: Mutex::new(State {
             queue: VecDeque::new(),
+            current: Vec::new().into_iter(),
             sending: None,
             taken: Instant::now(),
             ended: false,
@@ -209,7 +212,15 @@ impl<T> Sender<T> {
 
     /// Queues a frame, waiting for a free slot.
     pub(super) async fn send(&self, frame: T, permit: Option<FramePermit>) -> Result<(), Disconnected> {
-        let mut frame = Some((frame, permit));
+        self.send_all(vec![frame], permit).await
+    }
+
+    /// Queues frames that share one slot and one permit, so that the transport can write them together.
+    pub(super) async fn send_all(&self, frames: Vec<T>, permit: Option<FramePermit>) -> Result<(), Disconnected> {
+        if frames.is_empty() {
+            return Ok(());
+        }
+        let mut frame = Some((frames, permit));
         let try_push = || {
             let mut state = self.shared.state.lock();
             if state.is_disconnected {
@@ -236,7 +247,7 @@ impl<T> Sender<T> {
     /// Queues the last frame, even if the queue is full.
     pub(super) fn send_last(&self, frame: T) {
         let mut state = self.shared.state.lock();
-        state.queue.push_back((frame, None));
+        state.queue.push_back((vec![frame], None));
         state.ended = true;
         wake(state);
     }
@@ -251,7 +262,11 @@ impl<T> Sender<T> {
     /// Drops everything that the transport has not taken, and releases all memory.
     pub(super) fn clear(&self) {
         let mut state = self.shared.state.lock();
-        let left = (std::mem::take(&mut state.queue), state.sending.take());
+        let left = (
+            std::mem::take(&mut state.queue),
+            std::mem::take(&mut state.current),
+            state.sending.take(),
+        );
         drop(state);
         drop(left);
     }
@@ -307,13 +322,19 @@ impl<T> Stream for Frames<T> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let mut state = self.shared.state.lock();
+        if let Some(frame) = state.current.next() {
+            state.taken = Instant::now();
+            return Poll::Ready(Some(frame));
+        }
+        state.current = Vec::new().into_iter();
         // A poll means that the previous frame has been sent, as far as the client's flow control window allows.
         let sent = state.sending.take();
         let polled = match state.queue.pop_front() {
-            Some((frame, room)) => {
+            Some((frames, room)) => {
+                state.current = frames.into_iter();
                 state.sending = room;
                 state.taken = Instant::now();
-                Poll::Ready(Some(frame))
+                Poll::Ready(state.current.next())
             }
             None if state.ended => Poll::Ready(None),
             None => {
@@ -335,6 +356,7 @@ impl<T> Drop for Frames<T> {
             state.is_disconnected = true;
             (
                 std::mem::take(&mut state.queue),
+                std::mem::take(&mut state.current),
                 state.sending.take(),
                 state.permit.take(),
             )
@@ -381,6 +403,21 @@ mod tests {
         assert_eq!(from.next().await, Some(3));
         assert_eq!(from.next().await, None);
         assert_eq!(memory.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn frames_share_a_slot_and_are_revoked_together() {
+        let memory = ByteBudget::new("test", 64 * MIB);
+        let (to, mut from) = open(&memory);
+        let permit = to.fit(to.reserve().await.expect("open"), 500).await.expect("open");
+        to.send_all((0..100).collect(), Some(permit)).await.expect("open");
+        assert!(to.has_capacity());
+        for frame in 0..50 {
+            assert_eq!((from.next().await, memory.used()), (Some(frame), 500));
+        }
+        to.revoke(7);
+        assert_eq!((from.next().await, memory.used()), (Some(7), 0));
+        assert_eq!(from.next().await, None);
     }
 
     #[tokio::test]

@@ -3,6 +3,8 @@
 //! Recent batches come from memory and older ones from the state database. A batch is delivered as the producer encoded
 //! it, or sliced to the requested records. A reader at the tail is woken by the next apply and does not poll.
 
+mod ahead;
+mod deletions;
 mod delivery;
 mod end;
 mod fill;
@@ -14,16 +16,17 @@ mod source;
 mod stored;
 mod watch;
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch::Receiver;
 
+use ahead::ReadAhead;
 use scan::Scan;
 use source::Source;
 use watch::Watch;
 
+pub(crate) use deletions::Intact;
 pub use delivery::{Delivery, OwnedRecord};
 pub(crate) use watch::expired_marker;
 
@@ -50,6 +53,8 @@ const SCAN_BATCHES: usize = 256;
 const SCAN_TIME_LIMIT: Duration = Duration::from_millis(5);
 /// Number of consecutive batches without a match after which the reader uses the subject index to find the next match.
 const MISSES_BEFORE_INDEX: usize = 8;
+/// This many prefetched batches of one message count as one miss, because they are much cheaper than an index lookup.
+const SINGLE_MESSAGE_MISSES: usize = 16;
 /// Maximum number of subjects that an index lookup examines. If there are more, the reader keeps scanning instead.
 const SUBJECTS_MAX: usize = 512;
 
@@ -141,7 +146,7 @@ pub struct ShardReader {
     /// Number of consecutive batches without a match after which the subject index is used.
     misses_before_index: usize,
     /// Batches read ahead, starting with the one that contains `next`.
-    ahead: VecDeque<Prefetched>,
+    ahead: ReadAhead,
     /// The sequence up to which batches have been read ahead.
     read_to: Sequence,
     scan: Scan,
@@ -176,7 +181,7 @@ impl ShardReader {
             skipped_deleted: false,
             misses: 0,
             misses_before_index: MISSES_BEFORE_INDEX,
-            ahead: VecDeque::new(),
+            ahead: ReadAhead::default(),
             read_to: next,
             scan: Scan::default(),
             ahead_as_of: DeletionVersion::default(),
@@ -251,13 +256,12 @@ impl ShardReader {
 
     /// Returns the size of the read-ahead in bytes.
     pub fn ahead_bytes(&self) -> usize {
-        let ahead: usize = self.ahead.iter().map(|a| a.batch.batch.len()).sum();
-        ahead + self.scan.bytes(self.fill_bytes)
+        self.ahead.bytes() + self.scan.bytes(self.fill_bytes)
     }
 
     /// Drops the read-ahead. The batches are read again when needed.
     pub fn drop_read_ahead(&mut self) {
-        self.ahead = VecDeque::new();
+        self.ahead.clear();
         self.scan = Scan::default();
     }
 
@@ -293,6 +297,11 @@ impl ShardReader {
     /// Returns the epoch token for a cursor at the reader's position. The token identifies the cluster that wrote the
     /// preceding message, so that a resumed read can detect diverged histories.
     pub fn epoch_token(&self) -> u64 {
+        self.epoch_token_at(self.next)
+    }
+
+    /// Like [`epoch_token`](Self::epoch_token), for a position that the reader has passed.
+    pub fn epoch_token_at(&self, next: Sequence) -> u64 {
         if let Some(mark) = self.unverified_epoch {
             return mark;
         }
@@ -300,7 +309,7 @@ impl ShardReader {
             Source::Local { shared, .. } => shared.epochs().0,
             Source::Remote(remote) => remote.epochs(),
         };
-        epochs.below(self.next).newest()
+        epochs.below(next).newest()
     }
 
     /// Returns this stream's position in each of its source streams, and an exclusive upper bound on the sequences of
@@ -357,9 +366,7 @@ impl ShardReader {
                 Ok(Step::AtTail(at.tail))
             };
         }
-        if let Source::Remote(remote) = &self.source
-            && !remote.is_current(self.ahead_as_of)
-        {
+        if self.is_read_ahead_stale() {
             self.ahead.clear();
         }
         let started = Instant::now();
@@ -367,7 +374,7 @@ impl ShardReader {
             if examined > 0 && started.elapsed() >= SCAN_TIME_LIMIT {
                 break;
             }
-            if self.misses >= self.misses_before_index
+            if self.should_use_index()
                 && let Some(step) = self.skip_to_next_match(at.tail).await?
             {
                 return Ok(step);
@@ -399,6 +406,15 @@ impl ShardReader {
         }
         tokio::task::yield_now().await;
         Ok(Step::Skipped)
+    }
+
+    fn should_use_index(&self) -> bool {
+        let is_cheap = self
+            .ahead
+            .back()
+            .is_some_and(|last| last.batch.end() > self.next && last.batch.record_count == 1);
+        let factor = if is_cheap { SINGLE_MESSAGE_MISSES } else { 1 };
+        self.misses / factor >= self.misses_before_index
     }
 
     /// Uses the subject index to skip batches without a match. Returns a step if the range was trimmed or the replica
@@ -452,7 +468,7 @@ impl ShardReader {
         if batch.base > self.next {
             return Ok(Found::Trimmed(batch.base));
         }
-        let Some(holes) = self.holes(ahead)? else {
+        let Some(holes) = self.holes(ahead, &self.intact())? else {
             return Ok(Found::Trimmed(self.kept_from().max(batch.end())));
         };
         self.skipped_deleted |= !holes.is_empty();
@@ -538,20 +554,6 @@ impl ShardReader {
         match &self.source {
             Source::Local { shared, groups } => groups.state().batch_floor(shared.shard),
             Source::Remote(_) => Sequence::FIRST,
-        }
-    }
-
-    /// Returns the offsets of a batch's deleted records, or `None` if the batch has been trimmed since it was read.
-    fn holes(&self, ahead: &Prefetched) -> Result<Option<Vec<u32>>, ReadError> {
-        match (&self.source, &ahead.holes) {
-            (_, Some(holes)) => Ok(Some(holes.clone())),
-            (Source::Local { shared, groups }, None) => {
-                let holes = groups
-                    .disk_reads()
-                    .track(|| groups.state().deleted_offsets(shared.shard, ahead.batch.base));
-                holes.map_err(damaged)
-            }
-            (Source::Remote(_), None) => Ok(Some(Vec::new())),
         }
     }
 }

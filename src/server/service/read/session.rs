@@ -3,6 +3,7 @@
 //! The session reads only if it has credit, its earlier frames have been sent, and the node has memory for another
 //! frame. Nothing is read ahead for a client that has stopped reading.
 
+mod deliver;
 mod linger;
 mod resync;
 
@@ -11,7 +12,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use prost::Message;
 use tokio::time::Instant;
 
 use super::ReadHandler;
@@ -600,16 +600,8 @@ impl Session {
             match step {
                 Step::Deliver(delivery) => {
                     moved = true;
-                    let bytes = delivery.batch.len() as u64;
+                    let bytes = self.deliver(at, delivery, burst, permit, output).await?;
                     burst = burst.saturating_sub(bytes);
-                    self.credit.spend(delivery.messages, bytes);
-                    self.context.charge_session(Rate::Read, bytes);
-                    broker.metrics().record_read(delivery.messages, bytes);
-                    let frame = response(Out::Batch(frame_of(shard, delivery, self.cursor())));
-                    self.account_ahead();
-                    let permit = unless_stalled(output, output.fit(permit, frame.encoded_len())).await?;
-                    output.send(Ok(frame), Some(permit)).await.map_err(|_| End::Done)?;
-                    self.last_sent = Instant::now();
                 }
                 Step::Skipped => moved = true,
                 Step::Truncated { from, to } => {
@@ -640,13 +632,16 @@ impl Session {
     }
 
     fn cursor(&self) -> bytes::Bytes {
+        self.position().encode()
+    }
+
+    fn position(&self) -> Cursor {
         Cursor {
             stream: self.stream.id,
             epoch: self.stream.epoch,
             next: self.readers.iter().map(|(shard, r)| (*shard, r.next())).collect(),
             marks: self.readers.iter().map(|(_, r)| r.epoch_token()).collect(),
         }
-        .encode()
     }
 }
 

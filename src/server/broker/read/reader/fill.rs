@@ -40,7 +40,7 @@ impl ShardReader {
                     .into();
                 if self.ahead.is_empty() {
                     if let Some(recent) = shared.recent_from(self.next, fill_bytes) {
-                        self.ahead = recent.into_iter().map(Prefetched::from).collect();
+                        self.ahead = recent.into();
                         self.read_to = self.end_of_ahead();
                         return Ok(());
                     }
@@ -51,7 +51,7 @@ impl ShardReader {
                     let batches = read?.map_err(storage)?;
                     let sizes = batches.iter().map(|batch| (batch.batch.len(), batch.stored_count()));
                     self.scan.record_sizes(sizes);
-                    self.ahead = batches.into_iter().map(Prefetched::from).collect();
+                    self.ahead = batches.into();
                 }
                 let is_sequential = !self.no_read_ahead && !has_jumped && !self.ahead.is_empty();
                 if is_sequential && let Some(filters) = &self.filters {
@@ -67,7 +67,7 @@ impl ShardReader {
                     offsets: None,
                     holes: Some(holes),
                 });
-                self.ahead = ahead.collect();
+                self.ahead = ahead.collect::<Vec<_>>().into();
                 self.ahead_as_of = fetched.as_of;
             }
         }

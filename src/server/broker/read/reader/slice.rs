@@ -2,14 +2,19 @@
 
 use super::{Delivery, Prefetched, ShardReader, damaged};
 use crate::error::ReadError;
-use crate::model::Sequence;
 use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
 use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::model::schedule::waits;
+use crate::model::{Sequence, StoredBatch};
 
 /// Bytes that a frame needs to encode a record's position, which is below [`BATCH_RECORDS_MAX`].
 const POSITION_BYTES: usize = 3;
 const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * POSITION_BYTES));
+
+/// Returns the maximum size of a delivery from `batch`, excluding its records.
+pub(super) fn overhead_bytes(batch: &StoredBatch) -> usize {
+    HEADER_BYTES + POSITION_BYTES * batch.record_count as usize
+}
 
 impl ShardReader {
     /// Returns the part of a batch to deliver and the sequence at which the reader continues, or `None` if the reader

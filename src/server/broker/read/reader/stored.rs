@@ -30,9 +30,9 @@ impl ShardReader {
             Box::pin(self.read_elsewhere(error)).await?;
             return Err(replica_unavailable());
         }
-        let mut found = Vec::with_capacity(self.ahead.len());
-        for ahead in std::mem::take(&mut self.ahead) {
-            match self.holes(&ahead)? {
+        let (mut found, intact) = (Vec::new(), self.intact());
+        while let Some(ahead) = self.ahead.pop_front() {
+            match self.holes(&ahead, &intact)? {
                 Some(holes) => found.push((ahead.batch, holes)),
                 // This batch and all earlier ones were trimmed after they were read.
                 None => found.clear(),

@@ -318,3 +318,24 @@ async fn readers_match_reference_model() {
         lab.shutdown().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefetched_batches_are_taken_within_limits() {
+    let lab = TestBroker::start(0).await;
+    for subject in ["a", "a", "a", "a", "a", "b", "a"] {
+        lab.publish(&[subject], 0).await;
+    }
+    let (mut reader, _shown) = lab.reader(None);
+    assert_eq!(events(reader.step(9, 1 << 20).await.unwrap(), 0), [message(1, "a")]);
+    let mut take = |batches, messages, bytes| -> Vec<u64> {
+        let taken = reader.take_prefetched(batches, messages, bytes);
+        taken.iter().map(|(delivery, _)| delivery.base.get()).collect()
+    };
+    assert!(take(9, 9, 1).is_empty());
+    assert_eq!(take(9, 2, 1 << 20), [2, 3]);
+    assert_eq!(take(1, 9, 1 << 20), [4]);
+    lab.purge(None, "b").await;
+    assert_eq!(take(9, 9, 1 << 20), [5, 7]);
+    assert_eq!(reader.ahead_bytes(), 0);
+    lab.shutdown().await;
+}
