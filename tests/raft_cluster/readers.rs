@@ -104,6 +104,33 @@ async fn remote_reader_skips_prefetched_messages_after_deletion() {
     shutdown(cluster, planes).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_fetch_only_their_range_and_matches() {
+    let (cluster, planes) = start_cluster().await;
+    let mut matches = Vec::new();
+    for unmatched in [0, 1, 30] {
+        for _ in 0..unmatched {
+            publish(&cluster, &["a"; 1_000]).await;
+        }
+        matches.push(publish(&cluster, &[&["a"; 99][..], &["b"]].concat()).await);
+    }
+    for node in [0, OUTSIDER] {
+        let plane = planes[node].as_ref().unwrap();
+        let (access, replicas) = (plane.access(), plane.broker.replicas());
+        retry_read(|| replicas.barrier(&access)).await.unwrap();
+        let mut reader = replicas.reader(&access, Sequence::FIRST, None);
+        reader.read_range(Sequence::new(100), Sequence::new(101));
+        assert_eq!(next(&mut reader, 9).await, [100]);
+        assert_eq!(reader.ahead_bytes(), 0);
+        let mut reader = replicas.reader(&access, Sequence::new(50), FilterSet::parse(["b"]).ok());
+        for sequence in &matches {
+            assert_eq!(next(&mut reader, 9).await, [*sequence]);
+            assert!(node != OUTSIDER || reader.ahead_bytes() < 200);
+        }
+    }
+    shutdown(cluster, planes).await;
+}
+
 /// Deleted messages do not count, whichever node serves the read.
 #[tokio::test(flavor = "multi_thread")]
 async fn last_n_start_skips_deleted_messages() {

@@ -46,17 +46,17 @@ use crate::{ShardAccess, ShardSource};
 /// Approximate size of one read from memory or disk.
 pub const FILL_BYTES: usize = 2 << 20;
 /// Minimum size of one read when the read-ahead is divided among many shards.
-const FILL_BYTES_MIN: usize = 64 << 10;
+pub(crate) const FILL_BYTES_MIN: usize = 64 << 10;
 /// Maximum number of batches without a match that one call to `step` examines before it yields.
 const SCAN_BATCHES: usize = 256;
 /// Maximum duration of one call to `step`, because other tasks share the runtime thread.
 const SCAN_TIME_LIMIT: Duration = Duration::from_millis(5);
 /// Number of consecutive batches without a match after which the reader uses the subject index to find the next match.
-const MISSES_BEFORE_INDEX: usize = 8;
+pub(crate) const MISSES_BEFORE_INDEX: usize = 8;
 /// This many prefetched batches of one message count as one miss, because they are much cheaper than an index lookup.
 const SINGLE_MESSAGE_MISSES: usize = 16;
 /// Maximum number of subjects that an index lookup examines. If there are more, the reader keeps scanning instead.
-const SUBJECTS_MAX: usize = 512;
+pub(crate) const SUBJECTS_MAX: usize = 512;
 
 /// The result of [`ShardReader::step`].
 #[derive(Debug)]
@@ -84,14 +84,14 @@ pub(crate) fn storage(e: StorageError) -> ReadError {
 }
 
 /// A batch that was read ahead.
-struct Prefetched {
-    batch: StoredBatch,
+pub(super) struct Prefetched {
+    pub batch: StoredBatch,
     /// Set if `batch` was reduced to the records that match the filter. Holds each record's sequence as an offset from
     /// the batch's first sequence. See [`Selected::offsets`].
-    offsets: Option<Vec<u32>>,
+    pub offsets: Option<Vec<u32>>,
     /// For a batch from another node, the offsets of the records that had been deleted when it was fetched. For a local
     /// batch, deletions are looked up at delivery.
-    holes: Option<Vec<u32>>,
+    pub holes: Option<Vec<u32>>,
 }
 
 /// The contents of the shard at a reader's position.
@@ -149,6 +149,8 @@ pub struct ShardReader {
     ahead: ReadAhead,
     /// The sequence up to which batches have been read ahead.
     read_to: Sequence,
+    /// The sequence since which every read has continued the previous one.
+    sequential_from: Sequence,
     scan: Scan,
     /// Identifies the deletions that had happened when the read-ahead was fetched from another node. After further
     /// deletions, the batches are fetched again.
@@ -183,6 +185,7 @@ impl ShardReader {
             misses_before_index: MISSES_BEFORE_INDEX,
             ahead: ReadAhead::default(),
             read_to: next,
+            sequential_from: next,
             scan: Scan::default(),
             ahead_as_of: DeletionVersion::default(),
             fill_bytes: FILL_BYTES,

@@ -1,6 +1,7 @@
 //! Reads a shard from a replica on another node. While the shard has readers, this node long-polls its *positions*: the
 //! tail, the first retained sequence and related counters. Batches are fetched on demand.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -12,8 +13,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::lookup::ensure_open;
+use super::reader::Prefetched;
 use crate::error::ReadError;
 use crate::machine::Epochs;
+use crate::model::batch::BatchHeader;
+use crate::model::subject::FilterSet;
 use crate::model::{GroupId, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs, micros};
 use crate::raft::transport::PeerMethod;
 use crate::raft::{Freshness, Positions};
@@ -34,8 +38,10 @@ const POLL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Batches fetched from another node.
 pub(crate) struct Fetched {
-    /// The batches, each with the offsets of its deleted records.
-    pub batches: Vec<(StoredBatch, Vec<u32>)>,
+    /// The batches. A range without a match is represented by one batch without records.
+    pub(super) batches: Vec<Prefetched>,
+    /// The ranges without a match may include deleted messages.
+    pub skipped_deleted: bool,
     pub as_of: DeletionVersion,
     /// The shard's writer epochs, which record the cluster that wrote each range of sequences. The second value is the
     /// sequence up to which the epochs are known (exclusive).
@@ -262,11 +268,28 @@ impl RemoteShard {
     /// Fetches batches, starting with the one that contains `from`. The result is empty if nothing is stored between
     /// `from` and the known tail.
     pub(crate) async fn fetch(&self, from: Sequence, bytes_max: usize) -> Result<Fetched, ReadError> {
+        self.fetch_matching(from..Sequence::new(u64::MAX), None, bytes_max)
+            .await
+    }
+
+    /// Like [`fetch`](Self::fetch), but lets the replica omit the records that are beyond `range` or do not match.
+    pub(crate) async fn fetch_matching(
+        &self,
+        range: Range<Sequence>,
+        filters: Option<&FilterSet>,
+        bytes_max: usize,
+    ) -> Result<Fetched, ReadError> {
+        let filters = filters
+            .filter(|set| !set.is_all())
+            .map(FilterSet::filters)
+            .unwrap_or_default();
         let (group, known) = (self.group(), self.positions());
         let call = pb::RelayFetch {
             group_id: group.get(),
             shard_id: self.shard.get(),
-            from: from.get(),
+            from: range.start.get(),
+            until: Some(range.end.get()),
+            filters: filters.iter().map(|filter| filter.as_str().to_owned()).collect(),
             bytes_max: bytes_max as u64,
             applied: self.applied(group),
             tail: known.tail.get(),
@@ -306,9 +329,19 @@ impl RemoteShard {
         // Otherwise a reader could report the end of the shard before it has seen a replacement.
         self.advance_tail_past(Sequence::new(answer.epochs_below.saturating_sub(1)));
         *self.source_progress.lock() = (answer.gathered.into(), Sequence::new(answer.gathered_at));
-        let batches = answer.batches.into_iter().map(batch_from_pb);
+        let (mut batches, mut next) = (Vec::with_capacity(answer.batches.len()), range.start);
+        for batch in answer.batches {
+            let fetched = batch_from_pb(batch)?;
+            if answer.searched_to.is_some() {
+                batches.extend(unmatched(next, fetched.batch.base));
+            }
+            next = fetched.batch.end();
+            batches.push(fetched);
+        }
+        batches.extend(answer.searched_to.and_then(|end| unmatched(next, Sequence::new(end))));
         Ok(Fetched {
-            batches: batches.collect::<Result<_, _>>()?,
+            batches,
+            skipped_deleted: answer.skipped_deleted,
             as_of: DeletionVersion(answer.gone),
             epochs: (epochs, Sequence::new(answer.epochs_below)),
         })
@@ -383,9 +416,31 @@ fn parse_watched(answer: Bytes) -> Reply<(pb::RelayPositions, Option<pb::RelayFr
     }
 }
 
+/// Returns a batch without records that spans `from..to`, or `None` if that range is empty.
+fn unmatched(from: Sequence, to: Sequence) -> Option<Prefetched> {
+    (from < to).then(|| Prefetched {
+        batch: StoredBatch {
+            base: from,
+            append_time: TimeUs::new(0),
+            term: Term::new(0),
+            record_count: u32::try_from(to.since(from)).unwrap_or(u32::MAX),
+            rejected: Vec::new(),
+            batch: Bytes::new(),
+            producer: None,
+        },
+        offsets: Some(Vec::new()),
+        holes: Some(Vec::new()),
+    })
+}
+
 /// Verifies the checksum of a fetched batch and converts it.
-fn batch_from_pb(batch: pb::RelayBatch) -> Result<(StoredBatch, Vec<u32>), ReadError> {
-    if crc32fast::hash(&batch.batch) != batch.crc || batch.rejected.len() > batch.record_count as usize {
+fn batch_from_pb(batch: pb::RelayBatch) -> Result<Prefetched, ReadError> {
+    let has_all_offsets = batch.offsets.is_empty()
+        || BatchHeader::peek(&batch.batch).is_ok_and(|header| header.count as usize == batch.offsets.len());
+    if !has_all_offsets
+        || crc32fast::hash(&batch.batch) != batch.crc
+        || batch.rejected.len() > batch.record_count as usize
+    {
         let base = batch.base;
         return Err(ReadError::Unreachable(format!(
             "the batch at {base} from another node is corrupt"
@@ -404,7 +459,11 @@ fn batch_from_pb(batch: pb::RelayBatch) -> Result<(StoredBatch, Vec<u32>), ReadE
             sequence: stamp.sequence,
         }),
     };
-    Ok((stored, batch.holes))
+    Ok(Prefetched {
+        batch: stored,
+        offsets: (!batch.offsets.is_empty()).then_some(batch.offsets),
+        holes: Some(batch.holes),
+    })
 }
 
 /// Long-polls another node for changes to a shard's tail and first retained sequence, until the shard's last reader is

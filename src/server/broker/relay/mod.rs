@@ -3,6 +3,7 @@
 //!
 //! A request is forwarded at most once. If this node cannot serve it, the response names a node that can.
 
+mod batches;
 pub(super) mod codec;
 
 use std::sync::{Arc, Weak};
@@ -16,7 +17,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::error::{PublishError, ReadError};
 use super::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo};
-use super::read::reader::{FILL_BYTES, damaged, storage};
 
 use super::admin::purge;
 use super::read::remote::{POLL_INTERVAL_MAX, has_advanced};
@@ -26,11 +26,10 @@ use crate::model::limits::ENTRY_ITEMS_MAX;
 use crate::model::{GroupId, LogIndex, NodeId, Revision, Sequence, ShardId, TimeUs, micros};
 use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
 use crate::raft::{BarrierError, Group, Groups, ProposeError, ShardHandle};
-use crate::storage::StateDb;
 use crate::wire::internal as pb;
-use codec::{outcome_to_pb, positions_from_pb, positions_to_pb, stamp_to_pb};
+use codec::{outcome_to_pb, positions_from_pb, positions_to_pb};
 
-/// Maximum number of fetches that this node serves to other nodes concurrently. Each holds about [`FILL_BYTES`] until
+/// Maximum number of fetches that this node serves to other nodes concurrently. Each holds about `FILL_BYTES` until
 /// its response is sent.
 const FETCHES_MAX: usize = 32;
 /// Time to wait for a lagging replica.
@@ -364,13 +363,11 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
     wait_caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, 0)).await?;
     let groups = broker.groups().clone();
     drop(broker);
-    let from = Sequence::new(call.from);
-    let bytes_max = usize::try_from(call.bytes_max).map_or(FILL_BYTES, |n| n.clamp(1, FILL_BYTES));
     let registry = groups.clone();
     let read = registry.read_disk(GroupId::new(call.group_id), move || {
         let before = here.shared.positions();
         let (gone, had_schedules) = (before.removed_messages(), before.has_schedules);
-        let batches = read_local(&here.shared, groups.state(), from, bytes_max)?;
+        let found = batches::read(&here.shared, &groups, &call)?;
         here.ensure_still_local(&groups)
             .map_err(|error| ReadError::Unreachable(error.to_string()))?;
         if here.shared.positions().removed {
@@ -382,7 +379,6 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
         let (epochs, below) = here.shared.epochs();
         let (gathered, gathered_at) = here.shared.source_positions_and_tail();
         let result = pb::relay_fetched::Result::Batches(pb::RelayBatches {
-            batches,
             gone: Some(gone),
             epochs: epochs.stored().to_vec(),
             epochs_below: below.get(),
@@ -390,6 +386,7 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
             gathered_at: gathered_at.get(),
             has_schedules: had_schedules || here.shared.positions().has_schedules,
             expired_marker: super::read::reader::expired_marker(groups.state(), here.shared.shard)?,
+            ..found
         });
         Ok(pb::RelayFetched { result: Some(result) }.encode_to_vec())
     });
@@ -398,47 +395,6 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit
         .map_err(|e| rejected(e.to_string()))?
         .map_err(|e| read_failure(&e))?;
     Ok(Bytes::from_owner(FetchResponse { bytes, _permit: permit }))
-}
-
-/// Reads batches, starting with the one that contains `from`. The result is empty if nothing is stored between `from`
-/// and the tail.
-fn read_local(
-    shared: &ShardHandle,
-    state: &StateDb,
-    mut from: Sequence,
-    bytes_max: usize,
-) -> Result<Vec<pb::RelayBatch>, ReadError> {
-    let shard = shared.shard;
-    loop {
-        let read = match shared.recent_from(from, bytes_max) {
-            Some(recent) => recent,
-            None => state.read_batches(shard, from, bytes_max).map_err(storage)?,
-        };
-        let is_end = read.is_empty();
-        let mut batches = Vec::with_capacity(read.len());
-        for batch in read {
-            let Some(holes) = state.deleted_offsets(shard, batch.base).map_err(damaged)? else {
-                // This batch and all earlier ones were trimmed after they were read.
-                batches.clear();
-                continue;
-            };
-            batches.push(pb::RelayBatch {
-                base: batch.base.get(),
-                append_time_us: batch.append_time.get(),
-                term: batch.term.get(),
-                record_count: batch.record_count,
-                holes,
-                rejected: batch.rejected,
-                crc: crc32fast::hash(&batch.batch),
-                batch: batch.batch,
-                producer: batch.producer.map(stamp_to_pb),
-            });
-        }
-        if is_end || !batches.is_empty() {
-            return Ok(batches);
-        }
-        from = from.max(state.batch_floor(shard));
-    }
 }
 
 async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {

@@ -396,6 +396,11 @@ impl ShardHandle {
     /// Returns about `bytes_max` of cached batches, starting with the one that contains `from`. Returns `None` if that
     /// batch is not cached.
     pub fn recent_from(&self, from: Sequence, bytes_max: usize) -> Option<Vec<StoredBatch>> {
+        self.recent_between(from, Sequence::new(u64::MAX), bytes_max)
+    }
+
+    /// Like [`recent_from`](Self::recent_from), but stops after the batch that reaches `until`.
+    pub fn recent_between(&self, from: Sequence, until: Sequence, bytes_max: usize) -> Option<Vec<StoredBatch>> {
         let recent = self.recent.lock();
         if recent.batches.front().is_none_or(|b| b.base > from) {
             return None;
@@ -404,7 +409,7 @@ impl ShardHandle {
         let mut out = Vec::new();
         let mut bytes = 0;
         for batch in recent.batches.iter().skip(start) {
-            if !out.is_empty() && bytes + batch.batch.len() > bytes_max {
+            if !out.is_empty() && (batch.base >= until || bytes + batch.batch.len() > bytes_max) {
                 break;
             }
             bytes += batch.batch.len();

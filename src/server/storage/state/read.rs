@@ -1,6 +1,7 @@
 //! Reads of applied state: the state machine's [`ShardView`], and the scans used to load shards and serve readers.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::Bytes;
 use rocksdb::ReadOptions;
@@ -21,6 +22,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Each record counts as at least this many bytes towards a read's byte limit. A batch of deleted messages is tiny on
 /// disk, but the response still lists one offset per record.
 const RECORD_BYTES_MIN: usize = 3;
+/// Assumed size of a message, from which the disk readahead for a range of sequences is derived.
+const MESSAGE_BYTES_ESTIMATE: u64 = 512;
 
 /// Decodes a subject index entry. Returns `None` if all of its messages are before `floor`, the first retained
 /// sequence. One index entry can span several batches, so its first sequence alone does not determine that.
@@ -70,7 +73,23 @@ impl StateDb {
         from: Sequence,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, StorageError> {
-        let mut cursor = self.batch_cursor(shard, bytes_max);
+        self.read_batches_in(shard, from..Sequence::new(u64::MAX), bytes_max)
+    }
+
+    /// Like [`read_batches`](Self::read_batches), but stops after the batch that reaches the end of `range`.
+    pub fn read_batches_in(
+        &self,
+        shard: ShardId,
+        range: Range<Sequence>,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, StorageError> {
+        let from = range.start;
+        let expected = range
+            .end
+            .get()
+            .saturating_sub(from.get())
+            .saturating_mul(MESSAGE_BYTES_ESTIMATE);
+        let mut cursor = self.batch_cursor(shard, expected.min(bytes_max as u64) as usize);
         let (mut out, mut bytes) = (Vec::new(), 0);
         let mut read = || {
             cursor.iter.seek_for_prev(envelope::key(shard, from));
@@ -83,7 +102,11 @@ impl StateDb {
                     if !out.is_empty() && bytes > bytes_max {
                         break;
                     }
+                    let is_last = head.end() >= range.end;
                     out.push(cursor.payload.complete(head, &body)?);
+                    if is_last {
+                        break;
+                    }
                 }
                 cursor.iter.next();
             }

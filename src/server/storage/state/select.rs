@@ -152,6 +152,14 @@ impl Selector<'_> {
 }
 
 impl StateDb {
+    /// Returns the first sequence of the retained batch that contains `sequence`, without reading a payload file.
+    pub fn batch_base(&self, shard: ShardId, sequence: Sequence) -> Result<Option<Sequence>, StorageError> {
+        let mut cursor = self.batch_cursor(shard, 0);
+        cursor.iter.seek_for_prev(envelope::key(shard, sequence));
+        let head = cursor.head()?.map(|(head, _)| head);
+        Ok(head.filter(|head| head.end() > sequence).map(|head| head.base))
+    }
+
     /// Reads the matching records of the batches whose first sequence is in `bases`. Stops after scanning about
     /// `bytes_max` bytes, or before a corrupt batch.
     pub fn select_batches(

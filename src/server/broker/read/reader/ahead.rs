@@ -79,7 +79,8 @@ impl ShardReader {
                 break;
             }
             let holes = match self.holes(ahead, &intact) {
-                Ok(Some(holes)) if may_skip_deleted || holes.is_empty() => holes,
+                // Another node reports no holes for a range that it omitted.
+                Ok(Some(holes)) if may_skip_deleted || (holes.is_empty() && !batch.batch.is_empty()) => holes,
                 Ok(_) | Err(_) => break,
             };
             let Ok(found) = self.slice(ahead, &holes, messages, bytes) else {

@@ -1,6 +1,6 @@
 //! Fills a reader's read-ahead from memory, the state database or another node.
 
-use super::{FILL_BYTES_MIN, Prefetched, Scan, ShardReader, Source, storage};
+use super::{FILL_BYTES_MIN, Scan, ShardReader, Source, storage};
 use crate::error::ReadError;
 use crate::model::Sequence;
 
@@ -23,7 +23,15 @@ impl ShardReader {
             Source::Remote(remote) => remote.reports_deletions(),
         };
         // If the reader has just skipped ahead, it may need only a single message before it skips again.
-        let has_jumped = (self.filters.is_some() || self.is_in_snapshot()) && self.next != self.read_to;
+        let is_scattered = self.next != self.read_to || (self.next == self.sequential_from && !self.only.is_empty());
+        let has_jumped = (self.filters.is_some() || self.is_in_snapshot()) && is_scattered;
+        if self.next != self.read_to {
+            self.sequential_from = self.next;
+        }
+        // Read beyond the requested range only as far as the reader has already read sequentially. A single range then
+        // causes no excess reads, while consecutive ranges soon get the full read-ahead.
+        let beyond = self.next.get().saturating_sub(self.sequential_from.get());
+        let until = Sequence::new(self.until.get().saturating_add(beyond)).min(self.end());
         let fill_bytes = if self.no_read_ahead || !is_kept || has_jumped {
             FILL_BYTES_MIN
         } else {
@@ -39,14 +47,16 @@ impl ShardReader {
                     .await?
                     .into();
                 if self.ahead.is_empty() {
-                    if let Some(recent) = shared.recent_from(self.next, fill_bytes) {
+                    if let Some(recent) = shared.recent_between(self.next, until, fill_bytes) {
                         self.ahead = recent.into();
                         self.read_to = self.end_of_ahead();
                         return Ok(());
                     }
                     let (state, shard, from) = (groups.state().clone(), shared.shard, self.next);
                     let read = groups
-                        .read_disk(shared.group(), move || state.read_batches(shard, from, fill_bytes))
+                        .read_disk(shared.group(), move || {
+                            state.read_batches_in(shard, from..until, fill_bytes)
+                        })
                         .await;
                     let batches = read?.map_err(storage)?;
                     let sizes = batches.iter().map(|batch| (batch.batch.len(), batch.stored_count()));
@@ -55,19 +65,17 @@ impl ShardReader {
                 }
                 let is_sequential = !self.no_read_ahead && !has_jumped && !self.ahead.is_empty();
                 if is_sequential && let Some(filters) = &self.filters {
-                    let rest = (self.end_of_ahead(), self.positions().tail);
+                    let rest = (self.end_of_ahead(), self.positions().tail.min(until));
                     self.scan
                         .prefetch((groups.as_ref(), shared.shard), filters, rest, fill_bytes);
                 }
             }
             Source::Remote(remote) => {
-                let fetched = remote.fetch(self.next, fill_bytes).await?;
-                let ahead = fetched.batches.into_iter().map(|(batch, holes)| Prefetched {
-                    batch,
-                    offsets: None,
-                    holes: Some(holes),
-                });
-                self.ahead = ahead.collect::<Vec<_>>().into();
+                let fetched = remote
+                    .fetch_matching(self.next..until, self.filters.as_deref(), fill_bytes)
+                    .await?;
+                self.skipped_deleted |= fetched.skipped_deleted;
+                self.ahead = fetched.batches.into();
                 self.ahead_as_of = fetched.as_of;
             }
         }

@@ -13,6 +13,9 @@ const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * POSITION_BYTES));
 
 /// Returns the maximum size of a delivery from `batch`, excluding its records.
 pub(super) fn overhead_bytes(batch: &StoredBatch) -> usize {
+    if batch.batch.is_empty() {
+        return 0;
+    }
     HEADER_BYTES + POSITION_BYTES * batch.record_count as usize
 }
 

@@ -20,7 +20,11 @@ impl ShardReader {
         if let Source::Remote(remote) = &self.source {
             let fetched = remote.fetch(self.next, self.fill_bytes).await?;
             let (epochs, below) = fetched.epochs;
-            return Ok((fetched.batches, epochs, below));
+            let batches = fetched
+                .batches
+                .into_iter()
+                .map(|one| (one.batch, one.holes.unwrap_or_default()));
+            return Ok((batches.collect(), epochs, below));
         }
         self.ahead.clear();
         // A feed checks for new messages after every frame and heartbeat. At the tail, that needs no disk read.
