@@ -352,3 +352,20 @@ async fn cached_gets_agree_with_storage() {
         client.delete_stream("KV_state", Some(0)).await.unwrap();
     }
 }
+
+/// A narrow prefix is served from the subject index, and a broad one by a scan.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_bucket_lists_narrow_and_broad_prefixes() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_bucket("state", BucketSettings::new()).await.unwrap();
+    let bucket = client.bucket("state");
+    let keys: Vec<String> = (0..4_200).map(|n| format!("k.{}.{}", n % 1_400, n / 1_400)).collect();
+    for keys in keys.chunks(100) {
+        let puts = keys.iter().map(|key| bucket.put(key, "x"));
+        futures_util::future::try_join_all(puts).await.unwrap();
+    }
+    bucket.delete("k.1.1", None).await.unwrap();
+    assert_eq!(bucket.keys_matching("k.1.*").await.unwrap(), ["k.1.0", "k.1.2"]);
+    assert_eq!(bucket.keys_matching("k.>").await.unwrap().len(), keys.len() - 1);
+}

@@ -10,6 +10,7 @@ use crate::error::{Area, StorageError};
 use crate::format::offsets;
 use crate::format::record::{corrupt, unframe};
 use crate::keys::{self, Key};
+use crate::model::subject::Filter;
 use crate::model::{FilterSet, Sequence, ShardId};
 use crate::shared::read_error;
 
@@ -74,34 +75,34 @@ impl StateDb {
         after: &str,
         (max, until): (usize, Instant),
     ) -> Result<(Vec<String>, Option<String>), StorageError> {
-        // A single filter narrows the search to its literal prefix.
-        let prefix = match filters.map(FilterSet::filters) {
-            Some([filter]) => filter.literal_prefix(),
-            Some(_) | None => "",
+        let mut prefixes: Vec<String> = match filters {
+            Some(filters) if !filters.is_all() => filters.filters().iter().map(key_prefix).collect(),
+            Some(_) | None => vec![String::new()],
         };
-        let (lowest, end) = keys::postings_of(shard, prefix.as_bytes());
-        let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(lowest.clone());
-        options.set_iterate_upper_bound(end);
-        let mut iter = self.0.db.raw_iterator_opt(options);
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
         let mut found = Vec::new();
-        let mut at = match after {
-            "" => lowest,
-            after => keys::postings_of_subject(shard, after.as_bytes()).1.max(lowest),
-        };
-        loop {
-            iter.seek(&at);
-            let Some(subject) = subject_here(&iter)? else {
-                return Ok((found, None));
-            };
-            at = keys::postings_of_subject(shard, subject.as_bytes()).1;
-            if filters.is_none_or(|filters| filters.matches(&subject)) {
-                found.push(subject.clone());
-            }
-            if found.len() >= max || Instant::now() >= until {
-                return Ok((found, Some(subject)));
+        for prefix in prefixes {
+            let (lowest, end) = keys::postings_of(shard, prefix.as_bytes());
+            let mut options = ReadOptions::default();
+            options.set_iterate_lower_bound(lowest.clone());
+            options.set_iterate_upper_bound(end);
+            let mut iter = self.0.db.raw_iterator_opt(options);
+            iter.seek(match after {
+                "" => lowest,
+                after => keys::postings_of_subject(shard, after.as_bytes()).1.max(lowest),
+            });
+            while let Some(subject) = subject_here(&iter)? {
+                if filters.is_none_or(|filters| filters.matches(&subject)) {
+                    found.push(subject.clone());
+                }
+                if found.len() >= max || Instant::now() >= until {
+                    return Ok((found, Some(subject)));
+                }
+                iter.seek(keys::postings_of_subject(shard, subject.as_bytes()).1);
             }
         }
+        Ok((found, None))
     }
 
     fn find_match(
@@ -119,12 +120,7 @@ impl StateDb {
         let mut first: Option<Sequence> = None;
         let mut examined = 0;
         for filter in filters.filters() {
-            // The common prefix of all subjects that can match.
-            let prefix = match (filter.is_literal(), filter.literal_prefix()) {
-                (true, subject) => format!("{subject}\0"),
-                (false, "") => String::new(),
-                (false, prefix) => format!("{prefix}."),
-            };
+            let prefix = key_prefix(filter);
             let (mut at, end) = keys::postings_of(shard, prefix.as_bytes());
             loop {
                 iter.seek(&at);
@@ -146,6 +142,15 @@ impl StateDb {
             }
         }
         Ok(first.map_or(NextMatch::NotFound, NextMatch::At))
+    }
+}
+
+/// Returns the common prefix of the index entries of all subjects that can match.
+fn key_prefix(filter: &Filter) -> String {
+    match (filter.is_literal(), filter.literal_prefix()) {
+        (true, subject) => format!("{subject}\0"),
+        (false, "") => String::new(),
+        (false, prefix) => format!("{prefix}."),
     }
 }
 

@@ -339,3 +339,21 @@ async fn prefetched_batches_are_taken_within_limits() {
     assert_eq!(reader.ahead_bytes(), 0);
     lab.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subject_listing_examines_only_the_filters_prefixes() {
+    let lab = TestBroker::start(0).await;
+    lab.publish(&["a.1.x", "a.1.y", "a.10.x", "b", "c", "c.x"], 0).await;
+    let filters = FilterSet::parse(["c", "a.1.>", "a.1.x"]).unwrap();
+    // After its deadline, each call examines one subject.
+    let examine = |after: &str| {
+        let page = lab
+            .store
+            .state()
+            .subjects(SHARD, Some(&filters), after, (9, Instant::now()));
+        page.unwrap().1
+    };
+    let examined: Vec<String> = std::iter::successors(examine(""), |after| examine(after)).collect();
+    assert_eq!(examined, ["a.1.x", "a.1.y", "c"]);
+    lab.shutdown().await;
+}

@@ -12,6 +12,7 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::error::ReadError;
 use crate::model::batch::RecordView;
 use crate::model::instruction::is_removal;
+use crate::model::subject::Filter;
 use crate::model::{Sequence, ShardId};
 use crate::read::lookup::replica_unavailable;
 use crate::storage::StateDb;
@@ -23,6 +24,8 @@ const PAGE_SUBJECTS: u32 = 2_048;
 const PLAN_MAX: usize = 1 << 20;
 /// Scanning is cheaper than the subject index as long as there are at most this many sequences per retained message.
 const SCAN_RATIO_MAX: u64 = 16;
+/// Number of matching subjects up to which the subject index is used even if the shard could be scanned.
+const SELECTIVE_SUBJECTS_MAX: u32 = 256;
 
 /// The state of a watch.
 pub(super) struct Watch {
@@ -30,6 +33,8 @@ pub(super) struct Watch {
     /// The first sequence that is delivered as a change.
     snapshot_end: Sequence,
     mode: Mode,
+    /// Whether the snapshot may switch to [`Mode::Scan`].
+    can_scan: bool,
 }
 
 /// How the messages of the snapshot are selected.
@@ -90,9 +95,17 @@ impl ShardReader {
         let is_dense = at.tail.since(at.floor) <= at.messages.saturating_mul(SCAN_RATIO_MAX);
         // A mirror can hold a replaced value for a moment after it has received the replacement.
         let keeps_one = stream.spec.max_per_subject == 1 && stream.copy.is_none();
+        let can_scan = keeps_one && is_dense;
+        // With a wildcard before the last token, the index may list many subjects for each match.
+        let is_prefix = |filter: &Filter| !filter.is_all() && !filter.as_str().contains("*.");
+        let may_be_selective = at.messages > u64::from(SELECTIVE_SUBJECTS_MAX) * SCAN_RATIO_MAX
+            && self
+                .filters
+                .as_ref()
+                .is_some_and(|set| set.filters().iter().all(is_prefix));
         let mode = if history {
             Mode::History
-        } else if keeps_one && is_dense {
+        } else if can_scan && !may_be_selective {
             Mode::Scan
         } else {
             // Make the first read small, as if the reader had skipped ahead. Otherwise it could prefetch megabytes of
@@ -104,6 +117,7 @@ impl ShardReader {
             place,
             snapshot_end,
             mode,
+            can_scan,
         }));
         self
     }
@@ -205,7 +219,20 @@ impl ShardReader {
         let filters = self.filters.iter().flat_map(|filters| filters.filters());
         let filters: Vec<String> = filters.map(|filter| filter.as_str().to_owned()).collect();
         let access = self.access(place)?;
-        let page = lookups.subjects(&access, &filters, after, PAGE_SUBJECTS).await?;
+        let can_scan = self.watch.as_ref().is_some_and(|watch| watch.can_scan);
+        let max = if can_scan {
+            SELECTIVE_SUBJECTS_MAX
+        } else {
+            PAGE_SUBJECTS
+        };
+        let page = lookups.subjects(&access, &filters, after, max).await?;
+        if can_scan
+            && page.upto.is_some()
+            && let Some(watch) = &mut self.watch
+        {
+            watch.mode = Mode::Scan;
+            return Ok(());
+        }
         let next = self.next;
         // The subject index may already list a replacement that is beyond the known tail. The snapshot then omits the
         // replaced value.
