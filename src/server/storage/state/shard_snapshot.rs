@@ -161,12 +161,19 @@ impl ShardSnapshot<'_> {
         }
         let (mut found, mut bytes) = (Vec::new(), 0);
         let mut next = from;
+        // The batches after `from` and before this one have no deleted records, and need no lookup.
+        let first_deletion = self.deletions(from, 1, 1)?.pop().map(|(base, _)| base);
         let visited = Self::visit(iter, |key, value| {
             let (head, body) = envelope::decode(key, value)?;
             if head.end() <= from {
                 return Ok(true);
             }
-            let holes = self.get(&Key::Holes(shard, head.base))?;
+            let is_intact = head.base >= from && first_deletion.is_none_or(|first| head.base < first);
+            let holes = if is_intact {
+                None
+            } else {
+                self.get(&Key::Holes(shard, head.base))?
+            };
             let holes = holes.map_or(Ok(Vec::new()), |holes| decode_holes(key, &holes))?;
             bytes += BATCH_OVERHEAD_BYTES + body.bytes() + holes.len() * OFFSET_BYTES;
             if found.is_empty() || bytes <= bytes_max {
