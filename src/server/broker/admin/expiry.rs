@@ -44,7 +44,8 @@ where
         let Some(expiry) = broker.clock.expiry() else {
             continue;
         };
-        let mut due = broker.groups.directory().all();
+        // Corrections only postpone deadlines, so this includes every shard that is due.
+        let mut due = broker.groups.directory().due(TimeUs::new(expiry.uncorrected_now_us()));
         due.retain(|shard| leader_if_due(&broker, shard, &expiry).is_some());
         if due.is_empty() {
             continue;

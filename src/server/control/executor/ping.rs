@@ -114,7 +114,7 @@ impl PingHandler {
             pong.without_room = groups.into_iter().map(GroupId::get).collect();
         }
         let directory = self.local.groups.directory();
-        pong.bytes = directory.all().iter().map(|shard| shard.positions().bytes).sum();
+        pong.bytes = directory.bytes();
         for group in self.local.groups.all() {
             if group.was_transfer_requested(REQUESTED_TRANSFER_HOLD_TIME) {
                 pong.handed_over.push(group.id.get());

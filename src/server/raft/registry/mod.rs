@@ -525,9 +525,7 @@ impl Groups {
                 }
                 _ = sweep.tick() => {
                     self.context.state.expire_previous_versions();
-                    for shard in self.context.directory.all() {
-                        shard.sweep_recent();
-                    }
+                    self.context.directory.sweep_recent();
                     // Retry the purge: lagging replicas may have caught up, and openraft ignores a request that arrives
                     // while it is already purging.
                     self.purge_durable().await;

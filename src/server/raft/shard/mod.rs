@@ -5,6 +5,7 @@
 mod consumer_statuses;
 mod id_budget;
 pub(super) mod in_flight;
+mod index;
 pub(super) mod subscriptions;
 
 use std::collections::{HashMap, VecDeque};
@@ -21,6 +22,7 @@ use crate::wire::internal::SourceStamp;
 use consumer_statuses::ConsumerStatuses;
 use id_budget::IdBudget;
 use in_flight::InFlightPublishes;
+use index::{IndexEntry, ShardIndex};
 use subscriptions::Subscriptions;
 
 /// The state of a shard as of the last applied log entry.
@@ -190,6 +192,7 @@ pub struct ShardHandle {
     recent: Mutex<RecentBatches>,
     budget: Arc<RecentBudget>,
     id_budget: Arc<IdBudget>,
+    index_entry: Mutex<Option<IndexEntry>>,
     /// Publishes that this node has proposed as the leader and not yet applied.
     pub in_flight: Arc<InFlightPublishes>,
     pub subscriptions: Arc<Subscriptions>,
@@ -212,6 +215,7 @@ impl ShardHandle {
             recent: Mutex::default(),
             budget,
             id_budget,
+            index_entry: Mutex::default(),
             in_flight: Arc::default(),
             subscriptions: Arc::default(),
         })
@@ -249,6 +253,7 @@ impl ShardHandle {
     /// Records that the current group has stopped writing to the shard, so that the shard can move to `target`.
     pub(super) fn mark_sealed(&self, target: GroupId) {
         self.target.store(target.get(), Ordering::Release);
+        self.layout_changed();
     }
 
     /// Sets the owning group and, if the shard is moving, the target group. Readers are not interrupted.
@@ -259,7 +264,10 @@ impl ShardHandle {
         if from != to.get() {
             self.former.store(from, Ordering::Release);
         }
-        self.target.store(target.map_or(0, GroupId::get), Ordering::Release);
+        let target = target.map_or(0, GroupId::get);
+        if self.target.swap(target, Ordering::AcqRel) != target || from != to.get() {
+            self.layout_changed();
+        }
     }
 
     /// Returns the group to which the shard has moved or is moving, or `None` if the shard stays in `group`.
@@ -331,6 +339,9 @@ impl ShardHandle {
     /// Makes the positions visible to readers. The state machine calls this after writing to the state database and
     /// before responding to the proposal.
     pub(super) fn publish(&self, positions: Positions) {
+        if let Some(entry) = &mut *self.index_entry.lock() {
+            entry.update(&positions);
+        }
         self.subscriptions.advance(positions.tail, || {
             self.positions.send_if_modified(|known| {
                 self.id_budget.update(known.ids, positions.ids);
@@ -363,7 +374,9 @@ impl ShardHandle {
         }
         let size = batch.batch.len() + 128;
         recent.bytes += size;
-        recent.fresh = true;
+        if !std::mem::replace(&mut recent.fresh, true) {
+            self.schedule_sweep();
+        }
         recent.batches.push_back(batch);
         self.budget.used.fetch_add(size, Ordering::Relaxed);
         while self.budget.used() > self.budget.limit {
@@ -377,7 +390,7 @@ impl ShardHandle {
     fn clear_locked(&self, recent: &mut RecentBatches) {
         self.budget.used.fetch_sub(recent.bytes, Ordering::Relaxed);
         recent.bytes = 0;
-        recent.batches.clear();
+        recent.batches = VecDeque::new();
     }
 
     /// Empties the cache of recent batches, for example after a snapshot replaced the shard's data.
@@ -388,7 +401,9 @@ impl ShardHandle {
     /// Frees the cache if no batch was added since the previous call. Called periodically.
     pub(super) fn sweep_recent(&self) {
         let mut recent = self.recent.lock();
-        if !std::mem::take(&mut recent.fresh) {
+        if std::mem::take(&mut recent.fresh) {
+            self.schedule_sweep();
+        } else {
             self.clear_locked(&mut recent);
         }
     }
@@ -435,6 +450,7 @@ pub struct ShardDirectory {
     pub id_budget: Arc<IdBudget>,
     pub(crate) disk_reads: Arc<crate::DiskReads>,
     shards: RwLock<HashMap<ShardId, Arc<ShardHandle>>>,
+    index: Arc<ShardIndex>,
     /// Striped locks, held while a replica changes a shard, so that two groups never change it concurrently.
     apply_locks: Box<[Mutex<()>]>,
     /// Shards that are hidden while a snapshot is installed, with the group that is installing it.
@@ -447,6 +463,7 @@ impl Default for ShardDirectory {
             disk_reads: Arc::default(),
             id_budget: Arc::default(),
             shards: RwLock::default(),
+            index: Arc::default(),
             apply_locks: std::iter::repeat_with(Mutex::default).take(APPLY_LOCKS).collect(),
             installing: Mutex::default(),
         }
@@ -494,13 +511,17 @@ impl ShardDirectory {
         }
         let handle = ShardHandle::new(shard, group, budget.clone(), self.id_budget.clone());
         handle.set_owner(group, target);
+        *handle.index_entry.lock() = Some(IndexEntry::new(self.index.clone(), shard));
         handle.publish(positions);
         self.shards.write().insert(shard, handle.clone());
+        self.index.layout_changed();
         handle
     }
 
     pub(super) fn remove(&self, shard: ShardId) {
-        self.shards.write().remove(&shard);
+        if let Some(handle) = self.shards.write().remove(&shard) {
+            *handle.index_entry.lock() = None;
+        }
     }
 
     /// Hides a shard whose data is about to be replaced by a snapshot of `group`, so that readers move to another

@@ -1,0 +1,147 @@
+//! Node-wide indexes over the shards, so that periodic tasks do not visit idle shards.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use super::{Positions, ShardDirectory, ShardHandle};
+use crate::model::{ShardId, TimeUs};
+
+#[derive(Debug, Default)]
+pub(super) struct ShardIndex {
+    /// The earliest expiry deadline of each shard that has one.
+    deadlines: Mutex<BTreeSet<(TimeUs, ShardId)>>,
+    /// The shards that may have cached batches.
+    cached: Mutex<BTreeSet<ShardId>>,
+    bytes: AtomicU64,
+    layout_version: AtomicU64,
+}
+
+impl ShardIndex {
+    pub fn layout_changed(&self) {
+        self.layout_version.fetch_add(1, Ordering::AcqRel);
+    }
+}
+
+/// The indexed values of one shard. A handle has an entry only while it is in the directory.
+#[derive(Debug)]
+pub(super) struct IndexEntry {
+    index: Arc<ShardIndex>,
+    shard: ShardId,
+    deadline: Option<TimeUs>,
+    bytes: u64,
+}
+
+impl IndexEntry {
+    pub fn new(index: Arc<ShardIndex>, shard: ShardId) -> Self {
+        Self {
+            index,
+            shard,
+            deadline: None,
+            bytes: 0,
+        }
+    }
+
+    pub fn update(&mut self, at: &Positions) {
+        let deadlines = [at.due.messages, at.due.timed, at.due.ids, at.due.producers];
+        let deadline = deadlines.into_iter().flatten().min();
+        if deadline != self.deadline {
+            let mut deadlines = self.index.deadlines.lock();
+            if let Some(previous) = self.deadline {
+                deadlines.remove(&(previous, self.shard));
+            }
+            deadlines.extend(deadline.map(|deadline| (deadline, self.shard)));
+        }
+        self.index
+            .bytes
+            .fetch_add(at.bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        (self.deadline, self.bytes) = (deadline, at.bytes);
+    }
+}
+
+impl Drop for IndexEntry {
+    fn drop(&mut self) {
+        self.update(&Positions::initial());
+        self.index.layout_changed();
+    }
+}
+
+impl ShardHandle {
+    pub(super) fn layout_changed(&self) {
+        if let Some(entry) = &*self.index_entry.lock() {
+            entry.index.layout_changed();
+        }
+    }
+
+    /// Includes the shard in the next sweep of the caches.
+    pub(super) fn schedule_sweep(&self) {
+        if let Some(entry) = &*self.index_entry.lock() {
+            entry.index.cached.lock().insert(self.shard);
+        }
+    }
+}
+
+impl ShardDirectory {
+    /// Returns the shards with an expiry deadline at or before `now`, earliest first.
+    pub fn due(&self, now: TimeUs) -> Vec<Arc<ShardHandle>> {
+        let last = (now, ShardId::new(u64::MAX));
+        let due: Vec<_> = self.index.deadlines.lock().range(..=last).copied().collect();
+        due.into_iter().filter_map(|(_, shard)| self.get(shard)).collect()
+    }
+
+    /// Returns the stored size of the retained messages of all shards.
+    pub fn bytes(&self) -> u64 {
+        self.index.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns a number that increases after a shard is added, removed, sealed, unsealed or moved.
+    pub fn layout_version(&self) -> u64 {
+        self.index.layout_version.load(Ordering::Acquire)
+    }
+
+    /// Frees the cached batches of the shards that have stored none since the previous call.
+    pub(crate) fn sweep_recent(&self) {
+        let cached = std::mem::take(&mut *self.index.cached.lock());
+        for shard in cached.into_iter().filter_map(|shard| self.get(shard)) {
+            shard.sweep_recent();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::GroupId;
+    use crate::shard::RecentBudget;
+
+    #[test]
+    fn index_follows_the_live_handle() {
+        let (directory, budget) = (ShardDirectory::default(), RecentBudget::new(0));
+        let (shard, group) = (ShardId::new(1), GroupId::new(7));
+        let positions = |deadline, bytes| {
+            let mut at = Positions::initial();
+            (at.due.ids, at.bytes) = (Some(TimeUs::new(deadline)), bytes);
+            at
+        };
+        let add = || directory.handle(shard, (group, None), &budget, positions(10, 500));
+        let state = |now| (directory.due(TimeUs::new(now)).len(), directory.bytes());
+        let first = add();
+        assert_eq!((state(9), state(10)), ((0, 500), (1, 500)));
+
+        let version = directory.layout_version();
+        add().publish(positions(20, 300));
+        assert_eq!((state(19), state(20)), ((0, 300), (1, 300)));
+        assert_eq!(directory.layout_version(), version);
+        first.mark_sealed(GroupId::new(8));
+        assert!(directory.layout_version() > version);
+
+        // A reader can keep a handle that a snapshot has replaced.
+        directory.begin_install(shard, group);
+        assert_eq!(state(20), (0, 0));
+        add().publish(positions(20, 300));
+        drop(first);
+        assert_eq!(state(20), (1, 300));
+    }
+}
