@@ -6,6 +6,7 @@ mod access;
 mod directory;
 mod feature_level;
 mod mirrors;
+mod shape;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,7 +18,7 @@ use tokio::sync::watch;
 use super::failover::Phase;
 pub use crate::machine::meta::{AccessView, RoleView, UserView};
 use crate::machine::meta::{AuditQueue, SubjectIndex, activation_waits_for, is_updating, late_shards, shards_behind};
-use crate::machine::placement::{ClusterShape, is_lost};
+use crate::machine::placement::is_lost;
 use crate::model::subject::Filter;
 use crate::model::{GroupId, NodeId, ReplicaId, Revision, ShardId, StreamId};
 use crate::raft::{MetaChange, MetaObserver};
@@ -60,6 +61,8 @@ struct Inner {
     /// The stream and the owning group of each shard.
     owners: HashMap<ShardId, (StreamId, GroupId)>,
     moves: BTreeMap<ShardId, MovingShard>,
+    /// Streams that had or needed a shard move at the last call of [`View::shape`], or that have changed since.
+    move_candidates: Mutex<BTreeSet<StreamId>>,
     /// Stream ids by namespace and name, ordered for listing. Excludes removed streams.
     names: BTreeMap<(String, String), StreamId>,
     /// Subject indexes by namespace. Excludes removed streams.
@@ -73,6 +76,18 @@ fn filters(stream: &StreamView) -> impl Iterator<Item = Filter> {
 }
 
 impl Inner {
+    /// Omits the stream records that the view already has. A change of a node or of the cluster reports every stream.
+    fn without_known_streams(&self, changes: &[MetaChange]) -> Vec<MetaChange> {
+        let is_new = |change: &&MetaChange| {
+            let MetaChange::Stream(record) = change else {
+                return true;
+            };
+            let known = StreamId::parse(&record.stream_id).and_then(|id| self.stream_records.get(&id));
+            known.is_none_or(|known| !Arc::ptr_eq(known, record))
+        };
+        changes.iter().filter(is_new).cloned().collect()
+    }
+
     /// Returns false if the Raft group can never apply another entry, because too many of its voters' nodes were
     /// removed.
     fn can_apply(&self, group: GroupId) -> bool {
@@ -124,6 +139,7 @@ impl Inner {
 
     fn forget(&mut self, id: StreamId) {
         self.stream_records.remove(&id);
+        self.move_candidates.get_mut().remove(&id);
         self.transitional.remove(&id);
         self.updating.remove(&id);
         self.copies.remove(&id);
@@ -270,18 +286,6 @@ impl View {
         self.inner.read().moves.values().cloned().collect()
     }
 
-    /// Returns the placement planner's model of the cluster, with every node marked live. Returns `None` before the
-    /// cluster is initialised.
-    pub fn shape(&self) -> Option<ClusterShape> {
-        let inner = self.inner.read();
-        Some(ClusterShape::of(
-            inner.cluster.as_ref()?,
-            inner.nodes.values(),
-            inner.group_records.values().map(|group| &**group),
-            inner.stream_records.values().map(|stream| &**stream),
-        ))
-    }
-
     /// Looks up a stream by name. Removed streams are not found.
     pub fn stream(&self, namespace: &str, name: &str) -> Option<Arc<StreamView>> {
         let inner = self.inner.read();
@@ -405,11 +409,12 @@ impl View {
 
 impl MetaObserver for View {
     fn changed(&self, changes: &[MetaChange]) {
+        let changes = self.inner.read().without_known_streams(changes);
         let mut moved = false;
         let mut access_revision = None;
         {
             let mut inner = self.inner.write();
-            for change in changes {
+            for change in &changes {
                 match change {
                     MetaChange::Cluster(record) => inner.cluster = Some(record.as_ref().clone()),
                     MetaChange::Node(record) => {
@@ -429,7 +434,7 @@ impl MetaObserver for View {
                                 .map(|r| (ReplicaId::new(r.replica_id), NodeId::new(r.node_id)))
                                 .collect(),
                         };
-                        inner.group_records.insert(place.group, record.clone());
+                        inner.put_group_record(record);
                         inner.groups.insert(place.group, place);
                     }
                     MetaChange::GroupForgotten(id) => {
@@ -491,6 +496,7 @@ impl MetaObserver for View {
                                 inner.failing_over.remove(&stream.id)
                             };
                             self.touched.lock().insert(stream.id);
+                            inner.move_candidates.get_mut().insert(stream.id);
                             inner.stream_records.insert(stream.id, record.clone());
                             if let Some(old) = inner.streams.insert(stream.id, stream.clone()) {
                                 inner.unindex(&old);
@@ -516,7 +522,7 @@ impl MetaObserver for View {
                 }
             }
         }
-        self.directory.changed(changes);
+        self.directory.changed(&changes);
         if let Some(revision) = access_revision {
             self.access_revision
                 .send_if_modified(|known| std::mem::replace(known, revision) != revision);
