@@ -14,7 +14,9 @@ mod voters;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
@@ -40,6 +42,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of planned actions that are executed after one run of the placement planner.
 const MAX_ACTIONS_PER_ROUND: usize = 64;
+/// Maximum number of stream activations in flight.
+const CONCURRENT_ACTIVATIONS_MAX: usize = 64;
 /// First feature level that has the `DropLostGroup` command.
 const DROP_LOST_GROUP_FEATURE_LEVEL: u32 = 3;
 /// From this feature level, deleting a stream ends the shard moves that have lost one of their two groups.
@@ -289,7 +293,10 @@ impl Executor {
     /// deleted.
     async fn finish_stream_transitions(&self, observed: &Observations) {
         let begun = Instant::now();
-        for stream in self.local.view.transitional_streams() {
+        let streams = self.local.view.transitional_streams();
+        let mut activations = FuturesUnordered::new();
+        let mut deletions = Vec::new();
+        for stream in &streams {
             // Stop here to keep pinging on time, because nodes would otherwise appear unreachable. The next round
             // handles the remaining streams.
             if begun.elapsed() >= ROUND_INTERVAL {
@@ -311,14 +318,24 @@ impl Executor {
                 })
             };
             if stream.state == v1::StreamState::Creating && all(&observed.existing_shards) {
-                self.catalog.activate(&stream).await;
+                activations.push(self.catalog.activate(stream));
+                if activations.len() == CONCURRENT_ACTIVATIONS_MAX {
+                    activations.next().await;
+                }
             } else if stream.state == v1::StreamState::Removed && stream.doomed && gone() {
                 let op = pb::meta_command::Op::ForgetStream(pb::ForgetStream {
                     stream_id: stream.id.to_string(),
                     dropped: true,
                     left_shards: stream.shards.iter().filter(is_left).map(|p| p.shard.get()).collect(),
                 });
-                self.catalog.try_propose("deleting a stream record", op).await;
+                deletions.push(op);
+            }
+        }
+        while activations.next().await.is_some() {}
+        for op in deletions {
+            self.catalog.try_propose("deleting a stream record", op).await;
+            if begun.elapsed() >= ROUND_INTERVAL {
+                break;
             }
         }
     }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use tokio::sync::Mutex;
+
 use super::{IDLE_INTERVAL, Progress, config_of, is_leader, local_revision};
 use crate::Control;
 use crate::catalog::QUORUM_TIMEOUT;
@@ -109,7 +111,7 @@ pub(crate) fn first_sequence(cluster: &pb::ClusterRecord, stream: &StreamView, s
 pub(super) async fn create(
     control: &Control,
     stream: &StreamView,
-    checks: &mut CreationChecks,
+    checks: &Mutex<CreationChecks>,
 ) -> Result<Progress, ProposeError> {
     let mut all_here = true;
     let mut done = Progress::Idle;
@@ -137,8 +139,11 @@ pub(super) async fn create(
             }
             continue;
         }
+        // Concurrent creations share one read barrier. Leadership may be lost while this one waits for the lock.
+        let mut checks = checks.lock().await;
         // The second check needs a current catalog, and the term may change while it waits for the other nodes.
-        if !checks.is_view_current(control, &group).await
+        if !is_leader(control, &group)
+            || !checks.is_view_current(control, &group).await
             || checks.may_replace_quarantined(control, stream, place.shard).await
             || !checks.is_view_current(control, &group).await
         {
@@ -167,6 +172,7 @@ pub(super) async fn create(
                 .insert(stream.id, Instant::now() + QUARANTINE_RETRY_DELAY);
             return Ok(done);
         };
+        drop(checks);
         let created = control
             .local
             .propose_shard(

@@ -2,22 +2,25 @@
 //!
 //! It starts the node's Raft groups, creates shards, applies stream settings to them, activates streams whose shards
 //! exist, and deletes removed streams after their grace period. After a catalog change, it checks the streams that
-//! changed and the streams that have unfinished work. It also scans all streams periodically.
+//! changed and the streams that have unfinished work. It also scans all streams, at a limited rate, if the catalog or
+//! the set of local shards has changed.
 //!
 //! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
 
 pub(crate) mod create;
 mod dropped;
+mod queue;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
+use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::create::{CreationChecks, create};
 use self::dropped::delete_dropped_shards;
+use self::queue::{StepOutcome, StepQueue};
 use super::Control;
 use super::catalog::QUORUM_TIMEOUT;
 use super::local::LocalNode;
@@ -39,42 +42,15 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(5);
 /// stream creation.
 const CLEARED_PER_ROUND_MAX: usize = 16;
 
-/// Maximum number of active streams that are updated concurrently, so that their log entries share fsyncs. A region
-/// failover changes many streams together, and each rejects publishes until its shards have applied the change.
-const CONCURRENT_UPDATES_MAX: usize = 64;
+/// Minimum interval between scans of all streams, per stream. With 10,000 streams that allows one scan per second.
+const SCAN_INTERVAL_PER_STREAM: Duration = Duration::from_micros(100);
 
-/// Scans of all streams use at most 1/N of the reconciler's time, where N is this value. With 10,000 streams that
-/// allows about one scan per second.
-const FULL_SCAN_TIME_DIVISOR: u32 = 100;
-
-/// The streams that the reconciler still has to check.
-struct WorkQueue {
-    streams: BTreeSet<StreamId>,
-    /// Time of the next scan of all streams.
-    next_full_scan: Instant,
-    checks: CreationChecks,
-}
-
-impl WorkQueue {
-    /// Adds the changed streams to the queue, or all streams if a full scan is due. Returns true for a full scan.
-    fn refill(&mut self, control: &Control) -> bool {
-        self.streams.append(&mut control.local.view.take_touched());
-        let all = Instant::now() >= self.next_full_scan;
-        if all {
-            self.streams = control
-                .local
-                .view
-                .all_streams()
-                .iter()
-                .map(|stream| stream.id)
-                .collect();
-        }
-        all
-    }
-
-    fn schedule_full_scan(&mut self, took: Duration) {
-        self.next_full_scan = Instant::now() + (took * FULL_SCAN_TIME_DIVISOR).max(IDLE_INTERVAL);
-    }
+/// Schedules the scans of all streams and shards.
+struct FullScan {
+    next: Instant,
+    /// The revision of the view and the version of the shard layout before the last scan, unless that scan must be
+    /// repeated.
+    completed: Option<(Revision, u64)>,
 }
 
 /// Indicates whether the reconciler should run again immediately.
@@ -89,90 +65,117 @@ enum Progress {
 pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     let mut changes = control.local.view.watch();
     let mut events = control.local.groups.events();
-    let mut queue = WorkQueue {
-        streams: BTreeSet::new(),
-        next_full_scan: Instant::now(),
-        checks: CreationChecks::default(),
+    let checks = Mutex::new(CreationChecks::default());
+    let mut queue = StepQueue::new(|id| step(&control, id, &checks));
+    let mut scan = FullScan {
+        next: Instant::now(),
+        completed: None,
     };
-    loop {
-        changes.borrow_and_update();
-        // All steps are idempotent, so shutdown can cancel a round at any point.
-        let pause = match token.run_until_cancelled(round(&control, &mut queue)).await {
-            None => return,
-            Some(Ok(Progress::Idle)) => IDLE_INTERVAL,
-            Some(Ok(Progress::Pending)) => BUSY_INTERVAL,
-            Some(Err(e)) => {
-                tracing::warn!(error = %e, "reconciliation failed; retrying");
-                IDLE_INTERVAL
+    let mut streams = BTreeSet::new();
+    let rounds = async {
+        loop {
+            changes.borrow_and_update();
+            streams.append(&mut control.local.view.take_touched());
+            streams.append(&mut queue.unfinished());
+            let result = queue
+                .drive_until(round(&control, &checks, &mut scan, &mut streams))
+                .await;
+            if result.is_ok() {
+                for id in std::mem::take(&mut streams) {
+                    queue.push(id);
+                }
             }
-        };
-        tokio::select! {
-            () = token.cancelled() => return,
-            _ = changes.changed() => {}
-            // A new leader may have steps to perform. The periodic round covers missed events.
-            _ = events.recv() => {}
-            () = tokio::time::sleep(pause) => {}
+            let pause = match result {
+                Ok(Progress::Idle) => IDLE_INTERVAL,
+                Ok(Progress::Pending) => BUSY_INTERVAL,
+                Err(e) => {
+                    tracing::warn!(error = %e, "reconciliation failed; retrying");
+                    IDLE_INTERVAL
+                }
+            };
+            let wait = async {
+                tokio::select! {
+                    _ = changes.changed() => {}
+                    // A new leader may have steps to perform. The periodic round covers missed events.
+                    _ = events.recv() => {}
+                    () = tokio::time::sleep(pause) => {}
+                }
+            };
+            queue.drive_until(wait).await;
         }
-    }
+    };
+    // All steps are idempotent, so shutdown can cancel them at any point.
+    token.run_until_cancelled(rounds).await;
 }
 
-async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, ProposeError> {
-    let begun = Instant::now();
-    let all = queue.refill(control);
-    queue.checks.begin_round(control, all);
+/// Reconciles the node's replicas. If a full scan is due, adds the streams that need a step to `streams`.
+async fn round(
+    control: &Control,
+    checks: &Mutex<CreationChecks>,
+    scan: &mut FullScan,
+    streams: &mut BTreeSet<StreamId>,
+) -> Result<Progress, ProposeError> {
+    let (view, directory) = (&control.local.view, control.local.groups.directory());
+    let version = (*view.watch().borrow(), directory.layout_version());
+    let is_due = Instant::now() >= scan.next;
+    let all = is_due && scan.completed != Some(version);
+    checks.lock().await.begin_round(control, all);
     control.ensure_catalog_replica().await;
-    let mut done = delete_removed_replicas(control).await;
+    let done = delete_removed_replicas(control).await;
     if control.local.peers.is_some() {
-        resolve_sealed_shards(control, (!all).then_some(&queue.streams)).await;
+        resolve_sealed_shards(control, (!all).then_some(&*streams)).await;
     }
     control.start_groups(false).await?;
     delete_orphaned_shards(control).await;
     if control.local.peers.is_some() {
         purge_to_floors(control).await;
     }
-    let queued = queue
-        .streams
-        .iter()
-        .filter_map(|id| control.local.view.stream_by_id(*id));
-    let streams: Vec<_> = queued.collect();
-    let active = streams.iter().filter(|stream| stream.state == v1::StreamState::Active);
-    futures_util::stream::iter(active)
-        .for_each_concurrent(CONCURRENT_UPDATES_MAX, |stream| async move {
-            finish_step(control, stream, update(control, stream).await).await;
-        })
-        .await;
-    for stream in &streams {
-        let result = match stream.state {
-            v1::StreamState::Creating => create(control, stream, &mut queue.checks).await.map(|created| {
-                if created == Progress::Pending {
-                    done = created;
-                }
-            }),
-            v1::StreamState::Removed => delete_removed_stream(control, stream).await,
-            v1::StreamState::Active | v1::StreamState::Unspecified => continue,
-        };
-        finish_step(control, stream, result).await;
-    }
-    let unfinished = streams.iter().filter(|stream| !is_reconciled(control, stream));
-    queue.streams = unfinished.map(|stream| stream.id).collect();
     if all {
-        report_unknown_shards(control);
-        queue.schedule_full_scan(begun.elapsed());
+        for stream in view.all_streams() {
+            if !is_reconciled(control, &stream) {
+                streams.insert(stream.id);
+            }
+            tokio::task::consume_budget().await;
+        }
+        let is_complete =
+            report_unknown_shards(control) && directory.all().iter().all(|shard| shard.target().is_none());
+        scan.completed = is_complete.then_some(version);
+    }
+    if is_due {
+        scan.next = Instant::now() + IDLE_INTERVAL.max(SCAN_INTERVAL_PER_STREAM * view.live_streams() as u32);
         delete_dropped_shards(control).await;
     }
     Ok(done)
 }
 
-/// Reports the shards that a step has updated, and logs a failure. A failed group must block only its own streams. If
-/// leadership changed, the next leader repeats the step.
-async fn finish_step(control: &Control, stream: &StreamView, result: Result<(), ProposeError>) {
-    if let Err(error) = result.and(report_updated_shards(control, stream).await) {
+/// Creates, updates or deletes the shards of one stream, and reports the updated shards. A failed group must block only
+/// its own streams. If leadership changed, the next leader repeats the step.
+async fn step(control: &Control, id: StreamId, checks: &Mutex<CreationChecks>) -> (StreamId, StepOutcome) {
+    let Some(stream) = control.local.view.stream_by_id(id) else {
+        return (id, StepOutcome::Reconciled);
+    };
+    let result = match stream.state {
+        v1::StreamState::Creating => create(control, &stream, checks).await,
+        v1::StreamState::Active => update(control, &stream).await.map(|()| Progress::Idle),
+        v1::StreamState::Removed => delete_removed_stream(control, &stream).await.map(|()| Progress::Idle),
+        v1::StreamState::Unspecified => return (id, StepOutcome::Waiting),
+    };
+    let is_pending = matches!(result, Ok(Progress::Pending));
+    if let Err(error) = result.and(report_updated_shards(control, &stream).await) {
         tracing::debug!(stream = %stream.spec.name, %error, "cannot reconcile the stream; retrying");
+    }
+    if is_pending {
+        tokio::time::sleep(BUSY_INTERVAL).await;
+        (id, StepOutcome::Repeat)
+    } else if is_reconciled(control, &stream) {
+        (id, StepOutcome::Reconciled)
+    } else {
+        (id, StepOutcome::Waiting)
     }
 }
 
 /// Returns true if this node has nothing left to do for the stream. New work arises only if the stream's catalog record
-/// changes, or if a replica with older settings moves to this node. The periodic scan of all streams detects such a
+/// changes, or if a replica with older settings moves to this node. The next scan of all streams detects such a
 /// replica.
 fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
     let is_up_to_date =
@@ -607,10 +610,12 @@ async fn purge_to_floors(control: &Control) {
 }
 
 /// Raises the quarantine alarm for shards that belong to no stream. Such shards are never deleted automatically.
-fn report_unknown_shards(control: &Control) {
+///
+/// Returns true if the result is valid until the catalog or the shard layout changes.
+fn report_unknown_shards(control: &Control) -> bool {
     // With a stale copy of the catalog, new shards would appear to be unknown.
     if control.local.peers.is_some() && !control.catalog.leads_meta() && !control.catalog.follows_meta() {
-        return;
+        return false;
     }
     let here = control.local.groups.directory().all();
     let mut unknown = control
@@ -627,7 +632,8 @@ fn report_unknown_shards(control: &Control) {
         unknown.retain(|shard| !forgotten.contains(&shard.get()));
     }
     // Groups missing from the catalog are not running, so their shards must be read from disk.
-    let stored = if control.local.may_have_stopped_shards() {
+    let reads_disk = control.local.may_have_stopped_shards();
+    let stored = if reads_disk {
         control.local.quarantined_shards().unwrap_or_default()
     } else {
         Vec::new()
@@ -647,4 +653,5 @@ fn report_unknown_shards(control: &Control) {
             ),
         );
     }
+    !reads_disk
 }
