@@ -1,5 +1,6 @@
 //! The scrubber: reads the Raft log and all applied state, so that damage is repaired before a second replica has it too.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Integrity;
 use crate::base::metric_names as names;
+use crate::model::{Sequence, ShardId};
 use crate::storage::{Scrubbed, StateDb, StorageError};
 
 /// The pause after a pass is this many times as long as the pass took, within the following limits.
@@ -15,6 +17,42 @@ const PAUSE_MIN: Duration = Duration::from_secs(30);
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Minimum interval between writes of the list of damaged batches.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Each shard counts as at least this many bytes, so that the rate also limits the CPU time for many small shards.
+const SHARD_COST_MIN: u64 = 32 << 10;
+/// A step continues with further shards until it has reached this cost.
+const STEP_COST: u64 = 512 << 10;
+
+/// The messages that a pass has yet to verify.
+struct BatchScrub {
+    remaining: Vec<(ShardId, Range<Sequence>)>,
+    /// The number of sequences verified so far.
+    verified: u64,
+    first_error: Option<StorageError>,
+}
+
+impl BatchScrub {
+    /// Verifies the next batches. An error skips the rest of its shard.
+    fn step(&mut self, state: &StateDb) -> Scrubbed {
+        let mut total = Scrubbed::default();
+        while total.cost < STEP_COST
+            && let Some((shard, range)) = self.remaining.pop()
+        {
+            let (work, next) = state.scrub_batches(shard, range.clone()).unwrap_or_else(|error| {
+                self.first_error.get_or_insert(error);
+                (Scrubbed::default(), range.end)
+            });
+            self.verified += next.min(range.end).since(range.start);
+            total.bytes += work.bytes;
+            if next < range.end {
+                self.remaining.push((shard, next..range.end));
+                total.cost += work.cost;
+                break;
+            }
+            total.cost += work.cost.max(SHARD_COST_MIN);
+        }
+        total
+    }
+}
 
 /// The progress of the latest requested verification.
 #[derive(Debug, Clone, Default)]
@@ -113,27 +151,28 @@ impl Integrity {
         let mut shards: Vec<_> = handles
             .into_iter()
             .map(|handle| (handle.shard, handle.positions()))
+            .filter(|(_, at)| at.floor < at.tail)
+            .map(|(shard, at)| (shard, at.floor..at.tail))
             .collect();
         // The position is not persisted. Vary the first shard, so that frequent restarts do not starve the last ones.
         let first = self.local.clock.now_us() as usize % shards.len().max(1);
         shards.rotate_left(first);
-        let total = shards.iter().map(|(_, at)| at.tail.since(at.floor)).sum::<u64>().max(1);
-        let mut verified = 0;
-        for (shard, at) in shards {
-            let (mut from, tail) = (at.floor, at.tail);
-            while from < tail {
-                let step = self
-                    .with_state(move |state| state.scrub_batches(shard, from..tail))
-                    .await;
-                let Ok((work, next)) = step else {
-                    result = result.and(step.map(drop));
-                    break;
-                };
-                verified += next.min(tail).since(from);
-                from = next;
-                self.account(pace, work, verified as f64 / total as f64).await;
-            }
+        let total = shards
+            .iter()
+            .map(|(_, range)| range.end.since(range.start))
+            .sum::<u64>()
+            .max(1);
+        let mut batches = BatchScrub {
+            remaining: shards,
+            verified: 0,
+            first_error: None,
+        };
+        while !batches.remaining.is_empty() {
+            let (work, rest) = self.with_state(move |state| Ok((batches.step(state), batches))).await?;
+            batches = rest;
+            self.account(pace, work, batches.verified as f64 / total as f64).await;
         }
+        result = result.and(batches.first_error.map_or(Ok(()), Err));
         for table in self.with_state(|state| state.tables()).await? {
             match self.with_state(move |state| state.scrub_table(&table)).await {
                 Ok(work) => self.account(pace, work, 1.0).await,
