@@ -1,8 +1,9 @@
 //! Background work on many streams and shards shares fsyncs.
 
 use futures_util::future::join_all;
+use mainstem::wire::v1;
 
-use crate::harness::{Node, Options};
+use crate::harness::{Node, Options, messages, until};
 
 const FSYNCS: &str = "mainstem_storage_sync_seconds_count";
 
@@ -17,4 +18,25 @@ async fn concurrent_creations_share_fsyncs() {
     // Serial creation needs at least two fsyncs per stream.
     let fsyncs = node.metric(FSYNCS).await - before;
     assert!((1.0..128.0).contains(&fsyncs), "{fsyncs}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expiry_of_many_shards_shares_fsyncs() {
+    let node = Node::start(Options::plain()).await;
+    let api = node.api().await;
+    node.cli_output("stream create aging --shards 64 --max-age 1s");
+    let subjects = messages::subjects(&api.stream("aging").await.unwrap());
+    let one_per_shard = subjects.iter().map(|subjects| v1::Message {
+        subject: subjects[0].clone(),
+        ..Default::default()
+    });
+    api.publish("aging", one_per_shard.collect()).await.unwrap();
+    let before = node.metric(FSYNCS).await;
+    until("the messages have expired", async || {
+        node.metric("mainstem_broker_expiry_runs_total").await >= 64.0
+            && api.read_all("aging").await.is_ok_and(|found| found.is_empty())
+    })
+    .await;
+    let fsyncs = node.metric(FSYNCS).await - before;
+    assert!(fsyncs < 48.0, "{fsyncs}");
 }
