@@ -23,8 +23,10 @@ pub(super) struct Requests {
 
 #[derive(Debug)]
 struct Request {
-    record: pb::RequestRecord,
-    bytes: usize,
+    time_us: u64,
+    stream_id: Option<String>,
+    /// The record stays encoded, because it is rarely read and several times as large when decoded.
+    encoded: Box<[u8]>,
 }
 
 impl Requests {
@@ -33,27 +35,32 @@ impl Requests {
         if decode_outcome(&record).is_none() {
             return Err(LoadError::new("a request", "its outcome is of an unknown kind"));
         }
-        self.insert(record, bytes.len());
+        self.insert(record, bytes.into());
         Ok(())
     }
 
-    fn insert(&mut self, record: pb::RequestRecord, bytes: usize) {
-        self.bytes += bytes;
+    fn insert(&mut self, record: pb::RequestRecord, encoded: Box<[u8]>) {
+        self.bytes += encoded.len();
         self.by_time.insert((record.time_us, record.request_id.clone()));
-        let old = self.by_id.insert(record.request_id.clone(), Request { record, bytes });
-        if let Some(old) = old {
-            self.bytes -= old.bytes;
-            self.by_time.remove(&(old.record.time_us, old.record.request_id));
+        let request = Request {
+            time_us: record.time_us,
+            stream_id: record.stream.map(|stream| stream.stream_id),
+            encoded,
+        };
+        if let Some(old) = self.by_id.insert(record.request_id.clone(), request) {
+            self.bytes -= old.encoded.len();
+            self.by_time.remove(&(old.time_us, record.request_id));
         }
     }
 
     /// Returns the request digest and the response stored for `id`, unless they have expired.
     pub fn get(&self, id: &str, time_us: u64) -> Option<(u64, MetaOutcome)> {
         let request = self.by_id.get(id)?;
-        if is_expired(request.record.time_us, time_us) {
+        if is_expired(request.time_us, time_us) {
             return None;
         }
-        Some((request.record.digest, decode_outcome(&request.record)?))
+        let record = pb::RequestRecord::decode(&*request.encoded).ok()?;
+        Some((record.digest, decode_outcome(&record)?))
     }
 
     /// Deletes expired responses.
@@ -65,7 +72,7 @@ impl Requests {
             }
             let Some((_, id)) = self.by_time.pop_first() else { break };
             if let Some(request) = self.by_id.remove(&id) {
-                self.bytes -= request.bytes;
+                self.bytes -= request.encoded.len();
             }
             sink.drop_meta(MetaKind::Request, id.as_bytes());
         }
@@ -74,14 +81,10 @@ impl Requests {
     /// Deletes the responses that concern a stream, so that a retried request is executed again.
     pub fn forget_stream(&mut self, sink: &mut dyn ShardSink, stream_id: &str) {
         self.by_id.retain(|id, request| {
-            let stays = request
-                .record
-                .stream
-                .as_ref()
-                .is_none_or(|stream| stream.stream_id != stream_id);
+            let stays = request.stream_id.as_deref() != Some(stream_id);
             if !stays {
-                self.bytes -= request.bytes;
-                self.by_time.remove(&(request.record.time_us, id.clone()));
+                self.bytes -= request.encoded.len();
+                self.by_time.remove(&(request.time_us, id.clone()));
                 sink.drop_meta(MetaKind::Request, id.as_bytes());
             }
             stays
@@ -101,7 +104,7 @@ impl Requests {
         record.digest = digest;
         let bytes = record.encode_to_vec();
         sink.put_meta(MetaKind::Request, id.as_bytes(), &bytes);
-        self.insert(record, bytes.len());
+        self.insert(record, bytes.into());
     }
 }
 

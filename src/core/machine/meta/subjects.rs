@@ -7,8 +7,8 @@ use crate::model::{Filter, StreamId};
 
 #[derive(Debug, Default)]
 struct Node {
-    /// Child nodes by literal token.
-    children: BTreeMap<Box<str>, Node>,
+    /// Child nodes by literal token. They are boxed, because a map allocates eleven slots even for one child.
+    children: BTreeMap<Box<str>, Box<Node>>,
     /// Child node for `*`.
     star: Option<Box<Node>>,
     /// The streams with a filter that ends at this trie node.
@@ -60,7 +60,7 @@ impl Node {
     }
 
     fn nodes_below(&self) -> impl Iterator<Item = &Node> {
-        self.children.values().chain(self.star.as_deref())
+        self.children.values().chain(&self.star).map(|node| &**node)
     }
 
     /// Returns the first stream, other than `except`, with a filter that overlaps the remaining `tokens`.
@@ -79,7 +79,7 @@ impl Node {
                 .children
                 .get(token)
                 .into_iter()
-                .chain(self.star.as_deref())
+                .chain(&self.star)
                 .find_map(|node| node.find(after, except)),
         }
     }
@@ -97,9 +97,7 @@ impl Node {
             None => (subject, None),
         };
         let literal = self.children.get(token).into_iter();
-        literal
-            .chain(self.star.as_deref())
-            .find_map(|node| node.owner_of(after))
+        literal.chain(&self.star).find_map(|node| node.owner_of(after))
     }
 
     fn find_any(&self, except: Option<StreamId>) -> Option<StreamId> {
