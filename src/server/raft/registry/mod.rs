@@ -4,6 +4,7 @@ mod bootstrap;
 pub(super) mod disk_stall;
 mod failures;
 mod gauges;
+mod heartbeats;
 mod quarantine;
 mod space;
 pub(super) mod watcher;
@@ -64,6 +65,8 @@ pub struct Groups {
     is_state_slow: AtomicBool,
     /// Serializes starting and stopping replicas.
     changing: tokio::sync::Mutex<()>,
+    /// The common phase of the heartbeats of all groups.
+    heartbeat_origin: tokio::time::Instant,
     this: Weak<Groups>,
 }
 
@@ -111,6 +114,7 @@ impl Groups {
             is_disk_stalled: AtomicBool::new(false),
             is_state_slow: AtomicBool::new(false),
             changing: tokio::sync::Mutex::default(),
+            heartbeat_origin: tokio::time::Instant::now(),
             this: this.clone(),
         });
         if let Some(peers) = options.peers {
@@ -211,6 +215,8 @@ impl Groups {
         }
         let watcher = watcher::watch(self.this.clone(), group.clone(), self.events.clone());
         self.tasks.spawn(format!("watch-{id}"), watcher);
+        let heartbeats = heartbeats::run(group.clone(), self.options.timings, self.heartbeat_origin);
+        self.tasks.spawn(format!("heartbeats-{id}"), heartbeats);
         Ok(group)
     }
 
