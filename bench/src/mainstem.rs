@@ -344,9 +344,12 @@ impl Server {
 
     /// Returns the average bytes and requests per fsync so far.
     async fn per_sync(&self) -> Option<(f64, f64)> {
-        let writes = self.metric("storage_commit_bytes_count").await.filter(|n| *n > 0.0)?;
-        let bytes = self.metric("storage_commit_bytes_sum").await?;
-        let requests = self.metric("storage_commit_requests_sum").await?;
+        let writes = self
+            .metric("mainstem_storage_commit_bytes_count")
+            .await
+            .filter(|n| *n > 0.0)?;
+        let bytes = self.metric("mainstem_storage_commit_bytes_sum").await?;
+        let requests = self.metric("mainstem_storage_commit_requests_sum").await?;
         Some((bytes / writes, requests / writes))
     }
 }
