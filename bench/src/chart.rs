@@ -5,12 +5,15 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::compare::CPU_UNIT;
 use crate::report::{Row, number};
 
 /// Row names and workload labels, from top to bottom.
 const WORKLOADS: &[(&str, &str)] = &[
     ("r3-pub-128/nats-default", "Publish, 128 B"),
     ("r3-pub-1k/nats-default", "Publish, 1 KiB"),
+    ("sync-200", "200 synchronous publishers"),
+    ("workers-100/cpu", "100 streams with workers, CPU"),
     ("r3-kv/put", "Key-value put"),
     ("r3-kv/get", "Key-value get"),
     ("filter-1of1000", "Read 1 of 1,000 subjects, one node"),
@@ -32,7 +35,7 @@ struct Bar {
     workload: &'static str,
     peer: &'static str,
     colour: &'static str,
-    /// Mainstem's speed relative to the peer. Latency ratios are inverted, so that higher is always better.
+    /// Mainstem's speed relative to the peer. Latency and CPU ratios are inverted, so higher is always better.
     speedup: f64,
     quick: bool,
 }
@@ -50,7 +53,11 @@ impl Bar {
             workload,
             peer,
             colour,
-            speedup: if row.unit == "ms" { ratio.recip() } else { ratio },
+            speedup: if row.unit == "ms" || row.unit == CPU_UNIT {
+                ratio.recip()
+            } else {
+                ratio
+            },
             quick: row.conditions.contains_key("quick"),
         })
     }
@@ -92,7 +99,7 @@ fn render(rows: &[Row]) -> Result<String> {
 <title>{title}</title>
 <rect width="{WIDTH}" height="{height}" fill="white"/>
 <text x="16" y="28" font-size="16" font-weight="bold">{title}</text>
-<text x="16" y="50">Longer is better: latency ratios are inverted. Log scale. Three nodes unless stated.</text>
+<text x="16" y="50">Longer is better: latency and CPU ratios are inverted. Log scale. Three nodes unless stated.</text>
 "##
     );
     let line = |ratio: f64, colour: &str| {

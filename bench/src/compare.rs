@@ -18,6 +18,8 @@ pub struct RunResult {
     pub value: f64,
     /// Further values in the same unit, such as other percentiles.
     pub extra: BTreeMap<&'static str, f64>,
+    /// Further values in other units, such as fsyncs per message.
+    pub metrics: BTreeMap<&'static str, f64>,
     /// CPU time of all server processes, in microseconds per message or request.
     pub cpu: Option<f64>,
     /// Conditions for the report.
@@ -39,6 +41,11 @@ impl RunResult {
             extra: BTreeMap::from([("p99", millis(0.99))]),
             ..Self::new(millis(0.5))
         }
+    }
+
+    pub fn with_metric(mut self, name: &'static str, value: f64) -> Self {
+        self.metrics.insert(name, value);
+        self
     }
 
     pub fn with_details(self, details: BTreeMap<String, String>) -> Self {
@@ -92,6 +99,9 @@ impl<'a> Rounds<'a> {
                 for (name, value) in &result.extra {
                     line += &format!(", {name} {} {unit}", number(*value));
                 }
+                for (name, value) in &result.metrics {
+                    line += &format!(", {name} {}", number(*value));
+                }
                 if let Some(cpu) = result.cpu {
                     line += &format!(", server CPU {} {CPU_UNIT}", number(cpu));
                 }
@@ -118,6 +128,44 @@ impl Outcome {
 
     pub fn values(&self, system: &str) -> Vec<f64> {
         self.series(system, |run| Some(run.value))
+    }
+
+    pub fn metric(&self, system: &str, name: &str) -> Vec<f64> {
+        self.series(system, |run| run.metrics.get(name).copied())
+    }
+
+    /// Returns whether the system ran.
+    pub fn has(&self, system: &str) -> bool {
+        self.runs.contains_key(system)
+    }
+
+    /// Adds a row with Mainstem's value, beside the value of the baseline binary if it ran.
+    pub fn push_value(&self, rows: &mut Rows, row: &str, target: Option<Goal>) {
+        let rounds = &self.values(BASELINE);
+        let against = self.has(BASELINE).then_some(Baseline { name: BASELINE, rounds });
+        rows.push(row, self.unit, &self.values(MAINSTEM), against, target, None);
+    }
+
+    /// Like [`push_value`](Self::push_value), for a metric. The row is named `ROW/METRIC`.
+    pub fn push_metric(&self, rows: &mut Rows, row: &str, metric: &str, unit: &str, target: Option<Goal>) {
+        self.push_metric_of(rows, row, metric, unit, [MAINSTEM, BASELINE]);
+        if let Some(target) = target {
+            rows.target(target, None);
+        }
+    }
+
+    /// Adds `ROW/METRIC`, which compares a metric of two systems.
+    pub fn push_metric_of(&self, rows: &mut Rows, row: &str, metric: &str, unit: &str, [system, peer]: [&str; 2]) {
+        let rounds = &self.metric(peer, metric);
+        let against = self.has(peer).then_some(Baseline { name: peer, rounds });
+        rows.push(
+            &format!("{row}/{metric}"),
+            unit,
+            &self.metric(system, metric),
+            against,
+            None,
+            None,
+        );
     }
 
     /// Adds the details of each system's last run to the conditions.
@@ -160,7 +208,14 @@ impl Outcome {
             name: peer,
             rounds: &other,
         };
-        rows.push(&format!("{row}/cpu"), CPU_UNIT, &own, Some(against), None, None);
+        rows.push(
+            &format!("{row}/cpu"),
+            CPU_UNIT,
+            &own,
+            self.has(peer).then_some(against),
+            None,
+            None,
+        );
     }
 
     /// Adds `ROW/baseline` and `ROW/baseline/cpu` if the baseline binary ran.
@@ -170,7 +225,7 @@ impl Outcome {
 
     /// Like [`push_baseline`](Self::push_baseline), for benchmarks that run each binary under several names.
     pub fn push_baseline_of(&self, rows: &mut Rows, row: &str, system: &str, baseline: &str) {
-        if self.runs.contains_key(baseline) {
+        if self.has(baseline) {
             let row = format!("{row}/{BASELINE}");
             let against = Baseline {
                 name: baseline,

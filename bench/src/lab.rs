@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use crate::nats::NatsBinary;
 use crate::report::median;
+use crate::variant::Variant;
 
 /// System name of the server binary under test.
 pub const MAINSTEM: &str = "mainstem";
@@ -24,6 +25,9 @@ pub struct Lab {
     pub rounds: usize,
     pub warmup: Duration,
     pub measure: Duration,
+    /// Time allowed for creating the maximum number of streams.
+    pub deadline: Duration,
+    pub variant: Variant,
     /// Whether this is a smoke test with little data and meaningless results.
     pub quick: bool,
     /// Whether Mainstem servers are stopped with SIGTERM after a run, instead of being killed.
@@ -47,6 +51,7 @@ pub struct Lab {
 pub struct Settings {
     pub rounds: Option<usize>,
     pub seconds: Option<f64>,
+    pub deadline: Duration,
     pub quick: bool,
     pub clean_exit: bool,
     pub only: Vec<String>,
@@ -67,6 +72,8 @@ impl Lab {
             rounds: settings.rounds.unwrap_or(if settings.quick { 1 } else { 5 }).max(1),
             warmup: Duration::from_secs_f64(seconds / 4.0),
             measure: Duration::from_secs_f64(seconds),
+            deadline: settings.deadline,
+            variant: Variant::PLAIN,
             quick: settings.quick,
             clean_exit: settings.clean_exit,
             only: settings.only,
@@ -92,6 +99,22 @@ impl Lab {
             bail!("--only baseline requires --baseline PATH");
         }
         Ok(lab)
+    }
+
+    pub fn with_variant(&self, variant: Variant) -> Self {
+        Self {
+            variant,
+            baseline: self.baseline.as_ref().map(|lab| Box::new(lab.with_variant(variant))),
+            ..self.clone()
+        }
+    }
+
+    /// Limits the number of rounds, for benchmarks with long runs.
+    pub fn with_rounds_max(&self, rounds: usize) -> Self {
+        Self {
+            rounds: self.rounds.min(rounds),
+            ..self.clone()
+        }
     }
 
     /// Returns the selected Mainstem builds, each with its system name and the environment that starts its binary.
@@ -131,6 +154,12 @@ impl Lab {
         put("rounds", self.rounds.to_string());
         if self.quick {
             put("quick", "yes: smoke test, not for publication".to_owned());
+        }
+        if self.variant.single {
+            put("mainstem.published", "one message per batch".to_owned());
+        }
+        if self.variant.remote {
+            put("mainstem.read", "through a node without a replica".to_owned());
         }
         if let Some(nats) = &self.nats {
             put("nats-server", nats.version.to_string());

@@ -16,6 +16,7 @@ mod process;
 mod regions;
 mod report;
 mod storage_limit;
+mod variant;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -24,6 +25,7 @@ use anyhow::{Context, Result, bail};
 use clap::Parser;
 
 use crate::lab::{Lab, Settings};
+use crate::variant::Variant;
 
 /// The storage limit and the clients use the same allocator as the server.
 #[global_allocator]
@@ -42,6 +44,9 @@ struct Args {
     /// Measured seconds per run. A warm-up of a quarter of that time comes first.
     #[arg(long)]
     seconds: Option<f64>,
+    /// Seconds after which `streams-100k` stops creating streams and reports its progress.
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=1_500))]
+    deadline: u64,
     /// Run one short round with little data as a smoke test. The results are not meaningful.
     #[arg(long)]
     quick: bool,
@@ -99,6 +104,10 @@ fn run(args: Args) -> Result<bool> {
         for benchmark in benchmarks::ALL {
             println!("{:<20} {}", benchmark.name, benchmark.about);
         }
+        println!(
+            "\nAdd @single, @remote or @single-remote to: {}",
+            benchmarks::WITH_VARIANTS.join(", ")
+        );
         return Ok(true);
     }
     if let Some(dir) = args.sync_latency_of {
@@ -121,6 +130,7 @@ fn run(args: Args) -> Result<bool> {
     let lab = Lab::new(Settings {
         rounds: args.rounds,
         seconds: args.seconds,
+        deadline: std::time::Duration::from_secs(args.deadline),
         quick: args.quick,
         clean_exit: args.clean_exit,
         only: args.only,
@@ -149,20 +159,33 @@ fn run(args: Args) -> Result<bool> {
     })
 }
 
-async fn measure(lab: &Lab, chosen: &[&benchmarks::Benchmark], report: &std::path::Path) -> Result<bool> {
+async fn measure(lab: &Lab, chosen: &[benchmarks::Choice], report: &std::path::Path) -> Result<bool> {
     let mut rows = Vec::new();
     let mut failed = Vec::new();
-    for benchmark in chosen {
-        eprintln!("\n{}: {}", benchmark.name, benchmark.about);
-        match tokio::time::timeout(benchmark.timeout, (benchmark.measure)(lab, benchmark.name)).await {
-            Ok(Ok(fresh)) => {
+    for benchmarks::Choice {
+        name,
+        benchmark,
+        variant,
+    } in chosen
+    {
+        eprintln!("\n{name}: {}", benchmark.about);
+        let (lab, begin) = (lab.with_variant(*variant), std::time::Instant::now());
+        match tokio::time::timeout(benchmark.timeout, (benchmark.measure)(&lab, name)).await {
+            Ok(Ok(mut fresh)) => {
+                // The targets apply only to the plain workload.
+                if *variant != Variant::PLAIN {
+                    for row in &mut fresh {
+                        (row.bar, row.stretch, row.met) = (None, None, None);
+                    }
+                }
                 rows.extend(fresh);
                 report::write(report, &rows)?;
             }
-            Ok(Err(error)) => failed.push(format!("{}: {error:#}", benchmark.name)),
-            Err(_) => failed.push(format!("{}: timed out after {:?}", benchmark.name, benchmark.timeout)),
+            Ok(Err(error)) => failed.push(format!("{name}: {error:#}")),
+            Err(_) => failed.push(format!("{name}: timed out after {:?}", benchmark.timeout)),
         }
-        if let Some(error) = failed.last().filter(|e| e.starts_with(&format!("{}:", benchmark.name))) {
+        eprintln!("  took {:.0?}", begin.elapsed());
+        if let Some(error) = failed.last().filter(|e| e.starts_with(&format!("{name}:"))) {
             eprintln!("error: {error}");
         }
     }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use hdrhistogram::Histogram;
-use mainstem::client::proto::{Limits, StreamSpec};
-use mainstem::client::{Client, Message, Publisher, Start};
+use mainstem::client::proto::{Limits, Placement, StreamSpec};
+use mainstem::client::{Client, ClientConfig, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
 use crate::compare::RunResult;
@@ -17,6 +17,7 @@ use crate::load::{Meter, PublishLoad, System};
 use crate::node::Node;
 use crate::payload::{Payloads, Subjects};
 use crate::process::{Exit, Process, free_ports};
+use crate::variant::Variant;
 
 /// The stream that most benchmarks use. By default it captures the subjects `s.0`, `s.1` and so on.
 pub const STREAM: &str = "s";
@@ -30,6 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A single node or a cluster.
 pub struct Server {
     nodes: Vec<Node>,
+    variant: Variant,
 }
 
 impl Server {
@@ -43,12 +45,16 @@ impl Server {
         let mut node = Node::new(lab, flags, sync_ms)?;
         node.launch()?;
         node.ready().await?;
-        Ok(Self { nodes: vec![node] })
+        Ok(Self {
+            nodes: vec![node],
+            variant: lab.variant,
+        })
     }
 
-    /// Starts `nodes` nodes on empty directories and waits until the cluster is healthy.
+    /// Starts `nodes` nodes on empty directories and waits until the cluster is healthy. A remote [`Variant`] adds
+    /// one node.
     pub async fn cluster(lab: &Lab, nodes: usize, sync_ms: Option<u64>) -> Result<Self> {
-        if nodes == 1 {
+        if nodes == 1 && !lab.variant.remote {
             return Self::start(lab, sync_ms).await;
         }
         Self::cluster_with(lab, nodes, sync_ms, |_| Vec::new()).await
@@ -62,7 +68,7 @@ impl Server {
         extra_flags: impl Fn(usize) -> Vec<String>,
     ) -> Result<Self> {
         // Use fixed ports, so that peers find a node at the same address after a restart.
-        let ports = free_ports(2 * nodes)?;
+        let ports = free_ports(2 * (nodes + usize::from(lab.variant.remote)))?;
         let listen = |port: u16| format!("127.0.0.1:{port}");
         let founder = listen(ports[1]);
         let nodes = ports.chunks(2).enumerate().map(|(n, ports)| {
@@ -72,7 +78,7 @@ impl Server {
             };
             let own = [
                 ("--name", node_name(n)),
-                ("--zone", format!("zone-{n}")),
+                ("--zone", zone_name(n)),
                 ("--listen", listen(ports[0])),
                 ("--peer-listen", listen(ports[1])),
             ];
@@ -85,6 +91,7 @@ impl Server {
         });
         let mut server = Self {
             nodes: nodes.collect::<Result<_>>()?,
+            variant: lab.variant,
         };
         server.nodes[0].launch()?;
         server.nodes[0].ready().await?;
@@ -98,7 +105,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts a cluster and creates [`STREAM`] with a replica on every node.
+    /// Starts a cluster and creates [`STREAM`] with `nodes` replicas.
     pub async fn with_stream(lab: &Lab, nodes: usize) -> Result<Self> {
         let server = Self::cluster(lab, nodes, None).await?;
         let spec = StreamSpec {
@@ -139,6 +146,16 @@ impl Server {
         self.nodes.iter().map(|node| node.process().cpu()).sum()
     }
 
+    /// Returns the total bytes that the nodes have read from files.
+    pub fn read_bytes(&self) -> Result<u64> {
+        self.nodes.iter().map(|node| node.process().read_bytes()).sum()
+    }
+
+    /// Returns the index of the node without a replica, if the variant has such a node.
+    pub fn relay(&self) -> Option<usize> {
+        self.variant.remote.then_some(self.nodes.len() - 1)
+    }
+
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) -> Result<()> {
         self.nodes[node].kill()
@@ -157,11 +174,15 @@ impl Server {
         self.nodes[node].terminate().await
     }
 
-    /// Runs a CLI command against the cluster.
+    /// Runs a CLI command against the cluster, through the [relay](Self::relay) if there is one.
     pub async fn command(&self, lab: &Lab, words: &[&str]) -> Result<()> {
-        let addresses: Vec<&str> = self.nodes.iter().filter_map(Node::client_address).collect();
+        let nodes = &self.nodes[self.relay().unwrap_or(0)..];
+        let addresses: Vec<&str> = nodes.iter().filter_map(Node::client_address).collect();
         let mut command = tokio::process::Command::new(&lab.mainstem);
         command.args(words).args(["--server", &addresses.join(",")]);
+        if self.variant.remote {
+            command.arg("--no-learn");
+        }
         let output = command.kill_on_drop(true).output().await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "`mainstem {}`: {stderr}", words.join(" "));
@@ -227,6 +248,33 @@ impl Server {
             .context("connecting to the server")
     }
 
+    /// Connects a client that uses only this node.
+    pub async fn client_of(&self, node: usize) -> Result<Client> {
+        let mut config = ClientConfig::new(self.nodes[node].client_address());
+        config.learn_nodes = false;
+        let client = Client::new(config)?;
+        client.server_info().await.context("connecting to the server")?;
+        Ok(client)
+    }
+
+    /// Connects a client for reading or consuming, through the [relay](Self::relay) if there is one.
+    pub async fn reading_client(&self) -> Result<Client> {
+        match self.relay() {
+            Some(node) => self.client_of(node).await,
+            None => self.client().await,
+        }
+    }
+
+    /// Opens a publisher on a new connection, with the variant's batch size.
+    pub async fn publisher(&self, stream: &str) -> Result<Publisher> {
+        let mut builder = self.client().await?.publisher(stream);
+        if self.variant.single {
+            // A full queue of the default size would take many seconds to drain.
+            builder = builder.batch_messages(1).batch_bytes(4 << 10).memory_bytes(1 << 20);
+        }
+        Ok(builder.open().await?)
+    }
+
     /// Creates a stream with one replica and otherwise default settings.
     pub async fn create(&self, name: &str, shards: u32, limits: Limits) -> Result<()> {
         self.create_as(StreamSpec {
@@ -238,8 +286,14 @@ impl Server {
         .await
     }
 
-    /// Creates a stream.
-    pub async fn create_as(&self, spec: StreamSpec) -> Result<()> {
+    /// Creates a stream that has no replica on the [relay](Self::relay).
+    pub async fn create_as(&self, mut spec: StreamSpec) -> Result<()> {
+        if let Some(relay) = self.relay() {
+            spec.placement = Some(Placement {
+                zones: (0..relay).map(zone_name).collect(),
+                ..Placement::default()
+            });
+        }
         self.client()
             .await?
             .create_stream(spec)
@@ -275,7 +329,7 @@ impl Server {
         let mut tasks = JoinSet::new();
         let subjects = Subjects::new(stream, subjects);
         for n in 0..publishers {
-            let publisher = self.client().await?.publisher(stream).open().await?;
+            let publisher = self.publisher(stream).await?;
             let payloads = Payloads::new(message_bytes, n);
             let subjects = subjects.clone();
             let share = messages / publishers + u64::from(n < messages % publishers);
@@ -298,7 +352,7 @@ impl Server {
     /// Reads and verifies the whole stream, and returns the messages per second. The stream must have one shard and
     /// have been filled by one publisher.
     pub async fn read(&self, payloads: &Payloads, messages: u64) -> Result<f64> {
-        let client = self.client().await?;
+        let client = self.reading_client().await?;
         let begin = Instant::now();
         let mut reader = client
             .reader(STREAM)
@@ -324,7 +378,7 @@ impl Server {
 
     /// Publishes one message on a new connection and waits for the ack.
     pub async fn publish_one(&self, stream: &str) -> Result<()> {
-        let publisher = self.client().await?.publisher(stream).open().await?;
+        let publisher = self.publisher(stream).await?;
         publisher
             .publish(&Message::new(format!("{stream}.0"), "once more"))
             .await?
@@ -342,6 +396,12 @@ impl Server {
         sum
     }
 
+    /// Returns a counter summed over all labels and nodes. A node may omit a counter that is still zero.
+    pub async fn counter(&self, name: &str) -> f64 {
+        let values = futures_util::future::join_all(self.nodes.iter().map(|node| node.metric(name))).await;
+        values.into_iter().flatten().sum::<f64>()
+    }
+
     /// Returns the average bytes and requests per fsync so far.
     async fn per_sync(&self) -> Option<(f64, f64)> {
         let writes = self
@@ -352,6 +412,10 @@ impl Server {
         let requests = self.metric("mainstem_storage_commit_requests_sum").await?;
         Some((bytes / writes, requests / writes))
     }
+}
+
+fn zone_name(index: usize) -> String {
+    format!("zone-{index}")
 }
 
 /// Returns the name of the node at `index`.

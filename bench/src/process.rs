@@ -133,6 +133,11 @@ impl Process {
         field(&self.proc_file("io")?, "write_bytes:")
     }
 
+    /// Returns the bytes read from files so far, including those that the page cache served.
+    pub fn read_bytes(&self) -> Result<u64> {
+        field(&self.proc_file("io")?, "rchar:")
+    }
+
     /// Returns the CPU time of all threads so far, including threads that have exited. Reads the process's CPU clock,
     /// because /proc rounds to 10 ms.
     pub fn cpu(&self) -> Result<Duration> {

@@ -16,6 +16,7 @@ use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
 use crate::process::free_ports;
 use crate::report::Rows;
+use crate::variant::Variant;
 
 pub const NODES: usize = 3;
 /// Message size in most benchmarks.
@@ -142,7 +143,7 @@ impl Regions {
     async fn start_with(lab: &Lab, flags: &[&str]) -> Result<Self> {
         let gate = Gate::new(true);
         let (eu, eu_at) = region(lab, "eu", &gate, flags).await?;
-        let (us, us_at) = region(lab, "us", &gate, flags).await?;
+        let (us, us_at) = region(&lab.with_variant(Variant::PLAIN), "us", &gate, flags).await?;
         for (server, other, addresses) in [(&eu, "us", us_at), (&us, "eu", eu_at)] {
             let remote = Remote {
                 name: other.to_owned(),
@@ -210,7 +211,7 @@ pub async fn until_linked(client: &Client) -> Result<()> {
             .remotes
             .into_iter()
             .flat_map(|remote| remote.links);
-        Ok(links.filter(|link| link.state() == LinkState::Up).count() == NODES)
+        Ok(links.filter(|link| link.state() == LinkState::Up).count() >= NODES)
     })
     .await
 }
@@ -231,11 +232,13 @@ pub async fn set_sharing(eu: &Client, us: &Client, is_shared: bool) -> Result<()
 }
 
 async fn region(lab: &Lab, name: &str, gate: &Gate, extra_flags: &[&str]) -> Result<(Server, Vec<String>)> {
-    let listen: Vec<String> = (free_ports(NODES)?.iter())
+    let listen: Vec<String> = (free_ports(NODES + usize::from(lab.variant.remote))?.iter())
         .map(|port| format!("127.0.0.1:{port}"))
         .collect();
     let mut advertised = Vec::new();
     for address in &listen {
+        // In a remote variant, every advertised address leads to the additional node, which has no replica.
+        let address = listen.get(NODES).unwrap_or(address);
         advertised.push(delay_proxy(address.clone(), gate).await?);
     }
     let flags = |node: usize| {

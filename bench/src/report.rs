@@ -107,6 +107,15 @@ impl Rows {
         }
     }
 
+    /// Sets the target of the last row.
+    pub fn target(&mut self, target: Goal, stretch: Option<Goal>) {
+        if let Some(row) = self.rows.last_mut() {
+            row.bar = Some(target.to_string());
+            row.stretch = stretch.map(|goal| goal.to_string());
+            row.met = row.value.and_then(|value| target.is_met(value, row.ratio));
+        }
+    }
+
     /// Adds a row. `name` is the benchmark's name, with a suffix if it has several rows. Empty `rounds` mean that the
     /// value was not measured.
     pub fn push(

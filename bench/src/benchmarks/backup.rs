@@ -11,7 +11,8 @@ use mainstem::client::proto::StreamSpec;
 use rand::{RngCore as _, SeedableRng as _};
 use tokio_util::sync::CancellationToken;
 
-use crate::lab::Lab;
+use crate::compare::{Rounds, RunResult};
+use crate::lab::{BASELINE, Lab};
 use crate::load::settle;
 use crate::mainstem::{STREAM, Server};
 use crate::payload::Payloads;
@@ -28,12 +29,12 @@ const MESSAGES_PER_TICK: u64 = 100;
 const TICK: Duration = Duration::from_millis(10);
 
 fn messages(lab: &Lab) -> u64 {
-    if lab.quick { 1 << 15 } else { 1 << 20 }
+    lab.variant.messages(if lab.quick { 1 << 15 } else { 1 << 20 })
 }
 
 /// Publishes messages that cannot be compressed. [`Payloads`] would repeat, which a backup's compression could exploit.
 async fn fill(server: &Server, messages: u64, seed: u64) -> Result<()> {
-    let publisher = server.client().await?.publisher(STREAM).open().await?;
+    let publisher = server.publisher(STREAM).await?;
     let (mut random, mut payload) = (rand::rngs::StdRng::seed_from_u64(seed), [0; MESSAGE_BYTES]);
     let subject = format!("{STREAM}.0");
     for _ in 0..messages {
@@ -66,35 +67,46 @@ fn rows(lab: &Lab, name: &str) -> Rows {
 }
 
 /// Backs up a stream, restores it under another name, and backs it up again after it has grown by 1 %.
-pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (mut backup, mut restore, mut increment) = (Vec::new(), Vec::new(), Vec::new());
+async fn back_up_and_restore(lab: &Lab) -> Result<RunResult> {
     let mebibytes = (messages(lab) * MESSAGE_BYTES as u64) as f64 / MIB;
-    for _ in 0..lab.rounds.min(3) {
-        let (server, folder) = (filled_cluster(lab).await?, lab.dir()?);
-        let begin = Instant::now();
-        back_up(lab, &server, folder.path(), &[]).await?;
-        backup.push(mebibytes / begin.elapsed().as_secs_f64());
-        let first = disk_held_bytes(folder.path())?;
+    let (server, folder) = (filled_cluster(lab).await?, lab.dir()?);
+    let (begin, before) = (Instant::now(), server.cpu());
+    back_up(lab, &server, folder.path(), &[]).await?;
+    let result = RunResult::new(mebibytes / begin.elapsed().as_secs_f64())
+        .with_cpu(vec![before, server.cpu()], messages(lab))?;
+    let first = disk_held_bytes(folder.path())?;
 
-        settle(lab.scratch()).await?;
-        let (begin, from) = (Instant::now(), folder.path().to_string_lossy());
-        let command = ["backup", "restore", STREAM, "--from", &from, "--as", "restored"];
-        server.command(lab, &command).await?;
-        restore.push(mebibytes / begin.elapsed().as_secs_f64());
-        let restored = server.stored("restored").await?.messages;
-        ensure!(restored == messages(lab), "{restored} messages were restored");
+    settle(lab.scratch()).await?;
+    let (begin, from) = (Instant::now(), folder.path().to_string_lossy());
+    let command = ["backup", "restore", STREAM, "--from", &from, "--as", "restored"];
+    server.command(lab, &command).await?;
+    let restore = mebibytes / begin.elapsed().as_secs_f64();
+    let restored = server.stored("restored").await?.messages;
+    ensure!(restored == messages(lab), "{restored} messages were restored");
 
-        fill(&server, messages(lab) / 100, 1).await?;
-        back_up(lab, &server, folder.path(), &[]).await?;
-        increment.push(disk_held_bytes(folder.path())?.saturating_sub(first) as f64 * 100.0 / first as f64);
+    fill(&server, messages(lab) / 100, 1).await?;
+    back_up(lab, &server, folder.path(), &[]).await?;
+    let increment = disk_held_bytes(folder.path())?.saturating_sub(first) as f64 * 100.0 / first as f64;
+    Ok(result
+        .with_metric("restore", restore)
+        .with_metric("second-run", increment))
+}
+
+pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let lab = &lab.with_rounds_max(3);
+    let mut rounds = Rounds::default();
+    for (system, lab) in lab.builds() {
+        rounds.add(system, move |_| back_up_and_restore(lab));
     }
-    let mut rows = rows(lab, name);
-    for (row, unit, rounds, goal) in [
-        ("run", "MiB/s", &backup, Goal::ValueAtLeast(100.0)),
-        ("restore", "MiB/s", &restore, Goal::ValueAtLeast(80.0)),
-        ("second-run", "% of the first", &increment, Goal::ValueBelow(5.0)),
+    let outcome = rounds.run(lab, "MiB/s").await?;
+    let (mut rows, run) = (rows(lab, name), format!("{name}/run"));
+    outcome.push_value(&mut rows, &run, Some(Goal::ValueAtLeast(100.0)));
+    outcome.push_cpu(&mut rows, &run, BASELINE);
+    for (metric, unit, goal) in [
+        ("restore", "MiB/s", Goal::ValueAtLeast(80.0)),
+        ("second-run", "% of the first", Goal::ValueBelow(5.0)),
     ] {
-        rows.push(&format!("{name}/{row}"), unit, rounds, None, Some(goal), None);
+        outcome.push_metric(&mut rows, name, metric, unit, Some(goal));
     }
     Ok(rows.done())
 }

@@ -22,13 +22,13 @@ pub const CLIENTS: usize = 4;
 
 /// Both servers hold the same messages. Each round uses a new consumer and ends when every message is acknowledged.
 pub async fn with_acks(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let messages: u64 = if lab.quick { 20_000 } else { 400_000 };
+    let messages = lab.variant.messages(if lab.quick { 20_000 } else { 400_000 });
     let nats_missing = unavailable_reason(lab, false);
-    let mut server = None;
-    if lab.includes("mainstem") {
+    let mut servers = Vec::new();
+    for (system, lab) in lab.builds() {
         let started = Server::with_stream(lab, NODES).await?;
         started.fill(STREAM, MESSAGE_BYTES, messages, 1).await?;
-        server = Some(started);
+        servers.push((system, started));
     }
     let mut nats = None;
     if lab.includes("nats-default") && nats_missing.is_none() {
@@ -37,18 +37,18 @@ pub async fn with_acks(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         nats = Some(started);
     }
     let mut rounds = Rounds::default();
-    if let Some(server) = &server {
-        rounds.add("mainstem", move |round| async move {
-            consume(server, &format!("c{round}"), messages)
-                .await
-                .map(RunResult::new)
+    for (system, server) in &servers {
+        rounds.add(system, move |round| async move {
+            let before = server.cpu();
+            let rate = consume(server, &format!("c{round}"), messages).await?;
+            RunResult::new(rate).with_cpu(vec![before, server.cpu()], messages)
         });
     }
     if let Some(nats) = &nats {
         rounds.add("nats-default", move |round| async move {
-            nats.consume(&format!("c{round}"), CLIENTS, messages)
-                .await
-                .map(RunResult::new)
+            let before = nats.cpu();
+            let rate = nats.consume(&format!("c{round}"), CLIENTS, messages).await?;
+            RunResult::new(rate).with_cpu(vec![before, nats.cpu()], messages)
         });
     }
     let outcome = rounds.run(lab, "msg/s").await?;
@@ -63,6 +63,8 @@ pub async fn with_acks(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     if let Some(why) = nats_missing {
         rows.note(why);
     }
+    outcome.push_cpu(&mut rows, name, "nats-default");
+    outcome.push_baseline(&mut rows, name);
     Ok(rows.done())
 }
 
@@ -78,7 +80,7 @@ async fn consume(server: &Server, name: &str, messages: u64) -> Result<f64> {
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
         clients.spawn(run_client(
-            server.client().await?,
+            server.reading_client().await?,
             name.to_owned(),
             done.clone(),
             messages,

@@ -69,14 +69,14 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 
 async fn run_mainstem(lab: &Lab) -> Result<RunResult> {
     let server = Server::with_stream(lab, NODES).await?;
-    let client = server.client().await?;
+    let client = server.reading_client().await?;
     let spec = ConsumerSpec {
         name: CONSUMER.to_owned(),
         ..ConsumerSpec::default()
     };
     client.create_consumer(STREAM, spec).await?;
     let mut consumer = client.consumer(STREAM, CONSUMER).open().await?;
-    let publisher = server.client().await?.publisher(STREAM).open().await?;
+    let publisher = server.publisher(STREAM).await?;
     let sender = Sender::Mainstem(Box::new(publisher));
     let result = measure(lab, sender, Receiver::Mainstem(&mut consumer), || server.cpu()).await?;
     consumer.close().await?;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use mainstem::client::Start;
+use mainstem::client::{Client, Start};
 
 use crate::compare::{Rounds, RunResult};
 use crate::lab::{Lab, MAINSTEM};
@@ -23,11 +23,11 @@ const ROUNDS_MIN: usize = 15;
 /// Reads one subject out of a thousand from the beginning. Compares with nats-server and with an unfiltered read.
 pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut lab = lab.clone();
-    if !lab.quick {
+    if !lab.quick && !lab.variant.remote {
         lab.rounds = lab.rounds.max(ROUNDS_MIN);
     }
     let lab = &lab;
-    let messages: u64 = if lab.quick { 100_000 } else { 5_000_000 };
+    let messages = lab.variant.messages(if lab.quick { 100_000 } else { 5_000_000 });
     let subjects = Subjects::new("s", SUBJECTS);
     let wanted = (0..messages).filter(|n| subjects.nth(*n) == WANTED).count() as u64;
     let nats_missing = unavailable_reason(lab, false);
@@ -91,17 +91,22 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 }
 
 async fn read(server: &Server, wanted: u64) -> Result<RunResult> {
-    let client = server.client().await?;
+    let client = server.reading_client().await?;
     let before = server.cpu();
     let begin = Instant::now();
-    let reader = client.reader(STREAM).from(Start::Beginning).filter(WANTED);
+    read_matching(&client, WANTED, WANTED, wanted).await?;
+    RunResult::new(wanted as f64 / begin.elapsed().as_secs_f64()).with_cpu(vec![before, server.cpu()], wanted)
+}
+
+/// Reads the stream with a filter, which must match exactly `wanted` messages, all on `subject`.
+pub(super) async fn read_matching(client: &Client, filter: &str, subject: &str, wanted: u64) -> Result<()> {
+    let reader = client.reader(STREAM).from(Start::Beginning).filter(filter);
     let mut reader = reader.stop_at_tail().open().await?;
     let mut found = 0;
     while let Some(message) = reader.next().await? {
-        ensure!(message.subject == WANTED, "unexpected subject {}", message.subject);
+        ensure!(message.subject == subject, "unexpected subject {}", message.subject);
         found += 1;
     }
-    let elapsed = begin.elapsed();
     ensure!(found == wanted, "{found} messages of {wanted}");
-    RunResult::new(wanted as f64 / elapsed.as_secs_f64()).with_cpu(vec![before, server.cpu()], wanted)
+    Ok(())
 }

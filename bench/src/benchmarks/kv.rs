@@ -146,7 +146,7 @@ pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "clients",
         format!("{CONNECTIONS} connections, {CALLS} calls at a time on each"),
     );
-    for (what, puts, target, stretch) in [("put", true, 0.8, 1.2), ("get", false, 1.3, 2.0)] {
+    for (what, puts, target, stretch) in [("put", true, 1.0, 1.3), ("get", false, 1.3, 2.0)] {
         eprintln!("  {what}:");
         let mut rounds = Rounds::default();
         for (system, server) in &servers {

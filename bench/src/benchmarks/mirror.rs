@@ -6,17 +6,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-use mainstem::client::{Client, Start};
+use mainstem::client::{Publisher, Start};
 use tokio_util::sync::CancellationToken;
 
-use crate::lab::{Lab, millis};
-use crate::load::{PublishLoad, System, settle};
+use crate::compare::{Rounds, RunResult};
+use crate::lab::{Lab, MAINSTEM, millis};
+use crate::load::{PublishLoad, System};
 use crate::mainstem::{Mainstem, STREAM};
 use crate::nats::regions::NatsRegions;
 use crate::nats::unavailable_reason;
 use crate::payload::Payloads;
 use crate::regions::{MESSAGE_BYTES, NODES, Regions, rows_of, until};
-use crate::report::{Baseline, Goal, Row, number};
+use crate::report::{Baseline, Goal, Row};
+use crate::variant::Variant;
 
 /// Messages per tick of the steady load.
 const PER_TICK: u64 = 100;
@@ -29,7 +31,10 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     } else {
         (2_000_000, 200_000)
     };
-    let load = PublishLoad {
+    let own_messages = lab.variant.messages(own_messages);
+    let lab = &lab.with_rounds_max(3);
+    let plain = &lab.with_variant(Variant::PLAIN);
+    let load = &PublishLoad {
         replicas: NODES as u32,
         ..PublishLoad::new(lab, MESSAGE_BYTES, 1)
     };
@@ -38,37 +43,23 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     } else {
         None
     };
-    let (mut published, mut caught_up, mut following, mut nats_rates) = (vec![], vec![], vec![], vec![]);
-    let rounds = lab.rounds.min(3);
-    for round in 0..rounds {
-        settle(lab.scratch()).await?;
-        published.push(Mainstem.publish(lab, &load).await?.value);
-        settle(lab.scratch()).await?;
-        let regions = Regions::start(lab).await?;
-        regions.create().await?;
-        regions.eu.fill(STREAM, MESSAGE_BYTES, own_messages, 1).await?;
-        let begin = Instant::now();
-        regions.mirror().await?;
-        regions.mirrored(own_messages).await?;
-        caught_up.push(own_messages as f64 / begin.elapsed().as_secs_f64());
-        regions.us.read(&Payloads::new(MESSAGE_BYTES, 0), own_messages).await?;
-        following.push(while_publishing(lab, &regions, own_messages).await?);
-        drop(regions);
-        if lab.includes("nats-default") && nats_missing.is_none() {
-            settle(lab.scratch()).await?;
-            nats_rates.push(NatsRegions::mirror(lab, MESSAGE_BYTES, nats_messages).await?);
-        }
-        let last = |rates: &[f64]| rates.last().copied().map_or_else(|| "-".to_owned(), number);
-        eprintln!(
-            "  round {}: published {}, caught up {}, following {}, nats-server's mirror {} msg/s",
-            round + 1,
-            last(&published),
-            last(&caught_up),
-            last(&following),
-            last(&nats_rates)
-        );
+    let mut rounds = Rounds::default();
+    rounds.add("r3-pub-128", move |_| Mainstem.publish(plain, load));
+    for (system, lab) in lab.builds() {
+        rounds.add(system, move |_| catch_up_and_follow(lab, own_messages));
     }
-    let mut rows = rows_of(lab, name, rounds);
+    if lab.includes("nats-default") && nats_missing.is_none() {
+        rounds.add("nats-default", move |_| async move {
+            NatsRegions::mirror(lab, MESSAGE_BYTES, nats_messages)
+                .await
+                .map(RunResult::new)
+        });
+    }
+    let outcome = rounds.run(lab, "msg/s").await?;
+    let [published, caught_up, nats_rates] =
+        ["r3-pub-128", MAINSTEM, "nats-default"].map(|system| outcome.values(system));
+    let following = outcome.metric(MAINSTEM, "following");
+    let mut rows = rows_of(lab, name, lab.rounds);
     rows.condition("messages", own_messages);
     rows.condition("nats-default.messages", nats_messages);
     let against = |name, rounds| Some(Baseline { name, rounds });
@@ -97,7 +88,23 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Some(Goal::RatioAtLeast(0.4)),
         Some(Goal::RatioAtLeast(0.5)),
     );
+    outcome.push_cpu(&mut rows, name, "r3-pub-128");
+    outcome.push_baseline(&mut rows, name);
     Ok(rows.done())
+}
+
+async fn catch_up_and_follow(lab: &Lab, messages: u64) -> Result<RunResult> {
+    let regions = Regions::start(lab).await?;
+    regions.create().await?;
+    regions.eu.fill(STREAM, MESSAGE_BYTES, messages, 1).await?;
+    let cpu = || anyhow::Ok(regions.eu.cpu()? + regions.us.cpu()?);
+    let (begin, before) = (Instant::now(), cpu());
+    regions.mirror().await?;
+    regions.mirrored(messages).await?;
+    let result =
+        RunResult::new(messages as f64 / begin.elapsed().as_secs_f64()).with_cpu(vec![before, cpu()], messages)?;
+    regions.us.read(&Payloads::new(MESSAGE_BYTES, 0), messages).await?;
+    Ok(result.with_metric("following", while_publishing(lab, &regions, messages).await?))
 }
 
 /// Returns the mirror's messages per second while its origin is under full load. `before` is the number of messages
@@ -105,9 +112,9 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 async fn while_publishing(lab: &Lab, regions: &Regions, before: u64) -> Result<f64> {
     let stop = CancellationToken::new();
     let publishers = (0..2).map(|n| {
-        let (stop, client) = (stop.clone(), regions.eu.client());
+        let stop = stop.clone();
         async move {
-            let publisher = client.await?.publisher(STREAM).open().await?;
+            let publisher = regions.eu.publisher(STREAM).await?;
             let payloads = Payloads::new(MESSAGE_BYTES, n);
             let mut sent = 0;
             while !stop.is_cancelled() {
@@ -137,8 +144,7 @@ async fn while_publishing(lab: &Lab, regions: &Regions, before: u64) -> Result<f
 
 /// Publishes at a steady rate until stopped, and returns the number of messages. Each payload starts with its scheduled
 /// send time and its number.
-async fn steady(client: Client, began: Instant, sent: Arc<AtomicU64>, stop: CancellationToken) -> Result<u64> {
-    let publisher = client.publisher(STREAM).open().await?;
+async fn steady(publisher: Publisher, began: Instant, sent: Arc<AtomicU64>, stop: CancellationToken) -> Result<u64> {
     let payloads = Payloads::new(MESSAGE_BYTES - 16, 0);
     let mut tick = tokio::time::interval(TICK);
     let mut number = 0;
@@ -174,7 +180,7 @@ pub async fn lag(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     regions.create().await?;
     regions.mirror().await?;
     let (began, stop, sent) = (Instant::now(), CancellationToken::new(), Arc::<AtomicU64>::default());
-    let publishing = tokio::spawn(steady(regions.eu.client().await?, began, sent, stop.clone()));
+    let publishing = tokio::spawn(steady(regions.eu.publisher(STREAM).await?, began, sent, stop.clone()));
     let client = regions.us.client().await?;
     let mut reader = client.reader(STREAM).from(Start::Beginning).open().await?;
     let mut times = Histogram::<u64>::new(3)?;
@@ -205,7 +211,12 @@ pub async fn cut(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     regions.create().await?;
     regions.mirror().await?;
     let (stop, sent) = (CancellationToken::new(), Arc::<AtomicU64>::default());
-    let publishing = steady(regions.eu.client().await?, Instant::now(), sent.clone(), stop.clone());
+    let publishing = steady(
+        regions.eu.publisher(STREAM).await?,
+        Instant::now(),
+        sent.clone(),
+        stop.clone(),
+    );
     let publishing = tokio::spawn(publishing);
     tokio::time::sleep(lab.warmup).await;
     regions.gate.send_replace(false);

@@ -6,6 +6,7 @@ mod consume;
 mod create;
 mod deliver;
 mod disk;
+mod everyday;
 mod failover;
 mod filter;
 mod grants;
@@ -28,6 +29,7 @@ mod revocation;
 mod rolling;
 mod scaling;
 mod scrub;
+mod selective;
 mod shards;
 mod shared_names;
 
@@ -38,6 +40,7 @@ use futures_util::future::BoxFuture;
 
 use crate::lab::Lab;
 use crate::report::Row;
+use crate::variant::Variant;
 
 /// A benchmark. Its name must stay stable, because reports are compared by name.
 pub struct Benchmark {
@@ -45,7 +48,7 @@ pub struct Benchmark {
     pub about: &'static str,
     /// Time after which the benchmark is aborted.
     pub timeout: Duration,
-    pub measure: for<'a> fn(&'a Lab, &'static str) -> BoxFuture<'a, Result<Vec<Row>>>,
+    pub measure: for<'a> fn(&'a Lab, &'a str) -> BoxFuture<'a, Result<Vec<Row>>>,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20 * 60);
@@ -125,9 +128,9 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "r3-pub-one-p50",
-        about: "three nodes, ack latency of sequential publishes. Target: no higher than nats-server with sync always",
+        about: "three nodes, ack latency of sequential publishes. Target: at most 0.9 x nats-server with sync always",
         timeout: TIMEOUT,
-        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 3, 1.0, 0.7)),
+        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 3, 0.9, 0.7)),
     },
     Benchmark {
         name: "pub-keep1",
@@ -149,7 +152,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "r3-kv",
-        about: "three replicas, key-value put and get. Target: 0.8 x and 1.3 x nats-server's default",
+        about: "three replicas, key-value put and get. Target: 1.0 x and 1.3 x nats-server's default",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(kv::put_and_get(lab, name)),
     },
@@ -158,6 +161,54 @@ pub const ALL: &[Benchmark] = &[
         about: "three replicas, delivery latency at 1,000 messages/s. Target: median at most 2.5 x a single publish",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(deliver::latency(lab, name)),
+    },
+    Benchmark {
+        name: "workers-100",
+        about: "100 streams with workers at 200 messages/s. Target: at most 0.8 x the CPU of nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(everyday::workers(lab, name)),
+    },
+    Benchmark {
+        name: "workers-400",
+        about: "400 streams with NATS pull workers at 4,000 messages/s. Target: no memory budget refusals",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(everyday::busy_workers(lab, name)),
+    },
+    Benchmark {
+        name: "sync-200",
+        about: "200 synchronous publishers on 100 streams. Target: 1.6 x nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(everyday::synchronous(lab, name)),
+    },
+    Benchmark {
+        name: "expiry",
+        about: "fsyncs with an age limit or message IDs. Target: at most 1.1 x those without",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(everyday::expiry(lab, name)),
+    },
+    Benchmark {
+        name: "replay-single",
+        about: "replay singly published messages over gRPC. Target: at most 0.8 x the CPU of nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(read::single_messages(lab, name)),
+    },
+    Benchmark {
+        name: "filter-remote",
+        about: "filtered read through a node without a replica. Target: at most 2 x the CPU of a local read",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(selective::remote_filter(lab, name)),
+    },
+    Benchmark {
+        name: "consume-unary",
+        about: "unary Consume calls on a backlog on disk. Target: at most 20 bytes read per byte delivered",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(selective::unary_consume(lab, name)),
+    },
+    Benchmark {
+        name: "kv-prefix",
+        about: "bytes read and CPU time to watch or list ten of a million keys",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(selective::key_prefix(lab, name)),
     },
     Benchmark {
         name: "idle-consumers",
@@ -263,9 +314,15 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "idle-10k",
-        about: "10,000 idle streams with three replicas. Target: 0.25 cores, 1 GiB per node, failover within 5 s",
+        about: "10,000 idle streams with three replicas. Target: 0.05 cores, 250 MiB per node, failover within 5 s",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(many_streams::idle(lab, name)),
+    },
+    Benchmark {
+        name: "streams-100k",
+        about: "64 callers create 100,000 streams. Target: no error, and failover within 2 s",
+        timeout: Duration::from_secs(60 * 60),
+        measure: |lab, name| Box::pin(many_streams::limit(lab, name)),
     },
     Benchmark {
         name: "pub-1000",
@@ -308,7 +365,13 @@ pub const ALL: &[Benchmark] = &[
         name: "region-failover",
         about: "fail over 200 streams with consumers. Target: planned in 10 s with pauses below 1 s, forced in 5 s",
         timeout: TIMEOUT,
-        measure: |lab, name| Box::pin(region_failover::many_streams(lab, name)),
+        measure: |lab, name| Box::pin(region_failover::many_streams(lab, name, 5)),
+    },
+    Benchmark {
+        name: "region-failover-low",
+        about: "like region-failover, with 1 instead of 5 messages/s per stream",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(region_failover::many_streams(lab, name, 1)),
     },
     Benchmark {
         name: "consumer-lag",
@@ -390,16 +453,68 @@ pub const ALL: &[Benchmark] = &[
     },
 ];
 
-/// Returns the named benchmarks in list order, or all of them if `names` is empty.
-pub fn choose(names: &[String]) -> Result<Vec<&'static Benchmark>> {
-    for name in names {
-        if !ALL.iter().any(|f| f.name == name) {
-            let known: Vec<_> = ALL.iter().map(|f| f.name).collect();
-            bail!("unknown benchmark {name}; choose from {}", known.join(", "));
+/// The benchmarks that also run in each [`Variant`].
+pub const WITH_VARIANTS: &[&str] = &[
+    "read-128",
+    "r3-read-128",
+    "filter-1of1000",
+    "kv-prefix",
+    "r3-consume-128",
+    "r3-deliver",
+    "consume-unary",
+    "nats-pull",
+    "mirror-128",
+    "mirror-lag",
+    "mirror-cut",
+    "consumer-lag",
+    "backup",
+    "backup-runs",
+    "backup-latency",
+];
+
+/// One variant of a benchmark.
+pub struct Choice {
+    /// The benchmark's name with the variant's suffix.
+    pub name: String,
+    pub benchmark: &'static Benchmark,
+    pub variant: Variant,
+}
+
+/// Returns the named benchmarks and variants in list order, or all of them if `names` is empty.
+pub fn choose(names: &[String]) -> Result<Vec<Choice>> {
+    let mut choices = Vec::new();
+    for benchmark in ALL {
+        for (suffix, variant) in Variant::ALL {
+            let name = format!("{}{suffix}", benchmark.name);
+            let exists = variant == Variant::PLAIN || WITH_VARIANTS.contains(&benchmark.name);
+            if exists && (names.is_empty() || names.contains(&name)) {
+                choices.push(Choice {
+                    name,
+                    benchmark,
+                    variant,
+                });
+            }
         }
     }
-    Ok(ALL
-        .iter()
-        .filter(|f| names.is_empty() || names.iter().any(|n| n == f.name))
-        .collect())
+    for name in names {
+        if !choices.iter().any(|choice| choice.name == *name) {
+            bail!("unknown benchmark {name}; --list prints the names and variants");
+        }
+    }
+    Ok(choices)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variants_are_chosen_by_suffix() -> Result<()> {
+        assert_eq!(choose(&[])?.len(), ALL.len() + 3 * WITH_VARIANTS.len());
+        let chosen = choose(&["backup@remote".to_owned(), "backup".to_owned()])?;
+        let variants: Vec<_> = chosen.iter().map(|choice| choice.variant).collect();
+        assert_eq!(variants, [Variant::PLAIN, Variant::REMOTE]);
+        assert!(choose(&["failover@single".to_owned()]).is_err());
+        Ok(())
+    }
 }

@@ -2,29 +2,46 @@
 
 use anyhow::Result;
 
-use crate::compare::{Rounds, RunResult};
+use crate::compare::{Outcome, Rounds, RunResult};
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
 use crate::nats::{NatsServer, unavailable_reason};
 use crate::payload::Payloads;
 use crate::report::{Goal, Row, Rows};
+use crate::variant::Variant;
 
 const MESSAGE_BYTES: usize = 128;
 
-/// Both servers hold the same messages and are read alternately. nats-server uses the faster of its push and pull
-/// ordered consumers.
 pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<Vec<Row>> {
-    let messages: u64 = if lab.quick { 100_000 } else { 2_000_000 };
+    let (outcome, mut rows) = compare(lab, name, nodes).await?;
+    rows.target(Goal::RatioAtLeast(5.0), Some(Goal::RatioAtLeast(10.0)));
+    outcome.push_cpu(&mut rows, name, "nats-default");
+    outcome.push_baseline(&mut rows, name);
+    Ok(rows.done())
+}
+
+/// Measures the CPU time to replay singly published messages.
+pub async fn single_messages(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let (outcome, mut rows) = compare(&lab.with_variant(Variant::SINGLE), name, 3).await?;
+    outcome.push_cpu(&mut rows, name, "nats-default");
+    rows.target(Goal::RatioAtMost(0.8), Some(Goal::RatioAtMost(0.4)));
+    outcome.push_baseline(&mut rows, name);
+    Ok(rows.done())
+}
+
+/// Both servers hold the same messages and are read alternately. nats-server uses the faster of its push and pull
+/// ordered consumers. Returns the outcome and the row for the rate.
+async fn compare(lab: &Lab, name: &str, nodes: usize) -> Result<(Outcome, Rows)> {
+    let messages = lab.variant.messages(if lab.quick { 100_000 } else { 2_000_000 });
     let payloads = Payloads::new(MESSAGE_BYTES, 0);
-    let own_part = lab.includes("mainstem");
     let nats_missing = unavailable_reason(lab, false);
     let nats_part = lab.includes("nats-default") && nats_missing.is_none();
 
-    let mut server = None;
-    if own_part {
+    let mut servers = Vec::new();
+    for (system, lab) in lab.builds() {
         let started = Server::with_stream(lab, nodes).await?;
         started.fill(STREAM, MESSAGE_BYTES, messages, 1).await?;
-        server = Some(started);
+        servers.push((system, started));
     }
     let mut nats = None;
     let mut pull = false;
@@ -39,14 +56,18 @@ pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<V
 
     let payloads = &payloads;
     let mut rounds = Rounds::default();
-    if let Some(server) = &server {
-        rounds.add("mainstem", move |_| async move {
-            server.read(payloads, messages).await.map(RunResult::new)
+    for (system, server) in &servers {
+        rounds.add(system, move |_| async move {
+            let before = server.cpu();
+            let rate = server.read(payloads, messages).await?;
+            RunResult::new(rate).with_cpu(vec![before, server.cpu()], messages)
         });
     }
     if let Some(nats) = &nats {
         rounds.add("nats-default", move |_| async move {
-            nats.read(payloads, messages, pull).await.map(RunResult::new)
+            let before = nats.cpu();
+            let rate = nats.read(payloads, messages, pull).await?;
+            RunResult::new(rate).with_cpu(vec![before, nats.cpu()], messages)
         });
     }
     let outcome = rounds.run(lab, "msg/s").await?;
@@ -63,10 +84,9 @@ pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<V
         if pull { "ordered, pulled" } else { "ordered, pushed" },
     );
     rows.condition("mainstem.credit", "the reader's default: 16 MiB");
-    let (target, stretch) = (Goal::RatioAtLeast(5.0), Goal::RatioAtLeast(10.0));
-    outcome.push(&mut rows, name, "nats-default", Some(target), Some(stretch));
+    outcome.push(&mut rows, name, "nats-default", None, None);
     if let Some(why) = nats_missing {
         rows.note(why);
     }
-    Ok(rows.done())
+    Ok((outcome, rows))
 }

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::many_streams::create_streams;
+use crate::compare::{Rounds, RunResult};
 use crate::lab::{Lab, millis};
 use crate::mainstem::STREAM;
 use crate::payload::Payloads;
@@ -20,8 +21,6 @@ use crate::report::{Goal, Row};
 
 const CONSUMER: &str = "workers";
 const STREAMS: usize = 200;
-/// Messages per second and stream during a failover.
-const RATES: [u32; 2] = [1, 5];
 const MESSAGES_PER_TICK: u64 = 100;
 const TICK: Duration = Duration::from_millis(10);
 /// Interval at which the consumer's position is read in each region.
@@ -87,18 +86,8 @@ async fn work(client: &Client, stream: &str, stop: &CancellationToken) -> Result
     Ok(consumer.close().await?)
 }
 
-/// The result of one round.
-struct Round {
-    planned: Duration,
-    /// The longest time that a message waited for its ack.
-    pause: Duration,
-    forced: Duration,
-    /// Number of cores that the nodes used before the failover.
-    cores: f64,
-}
-
 /// Runs one planned failover under load, and then a forced one in the other direction with the link cut.
-async fn fail_over(lab: &Lab, streams: &[String], interval: Duration) -> Result<Round> {
+async fn fail_over(lab: &Lab, streams: &[String], interval: Duration) -> Result<RunResult> {
     let regions = Regions::start(lab).await?;
     let (eu, us) = (regions.eu.client().await?, regions.us.client().await?);
     create_streams(&eu, streams.len()).await?;
@@ -141,43 +130,29 @@ async fn fail_over(lab: &Lab, streams: &[String], interval: Duration) -> Result<
     let begin = Instant::now();
     let command = ["region", "failover", "--from", "us", "--force", "--yes"];
     regions.eu.command(lab, &command).await?;
-    Ok(Round {
-        planned,
-        pause: pauses.into_iter().max().unwrap_or_default(),
-        forced: begin.elapsed(),
-        cores,
-    })
+    Ok(RunResult::new(planned.as_secs_f64())
+        .with_metric("pause", pauses.into_iter().max().unwrap_or_default().as_secs_f64())
+        .with_metric("forced", begin.elapsed().as_secs_f64())
+        .with_metric("load", cores))
 }
 
-pub async fn many_streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+/// `rate` is the number of messages per second and stream.
+pub async fn many_streams(lab: &Lab, name: &str, rate: u32) -> Result<Vec<Row>> {
+    let lab = &lab.with_rounds_max(3);
     let count = if lab.quick { STREAMS / 10 } else { STREAMS };
-    let streams: Vec<String> = (0..count).map(|n| format!("s{n}")).collect();
-    let round_count = lab.rounds.min(3);
-    let mut rows = rows_of(lab, name, round_count);
-    rows.condition("streams", count);
-    for rate in RATES {
-        let mut rounds = Vec::new();
-        for _ in 0..round_count {
-            rounds.push(fail_over(lab, &streams, Duration::from_secs(1) / rate).await?);
-        }
-        rows.condition("load", format!("{rate} msg/s and one worker per stream"));
-        let mut push = |row: &str, unit, limit: Option<f64>, value: fn(&Round) -> f64| {
-            let values: Vec<f64> = rounds.iter().map(value).collect();
-            let goal = limit.map(Goal::ValueBelow);
-            rows.push(
-                &format!("{name}/{rate}-per-second/{row}"),
-                unit,
-                &values,
-                None,
-                goal,
-                None,
-            );
-        };
-        push("planned", "s", Some(10.0), |round| round.planned.as_secs_f64());
-        push("pause", "s", Some(1.0), |round| round.pause.as_secs_f64());
-        push("forced", "s", Some(5.0), |round| round.forced.as_secs_f64());
-        push("load", "cores", None, |round| round.cores);
+    let streams = &(0..count).map(|n| format!("s{n}")).collect::<Vec<_>>();
+    let mut rounds = Rounds::default();
+    for (system, lab) in lab.builds() {
+        rounds.add(system, move |_| fail_over(lab, streams, Duration::from_secs(1) / rate));
     }
+    let outcome = rounds.run(lab, "s").await?;
+    let (mut rows, row) = (rows_of(lab, name, lab.rounds), format!("{name}/{rate}-per-second"));
+    rows.condition("streams", count);
+    rows.condition("load", format!("{rate} msg/s and one worker per stream"));
+    outcome.push_value(&mut rows, &format!("{row}/planned"), Some(Goal::ValueBelow(10.0)));
+    outcome.push_metric(&mut rows, &row, "pause", "s", Some(Goal::ValueBelow(1.0)));
+    outcome.push_metric(&mut rows, &row, "forced", "s", Some(Goal::ValueBelow(5.0)));
+    outcome.push_metric(&mut rows, &row, "load", "cores", None);
     Ok(rows.done())
 }
 
@@ -192,7 +167,7 @@ pub async fn consumer_lag(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 
     let (stop, samples) = (CancellationToken::new(), Mutex::new(VecDeque::new()));
     let publishing = async {
-        let publisher = eu.publisher(STREAM).open().await?;
+        let publisher = regions.eu.publisher(STREAM).await?;
         let (payloads, subject) = (Payloads::new(MESSAGE_BYTES, 0), format!("{STREAM}.0"));
         let mut ticks = tokio::time::interval(TICK);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {

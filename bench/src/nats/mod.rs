@@ -2,6 +2,7 @@
 
 pub(super) mod consumers;
 mod core;
+pub(super) mod everyday;
 mod publish;
 pub(super) mod regions;
 
@@ -263,11 +264,18 @@ impl NatsServer {
             .collect::<Option<_>>()
             .context("a node has no NATS listener")?;
         Ok(Self {
+            preferred: server.relay().unwrap_or(0),
             processes: Processes::Mainstem(server),
             nodes,
             region: None,
-            preferred: 0,
         })
+    }
+
+    pub fn as_mainstem(&self) -> Option<&Server> {
+        match &self.processes {
+            Processes::Nats(_) => None,
+            Processes::Mainstem(server) => Some(server),
+        }
     }
 
     pub fn nodes(&self) -> usize {
