@@ -35,7 +35,7 @@ use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, CompactionDecision, DB, DBCompressionType, DBRecoveryMode,
-    Options, WriteOptions,
+    Options, WriteBatch, WriteOptions,
 };
 
 use super::error::Area;
@@ -189,6 +189,11 @@ pub fn peek_state(dir: &Path, cache: &Cache) -> Result<DB, rocksdb::Error> {
     o.set_max_open_files(64);
     o.set_block_based_table_factory(&table(cache));
     open_with_retries(|| DB::open_for_read_only(&o, dir, false))
+}
+
+/// Returns an empty write batch that holds a small log entry without reallocating.
+pub fn write_batch() -> WriteBatch {
+    WriteBatch::with_capacity_bytes(2 << 10)
 }
 
 /// Options for a write to `log/` that is fsynced before it returns.

@@ -153,7 +153,8 @@ where
         quiet_since: Instant::now(),
         last_reported: Instant::now(),
     };
-    futures_util::stream::unfold(Some(state), |state| async move { state?.next().await })
+    // Boxed, because the state is moved several times for each response.
+    futures_util::stream::unfold(Some(Box::new(state)), |state| async move { state?.next().await })
 }
 
 impl<S> Pipeline<S>
@@ -174,7 +175,7 @@ where
             && (self.in_flight.is_empty() || self.in_flight_bytes < self.stream.session.stream_bytes_max)
     }
 
-    async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
+    async fn next(mut self: Box<Self>) -> Option<(AppendResult, Option<Box<Self>>)> {
         if let Some(first) = self.first.take()
             && let Err(reason) = self.submit(&first)
         {

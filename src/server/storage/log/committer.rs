@@ -250,7 +250,7 @@ impl Committer {
             .requests
             .sort_by_key(|request| !matches!(request.op, Op::StoreInline(..)));
         let requests = taken.requests.len();
-        let mut batch = WriteBatch::default();
+        let mut batch = engine::write_batch();
         // The store ID comes first so that `wal_check` can find it without parsing the batch. `put_log_data` writes
         // only to the WAL, never to a table.
         batch.put_log_data(self.witness.store_id().to_le_bytes());

@@ -5,6 +5,7 @@ use rocksdb::WriteBatch;
 
 use super::StateDb;
 use super::floors::Floors;
+use crate::engine;
 use crate::format::envelope;
 use crate::format::offsets;
 use crate::format::pointer::Pointer;
@@ -40,11 +41,11 @@ impl StateBatch {
     pub(crate) fn new(db: StateDb) -> Self {
         StateBatch {
             db,
-            writes: WriteBatch::default(),
+            writes: engine::write_batch(),
             effects: Vec::new(),
             source: None,
-            key: Vec::new(),
-            value: Vec::new(),
+            key: Vec::with_capacity(128),
+            value: Vec::with_capacity(512),
         }
     }
 
