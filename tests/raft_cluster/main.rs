@@ -19,3 +19,4 @@ mod relay;
 mod replica_failures;
 mod shard_moves;
 mod snapshots;
+mod staging;

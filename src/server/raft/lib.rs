@@ -24,7 +24,7 @@ use mainstem_storage as storage;
 
 pub use group::in_sync::{ReplicaReport, in_sync_replicas};
 pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Members};
-pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode};
+pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode, Urgency};
 pub use log::lag_history::LogLag;
 pub use log::purge::LogRetention;
 pub use registry::disk_stall::reads::{DiskReadError, DiskReads};

@@ -58,7 +58,7 @@ use crate::machine::GroupOutcome;
 use crate::metrics::BrokerMetrics;
 use crate::model::{GroupId, NodeId, ShardId, micros};
 use crate::raft::transport::Peers;
-use crate::raft::{Applied, Group, InFlightGuard, Pending, ProposeError};
+use crate::raft::{Applied, Group, InFlightGuard, Pending, ProposeError, Urgency};
 use crate::router::{DISK_POLL_INTERVAL, Route, Router};
 use crate::wire::internal as pb;
 
@@ -411,8 +411,8 @@ impl Worker {
         }
         // A waiting consumer claims these messages as soon as they are proposed. Its claim should share their round.
         let is_awaited = here.as_ref().is_some_and(|shared| shared.in_flight.is_awaited());
-        let batch = if is_awaited { replica.batch_proposals() } else { None };
-        match replica.propose(bytes).await {
+        let urgency = if is_awaited { Urgency::Corked } else { Urgency::Urgent };
+        match replica.stage(bytes, urgency).await {
             Ok(pending) => self.in_flight.push_back(InFlight {
                 group: replica.id,
                 to: None,
@@ -424,8 +424,9 @@ impl Worker {
             }),
             Err(e) => self.enqueue_send_failure(waiting, replica.id, e.into()),
         }
-        if let Some(batch) = batch {
-            batch.submit().await;
+        if is_awaited {
+            tokio::task::yield_now().await;
+            replica.flush_deferred();
         }
     }
 

@@ -550,6 +550,7 @@ impl Group {
                 reason: format!("replica {to} is not responding and cannot become the leader"),
             });
         }
+        self.staging.drain().await;
         self.wait_caught_up(to, timeout).await?;
         let metrics = self.metrics();
         self.ensure_leader(&metrics)?;

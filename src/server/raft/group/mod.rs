@@ -14,9 +14,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use openraft::errors::{ClientWriteError, InitializeError, LinearizableReadError, RaftError};
-use openraft::impls::{EmptyNode, ProgressResponder};
-use openraft::raft::ClientWriteResult;
+use openraft::errors::{InitializeError, LinearizableReadError, RaftError};
+use openraft::impls::EmptyNode;
 use openraft::{Config, Raft, ReadPolicy, SnapshotPolicy};
 use parking_lot::Mutex;
 use prost::Message;
@@ -28,16 +27,16 @@ use super::log::{GroupLog, TAIL_BYTES_MAX};
 use super::registry::GroupsOptions;
 use super::state_machine::GroupStateMachine;
 use super::transport::{BarrierCounter, PeerNetwork, Peers};
-use super::types::{Applied, Mainstem, Proposal, RaftInstant};
+use super::types::{Applied, Mainstem, RaftInstant};
 use crate::Containment;
 use crate::base::RetryClass;
-use crate::base::metric_names as names;
 use crate::base::reason::{self, Reason};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::wire::internal as pb;
 use digests::LatestDigests;
 use membership::LeaderView;
 use rounds::Rounds;
+pub use staging::{Pending, Urgency};
 
 /// Time to wait for the state machine to finish its current write at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,45 +91,6 @@ pub enum BarrierError {
     NoQuorum { group: GroupId, reason: String },
     #[error("{group} has stopped: {reason}")]
     Stopped { group: GroupId, reason: String },
-}
-
-type Receiver = openraft::alias::OneshotReceiverOf<Mainstem, ClientWriteResult<Mainstem>>;
-
-/// A proposal that has been queued but not yet applied.
-pub struct Pending {
-    containment: Arc<Containment>,
-    group: GroupId,
-    response: Receiver,
-    bypass: bypass::Bypass,
-}
-
-impl Pending {
-    /// Waits until the proposal is applied. This method is cancel safe, but must not be called again after it has
-    /// returned.
-    pub async fn wait(&mut self) -> Result<(LogIndex, Term, Applied), ProposeError> {
-        let group = self.group;
-        let response = self.bypass.interrupt(&mut self.response).await;
-        match response.ok_or(ProposeError::Unknown { group })? {
-            Ok(Ok(response)) => Ok((
-                LogIndex::new(response.log_id.index),
-                Term::new(response.log_id.leader_id.term),
-                self.containment.outcome(response.data)?,
-            )),
-            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(ProposeError::NotLeader {
-                group,
-                leader: forward.leader_id.map(ReplicaId::new),
-            }),
-            // A new leader overwrote the entry in the local log, but other replicas may still commit it.
-            Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Unknown { group }),
-            Ok(Err(other @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)))) => {
-                Err(ProposeError::Stopped {
-                    group,
-                    reason: other.to_string(),
-                })
-            }
-            Err(_) => Err(ProposeError::Unknown { group }),
-        }
-    }
 }
 
 /// Summary of a replica's Raft state.
@@ -227,7 +187,6 @@ pub struct Group {
     pub containment: Arc<Containment>,
     raft: Raft<Mainstem, GroupStateMachine>,
     log: GroupLog,
-    proposals: metrics::Counter,
     staging: Arc<staging::Staging>,
     pub(super) hold: Arc<PurgeHold>,
     digests: Arc<LatestDigests>,
@@ -330,20 +289,21 @@ impl Group {
             since: SystemTime::now(),
             at: Instant::now(),
         });
+        let bypass = bypass::Bypass::default();
+        let staging = staging::Staging::start(id, raft.clone(), containment.clone(), bypass.clone());
         let group = Self {
             id,
             replica,
             containment,
             raft,
             log,
-            proposals: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
-            staging: Arc::default(),
+            staging: Arc::new(staging),
             hold,
             digests: checked,
             reads: Arc::default(),
             barriers,
             keep: options.retention,
-            bypass: bypass::Bypass::default(),
+            bypass,
             peers: options.peers.clone(),
             last_heartbeat: Arc::default(),
             quorum_seen: Arc::default(),
@@ -416,6 +376,11 @@ impl Group {
 
     /// Queues an encoded `GroupCommand` for the log. Proposals complete in the order in which they were made.
     pub async fn propose(&self, command: Bytes) -> Result<Pending, ProposeError> {
+        self.stage(command, Urgency::Urgent).await
+    }
+
+    /// Like [`propose`](Self::propose), but lets the caller choose when the round starts.
+    pub async fn stage(&self, command: Bytes, urgency: Urgency) -> Result<Pending, ProposeError> {
         self.containment.admit(self.id, &command)?;
         // Callers stay below this limit. An entry too large to replicate would block the group permanently.
         if command.len() > crate::model::limits::GRPC_MESSAGE_BYTES_MAX + (3 << 20) {
@@ -428,31 +393,38 @@ impl Group {
                 leader: None,
             });
         }
-        self.proposals.increment(1);
-        let (responder, response) = ProgressResponder::complete_only();
-        if let Some((proposal, responder)) = self.staging.hold((Proposal(command), responder)) {
-            self.raft
-                .client_write_ff(proposal, Some(responder))
-                .await
-                .map_err(|e| ProposeError::Stopped {
-                    group: self.id,
-                    reason: e.to_string(),
-                })?;
-        }
-        Ok(Pending {
-            containment: self.containment.clone(),
-            group: self.id,
-            response,
-            bypass: self.bypass.clone(),
-        })
+        self.staging.push(command, urgency).await
     }
 
     /// Proposes an operation. `feature_level` selects the version of the state machine's behaviour that every replica
     /// uses to apply it.
     pub async fn submit(&self, feature_level: u32, op: pb::group_command::Op) -> Result<Pending, ProposeError> {
+        self.submit_as(feature_level, op, Urgency::Urgent).await
+    }
+
+    /// Like [`submit`](Self::submit), but the operation waits up to 50 ms to share the round of an urgent proposal.
+    pub async fn submit_deferred(
+        &self,
+        feature_level: u32,
+        op: pb::group_command::Op,
+    ) -> Result<Pending, ProposeError> {
+        self.submit_as(feature_level, op, Urgency::Deferred).await
+    }
+
+    /// Makes the proposals that have been deferred so far urgent.
+    pub fn flush_deferred(&self) {
+        self.staging.flush();
+    }
+
+    async fn submit_as(
+        &self,
+        feature_level: u32,
+        op: pb::group_command::Op,
+        urgency: Urgency,
+    ) -> Result<Pending, ProposeError> {
         let op = Some(op);
         let command = pb::GroupCommand { feature_level, op };
-        self.propose(command.encode_to_vec().into()).await
+        self.stage(command.encode_to_vec().into(), urgency).await
     }
 
     /// Like [`submit`](Self::submit), but waits until the operation is applied.
@@ -631,6 +603,9 @@ impl Group {
 
     /// Stops the replica's tasks and waits up to `SHUTDOWN_TIMEOUT` for its last write.
     pub async fn shutdown(&self) {
+        if self.is_leader() && !self.is_stopping() {
+            self.staging.drain().await;
+        }
         self.stop.cancel();
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!(group = %self.id, error = %e, "a task of the group did not shut down cleanly");
