@@ -1,8 +1,8 @@
 //! How proposals share rounds of replication.
 
-use mainstem::machine::FEATURE_LEVEL;
+use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome};
 use mainstem::model::ShardId;
-use mainstem::raft::{Group, Pending};
+use mainstem::raft::{Applied, Footprint, Group, Pending, Urgency};
 use mainstem::wire::internal as pb;
 
 use crate::cluster::*;
@@ -37,5 +37,53 @@ async fn deferred_proposal_keeps_its_order_and_survives_shutdown() {
     // A slow disk can leave the outcome unknown, but the entry has been appended.
     assert!(last.wait().await.is_ok() || group.log().last().unwrap().index > later.get());
     drop(group);
+    cluster.shutdown().await;
+}
+
+async fn defer_publish(group: &Group, level: u32, shard: ShardId) -> Pending {
+    let footprint = Footprint::of_publish(level, shard, 1);
+    group
+        .stage(publish(shard, 0, 2_000), footprint, Urgency::Deferred)
+        .await
+        .unwrap()
+}
+
+/// Returns the log index and the sequence of a publish.
+async fn stored(mut pending: Pending) -> (u64, u64) {
+    let (index, _, applied) = pending.wait().await.unwrap();
+    if let Applied::Command(GroupOutcome::Published(items)) = &applied
+        && let [ItemOutcome::Stored(stored)] = &items[..]
+    {
+        return (index.get(), stored.first.get());
+    }
+    panic!("not stored: {applied:?}");
+}
+
+// With one thread, all proposals are queued before the staging task runs.
+#[tokio::test]
+async fn shards_share_an_entry_from_level_4() {
+    let (mut cluster, group) = start().await;
+    // These shards also share a lock.
+    let (one, other) = (SHARD_OF(GROUP), ShardId::new(SHARD_OF(GROUP).get() + 1_024));
+    let base = cluster.propose(GROUP, create_shard(other)).await.0.get();
+    let mut missing = defer_expiry(&group, 4, ShardId::new(999)).await;
+    let mut publishes = Vec::new();
+    for (level, shard) in [(4, one), (4, one), (4, other), (3, other), (3, one)] {
+        publishes.push(defer_publish(&group, level, shard).await);
+    }
+    for (pending, (entry, sequence)) in publishes.into_iter().zip([(1, 1), (2, 2), (1, 1), (3, 2), (4, 3)]) {
+        assert_eq!(stored(pending).await, (base + entry, sequence));
+    }
+    let (index, _, applied) = missing.wait().await.unwrap();
+    assert_eq!(
+        (index.get(), applied),
+        (base + 1, Applied::Command(GroupOutcome::NoShard))
+    );
+
+    let before = cluster.converge(GROUP).await;
+    drop(group);
+    cluster.kill(0).await;
+    cluster.restart(0, GROUP).await;
+    assert!(cluster.converge(GROUP).await == before);
     cluster.shutdown().await;
 }

@@ -229,6 +229,8 @@ impl GroupMachine {
                 Ok(shard) => GroupOutcome::Purged(Ok(shard.apply_drop_lost(view, sink, level, lost)?)),
                 Err(outcome) => outcome,
             },
+            // The caller unpacks a bundle, and bundles do not nest.
+            Op::Bundle(_) => return Err(UnknownFeature::Command.into()),
             Op::SealShard(seal) => self.seal(sink, seal),
             Op::UnsealShard(unseal) => self.unseal(sink, unseal),
             Op::AdoptShard(adopt) => self.adopt(view, sink, adopt)?,

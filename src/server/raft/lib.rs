@@ -5,6 +5,7 @@
 // Computing the layout of deeply nested futures exceeds the default limit.
 #![recursion_limit = "256"]
 
+mod bundle;
 mod codec;
 mod group;
 mod log;
@@ -22,6 +23,7 @@ use mainstem_client::model;
 use mainstem_core::{base, machine, wire};
 use mainstem_storage as storage;
 
+pub use bundle::{BUNDLE_LEVEL, Footprint};
 pub use group::in_sync::{ReplicaReport, in_sync_replicas};
 pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Members};
 pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode, Urgency};

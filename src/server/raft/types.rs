@@ -24,7 +24,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The result of applying an entry.
+/// The result of applying a command. A log entry has one result for each of its commands.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Applied {
     /// A blank or membership entry, or an entry that had already been applied.
@@ -46,7 +46,7 @@ openraft::declare_raft_types!(
     /// Replica IDs serve as openraft's node IDs. Addresses are not part of the membership.
     pub Mainstem:
         D = Proposal,
-        R = Applied,
+        R = Vec<Applied>,
         NodeId = u64,
         Node = EmptyNode,
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,

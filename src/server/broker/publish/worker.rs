@@ -58,7 +58,7 @@ use crate::machine::GroupOutcome;
 use crate::metrics::BrokerMetrics;
 use crate::model::{GroupId, NodeId, ShardId, micros};
 use crate::raft::transport::Peers;
-use crate::raft::{Applied, Group, InFlightGuard, Pending, ProposeError, Urgency};
+use crate::raft::{Applied, Footprint, Group, InFlightGuard, Pending, ProposeError, Urgency};
 use crate::router::{DISK_POLL_INTERVAL, Route, Router};
 use crate::wire::internal as pb;
 
@@ -383,6 +383,7 @@ impl Worker {
     }
 
     async fn propose(&mut self, replica: &Group, mut waiting: Vec<PendingBatch>) {
+        let work = waiting.iter().map(entry::bundle_work).sum();
         let mut items = self.items_of(&mut waiting);
         let ids_share = self.router.groups.directory().id_budget.share();
         items.iter_mut().for_each(|item| item.ids_share = ids_share);
@@ -400,6 +401,7 @@ impl Worker {
                 window_us: self.clock.dedup_now_us(remembered),
             })),
         };
+        let footprint = Footprint::of_publish(command.feature_level, self.shard, work);
         let bytes: Bytes = command.encode_to_vec().into();
         // A standalone node never resends a batch, so it does not keep the bytes.
         if self.router.peers.is_some()
@@ -412,7 +414,7 @@ impl Worker {
         // A waiting consumer claims these messages as soon as they are proposed. Its claim should share their round.
         let is_awaited = here.as_ref().is_some_and(|shared| shared.in_flight.is_awaited());
         let urgency = if is_awaited { Urgency::Corked } else { Urgency::Urgent };
-        match replica.stage(bytes, urgency).await {
+        match replica.stage(bytes, footprint, urgency).await {
             Ok(pending) => self.in_flight.push_back(InFlight {
                 group: replica.id,
                 to: None,

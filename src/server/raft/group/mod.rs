@@ -28,11 +28,11 @@ use super::registry::GroupsOptions;
 use super::state_machine::GroupStateMachine;
 use super::transport::{BarrierCounter, PeerNetwork, Peers};
 use super::types::{Applied, Mainstem, RaftInstant};
-use crate::Containment;
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::wire::internal as pb;
+use crate::{Containment, Footprint};
 use digests::LatestDigests;
 use membership::LeaderView;
 use rounds::Rounds;
@@ -376,11 +376,17 @@ impl Group {
 
     /// Queues an encoded `GroupCommand` for the log. Proposals complete in the order in which they were made.
     pub async fn propose(&self, command: Bytes) -> Result<Pending, ProposeError> {
-        self.stage(command, Urgency::Urgent).await
+        self.stage(command, None, Urgency::Urgent).await
     }
 
-    /// Like [`propose`](Self::propose), but lets the caller choose when the round starts.
-    pub async fn stage(&self, command: Bytes, urgency: Urgency) -> Result<Pending, ProposeError> {
+    /// Like [`propose`](Self::propose), but lets the caller choose when the round starts. A command with a
+    /// footprint may share its log entry, and keeps its order only within its shard.
+    pub async fn stage(
+        &self,
+        command: Bytes,
+        footprint: Option<Footprint>,
+        urgency: Urgency,
+    ) -> Result<Pending, ProposeError> {
         self.containment.admit(self.id, &command)?;
         // Callers stay below this limit. An entry too large to replicate would block the group permanently.
         if command.len() > crate::model::limits::GRPC_MESSAGE_BYTES_MAX + (3 << 20) {
@@ -393,7 +399,7 @@ impl Group {
                 leader: None,
             });
         }
-        self.staging.push(command, urgency).await
+        self.staging.push(command, footprint, urgency).await
     }
 
     /// Proposes an operation. `feature_level` selects the version of the state machine's behaviour that every replica
@@ -424,7 +430,8 @@ impl Group {
     ) -> Result<Pending, ProposeError> {
         let op = Some(op);
         let command = pb::GroupCommand { feature_level, op };
-        self.stage(command.encode_to_vec().into(), urgency).await
+        self.stage(command.encode_to_vec().into(), Footprint::of(&command), urgency)
+            .await
     }
 
     /// Like [`submit`](Self::submit), but waits until the operation is applied.

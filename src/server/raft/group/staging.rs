@@ -22,6 +22,7 @@ use super::bypass::Bypass;
 use crate::Containment;
 use crate::base::metric_names as names;
 use crate::base::tasks::Tasks;
+use crate::bundle::{self, Footprint};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::state_machine::GroupStateMachine;
 use crate::types::{Applied, Mainstem, Proposal};
@@ -44,6 +45,7 @@ pub enum Urgency {
     Corked,
 }
 
+type EntryResult = Result<(LogIndex, Term, Vec<Applied>), ProposeError>;
 type Outcome = Result<(LogIndex, Term, Applied), ProposeError>;
 
 /// A proposal that has been queued but not yet applied.
@@ -63,6 +65,7 @@ impl Pending {
 
 struct Staged {
     command: Bytes,
+    footprint: Option<Footprint>,
     reply: oneshot::Sender<Outcome>,
 }
 
@@ -106,9 +109,21 @@ impl Staging {
         }
     }
 
-    pub async fn push(&self, command: Bytes, urgency: Urgency) -> Result<Pending, ProposeError> {
+    pub async fn push(
+        &self,
+        command: Bytes,
+        footprint: Option<Footprint>,
+        urgency: Urgency,
+    ) -> Result<Pending, ProposeError> {
         let (group, (reply, response)) = (self.group, oneshot::channel());
-        let request = Request::Propose(Staged { command, reply }, urgency);
+        let request = Request::Propose(
+            Staged {
+                command,
+                footprint,
+                reply,
+            },
+            urgency,
+        );
         self.requests.send(request).await.map_err(|_| ProposeError::Stopped {
             group,
             reason: "it no longer accepts proposals".into(),
@@ -232,22 +247,27 @@ impl Stager {
     async fn start_round(&mut self) {
         let Some(round) = self.next.take() else { return };
         let (group, containment) = (self.group, self.containment.clone());
-        let mut entries = Vec::new();
-        for Staged { command, reply } in round.proposals {
+        let (mut packed, mut entries) = (Vec::new(), Vec::new());
+        let allows_bundles = containment.allows_bundles();
+        for staged in round.proposals {
+            let footprint = if allows_bundles { staged.footprint } else { None };
+            bundle::pack(&mut packed, staged.command, footprint, staged.reply);
+        }
+        for entry in packed {
+            let (command, replies) = entry.encode();
             self.entries.increment(1);
             let (responder, response) = ProgressResponder::complete_only();
             let queued = self.raft.client_write_ff(Proposal(command), Some(responder)).await;
-            entries.push((queued.map(|()| response).map_err(|e| e.to_string()), reply));
+            entries.push((queued.map(|()| response).map_err(|e| e.to_string()), replies));
         }
         let drain = round.drain;
         let respond = async move {
-            for (queued, reply) in entries {
+            for (queued, replies) in entries {
                 let result = match queued {
                     Ok(response) => entry_result(group, response.await.ok()),
                     Err(reason) => Err(ProposeError::Stopped { group, reason }),
                 };
-                let _ = reply
-                    .send(result.and_then(|(index, term, applied)| Ok((index, term, containment.outcome(applied)?))));
+                send_outcomes(group, &containment, result, replies);
             }
             drop(drain);
         };
@@ -255,8 +275,38 @@ impl Stager {
     }
 }
 
+fn send_outcomes(
+    group: GroupId,
+    containment: &Containment,
+    result: EntryResult,
+    replies: Vec<oneshot::Sender<Outcome>>,
+) {
+    let is_bundle = replies.len() > 1;
+    let error = match result {
+        Ok((index, term, outcomes)) if outcomes.len() == replies.len() => {
+            for (reply, applied) in replies.into_iter().zip(outcomes) {
+                let applied = if is_bundle && matches!(applied, Applied::Done) {
+                    // Another command may have caused the rejection, so the error must permit a retry.
+                    let reason = "the write was batched with others and could not be applied; try again".into();
+                    Err(ProposeError::Stopped { group, reason })
+                } else {
+                    containment.outcome(applied)
+                };
+                let _ = reply.send(applied.map(|applied| (index, term, applied)));
+            }
+            return;
+        }
+        // The entry had already been applied, so its outcomes are lost.
+        Ok(_) => ProposeError::Unknown { group },
+        Err(error) => error,
+    };
+    for reply in replies {
+        let _ = reply.send(Err(error.clone()));
+    }
+}
+
 /// Converts openraft's response, which is `None` if the replica stopped first.
-fn entry_result(group: GroupId, response: Option<ClientWriteResult<Mainstem>>) -> Outcome {
+fn entry_result(group: GroupId, response: Option<ClientWriteResult<Mainstem>>) -> EntryResult {
     match response.ok_or(ProposeError::Unknown { group })? {
         Ok(response) => Ok((
             LogIndex::new(response.log_id.index),

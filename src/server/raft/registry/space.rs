@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
-use prost::Message as _;
 
 use crate::Groups;
 use crate::model::GroupId;
@@ -85,9 +84,10 @@ fn command(entry: &Entry) -> Option<&Bytes> {
 }
 
 fn stores_messages(entry: &Entry) -> bool {
-    match command(entry).and_then(|raw| pb::GroupCommand::decode(raw.clone()).ok()?.op) {
+    let commands = command(entry).and_then(|raw| crate::bundle::unpack(raw.clone()).ok());
+    commands.into_iter().flatten().any(|command| match command.op {
         Some(Op::Publish(_)) => true,
         Some(Op::Mirror(mirror)) => !mirror.batches.is_empty(),
         Some(_) | None => false,
-    }
+    })
 }

@@ -484,6 +484,14 @@ impl ShardDirectory {
         self.apply_locks[shard.get() as usize % APPLY_LOCKS].lock()
     }
 
+    /// Locks several shards. Shards can share a lock, so each lock is taken once, and in order to avoid deadlocks.
+    pub(crate) fn lock_all(&self, shards: impl Iterator<Item = ShardId>) -> Vec<MutexGuard<'_, ()>> {
+        let mut locks: Vec<usize> = shards.map(|shard| shard.get() as usize % APPLY_LOCKS).collect();
+        locks.sort_unstable();
+        locks.dedup();
+        locks.into_iter().map(|at| self.apply_locks[at].lock()).collect()
+    }
+
     /// Returns whether a log entry is being applied to the shard. The state database may then be ahead of the shard's
     /// [`Positions`].
     pub fn is_applying(&self, shard: ShardId) -> bool {

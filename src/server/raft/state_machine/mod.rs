@@ -23,7 +23,6 @@ use openraft::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -312,24 +311,38 @@ impl GroupStateMachine {
         Ok(())
     }
 
-    /// Applies a command, and writes its changes atomically with the entry's log ID.
-    fn apply_command(&mut self, id: &LogId, command: &pb::GroupCommand, mut batch: StateBatch) -> io::Result<Applied> {
-        let shard = command.op.as_ref().and_then(shard_of);
+    /// Applies the commands of an entry, and writes their changes atomically with the entry's log ID.
+    fn apply_commands(
+        &mut self,
+        id: &LogId,
+        commands: &[pb::GroupCommand],
+        mut batch: StateBatch,
+    ) -> io::Result<Vec<Applied>> {
+        let shards = commands.iter().map(|command| command.op.as_ref().and_then(shard_of));
         let directory = self.context.directory.clone();
-        let _applying = shard.map(|shard| directory.lock(shard));
-        if let Some(shard) = shard {
-            self.check_ownership(id, shard)?;
+        let _applying = directory.lock_all(shards.clone().flatten());
+        let (mut outcomes, mut all_changes) = (Vec::with_capacity(commands.len()), Vec::with_capacity(commands.len()));
+        for (command, shard) in commands.iter().zip(shards) {
+            if let Some(shard) = shard {
+                self.check_ownership(id, shard)?;
+            }
+            let (applied, entry_changes) = directory
+                .disk_reads
+                .track(|| self.run_command(id, command, shard, &mut batch))?;
+            outcomes.push(applied);
+            all_changes.push(entry_changes);
         }
-        let (applied, entry_changes) = directory
-            .disk_reads
-            .track(|| self.run_command(id, command, shard, &mut batch))?;
         self.write_applied(id, batch)?;
-        self.publish(entry_changes);
-        if matches!(applied, Applied::Command(GroupOutcome::Sealed { .. })) {
-            self.context.seals.notify_waiters();
+        for entry_changes in all_changes {
+            self.publish(entry_changes);
         }
-        self.digests.record(id.index, &applied);
-        Ok(applied)
+        for applied in &outcomes {
+            if matches!(applied, Applied::Command(GroupOutcome::Sealed { .. })) {
+                self.context.seals.notify_waiters();
+            }
+            self.digests.record(id.index, applied);
+        }
+        Ok(outcomes)
     }
 
     fn write_applied(&mut self, id: &LogId, mut batch: StateBatch) -> io::Result<()> {
@@ -473,7 +486,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             }
             if self.applied >= Some(id) {
                 if let Some(responder) = responder {
-                    responder.send(Applied::Done);
+                    responder.send(vec![Applied::Done]);
                 }
                 continue;
             }
@@ -489,17 +502,19 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             let applied = match entry.payload {
                 EntryPayload::Blank => {
                     self.write_applied(&id, batch)?;
-                    Applied::Done
+                    vec![Applied::Done]
                 }
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(id), membership);
                     self.write_applied(&id, batch)?;
-                    Applied::Done
+                    vec![Applied::Done]
                 }
                 EntryPayload::Normal(proposal) => {
-                    let command =
-                        pb::GroupCommand::decode(proposal.0.clone()).map_err(|e| machine_error(self.group, &id, e))?;
-                    self.log.record_feature_level(command.feature_level);
+                    let commands =
+                        crate::bundle::unpack(proposal.0.clone()).map_err(|e| machine_error(self.group, &id, e))?;
+                    for command in &commands {
+                        self.log.record_feature_level(command.feature_level);
+                    }
                     if let Some(synced) = self
                         .log
                         .synced_body(id.index, proposal.0.len(), responder.is_some())
@@ -507,8 +522,11 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                     {
                         batch.set_source(proposal.0, synced);
                     }
-                    self.wait_for_dependency(&command).await?;
-                    self.apply_or_contain(&id, &command, batch, responder.is_some()).await?
+                    if let [command] = &commands[..] {
+                        self.wait_for_dependency(command).await?;
+                    }
+                    self.apply_or_contain(&id, &commands, batch, responder.is_some())
+                        .await?
                 }
             };
             self.log.set_applied(id.index);

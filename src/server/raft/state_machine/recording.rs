@@ -25,7 +25,7 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
         Op::SealShard(c) => c.shard_id,
         Op::UnsealShard(c) => c.shard_id,
         Op::AdoptShard(c) => c.shard_id,
-        Op::CheckShards(_) | Op::Meta(_) => return None,
+        Op::Bundle(_) | Op::CheckShards(_) | Op::Meta(_) => return None,
     };
     Some(ShardId::new(raw))
 }

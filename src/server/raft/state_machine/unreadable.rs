@@ -37,6 +37,8 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// A rejection reloads and flushes the state. Similar proposals then fail early for this many times as long as that took.
 const REJECTION_PAUSE_FACTOR: u32 = 20;
 const REJECTION_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Time after a rejection during which commands are not bundled, so that only the command that needs the batch fails.
+const BUNDLE_PAUSE: Duration = Duration::from_secs(600);
 
 /// A replica that waits for an unreadable batch.
 #[derive(Debug, Clone)]
@@ -72,6 +74,7 @@ pub struct Containment {
     blocked: watch::Sender<Option<Blocked>>,
     /// The recent rejections, oldest first.
     rejections: Mutex<Vec<Rejection>>,
+    last_rejection: Mutex<Option<Instant>>,
 }
 
 impl Containment {
@@ -125,6 +128,10 @@ impl Containment {
         Ok(())
     }
 
+    pub(crate) fn allows_bundles(&self) -> bool {
+        self.last_rejection.lock().is_none_or(|at| at.elapsed() >= BUNDLE_PAUSE)
+    }
+
     /// Converts the result of a proposal. A command has no outcome only if it was rejected.
     pub(crate) fn outcome(&self, applied: Applied) -> Result<Applied, ProposeError> {
         if matches!(applied, Applied::Done)
@@ -153,14 +160,14 @@ impl GroupStateMachine {
         self.membership.nodes().count() == 1
     }
 
-    /// Applies a command. `is_new` means that this process has proposed it, so that it has never been applied before.
+    /// Applies an entry. `is_new` means that this process has proposed it, so that it has never been applied before.
     pub(super) async fn apply_or_contain(
         &mut self,
         id: &LogId,
-        command: &pb::GroupCommand,
+        commands: &[pb::GroupCommand],
         mut writes: StateBatch,
         is_new: bool,
-    ) -> io::Result<Applied> {
+    ) -> io::Result<Vec<Applied>> {
         let mut first_failure = None;
         loop {
             let batch = if let Some(lost) = self.resolutions.promised.and_then(|promised| promised.batch) {
@@ -170,7 +177,7 @@ impl GroupStateMachine {
                 }
             } else {
                 let damage_before = self.context.state.damage_found();
-                let error = match self.apply_command(id, command, writes) {
+                let error = match self.apply_commands(id, commands, writes) {
                     Ok(applied) => return Ok(applied),
                     Err(error) => error,
                 };
@@ -186,16 +193,17 @@ impl GroupStateMachine {
                 {
                     continue;
                 }
-                if is_new && self.is_only_replica() && command.op.as_ref().and_then(shard_of).is_some() {
+                let has_shard = |command: &pb::GroupCommand| command.op.as_ref().and_then(shard_of).is_some();
+                if is_new && self.is_only_replica() && commands.iter().all(has_shard) {
                     let detail = unreadable.map_or_else(|| error.to_string(), describe);
-                    return Box::pin(self.reject(id, command, detail, since)).await;
+                    return Box::pin(self.reject(id, commands, detail, since)).await;
                 }
                 unreadable.ok_or(error)?
             };
             let since = *first_failure.get_or_insert_with(Instant::now);
             // Boxed, so that the future for an ordinary entry stays small.
             if Box::pin(self.block(id, batch, since, is_new)).await? {
-                return Box::pin(self.reject(id, command, describe(batch), since)).await;
+                return Box::pin(self.reject(id, commands, describe(batch), since)).await;
             }
         }
     }
@@ -204,13 +212,14 @@ impl GroupStateMachine {
     async fn reject(
         &mut self,
         id: &LogId,
-        command: &pb::GroupCommand,
+        commands: &[pb::GroupCommand],
         detail: String,
         since: Instant,
-    ) -> io::Result<Applied> {
+    ) -> io::Result<Vec<Applied>> {
         self.deviate_from_log(*id, |this| this.write_applied(id, this.context.state.batch()))
             .await?;
-        if let Some(op) = &command.op
+        *self.containment.last_rejection.lock() = Some(Instant::now());
+        if let [pb::GroupCommand { op: Some(op), .. }] = commands
             && let Some(shard) = shard_of(op)
         {
             let mut rejections = self.containment.rejections.lock();
@@ -222,7 +231,7 @@ impl GroupStateMachine {
                 until: Instant::now() + REJECTION_PAUSE_MAX.min(since.elapsed() * REJECTION_PAUSE_FACTOR),
             });
         }
-        Ok(Applied::Done)
+        Ok(vec![Applied::Done; commands.len()])
     }
 
     /// Waits for a repair or for one step of a resolution. Returns whether the entry must be rejected.
@@ -281,7 +290,7 @@ impl GroupStateMachine {
                     op: resolution.batch.map(Op::DropLostBatch),
                 };
                 self.deviate_from_log(previous, |this| {
-                    this.apply_command(&previous, &command, writes).map(drop)
+                    this.apply_commands(&previous, &[command], writes).map(drop)
                 })
                 .await?;
             }

@@ -77,3 +77,9 @@ fn body_of(item: &pb::PublishItem) -> usize {
         body
     }
 }
+
+/// Returns the work that a batch adds to an entry that several shards share. The decompressed size is included, so that
+/// such an entry also stays within `ENTRY_BODY_BYTES`.
+pub(super) fn bundle_work(waiting: &PendingBatch) -> u64 {
+    u64::from(waiting.work) + body_of(&waiting.item) as u64 * u64::from(ENTRY_WORK_MAX) / ENTRY_BODY_BYTES as u64
+}

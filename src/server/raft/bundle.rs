@@ -1,0 +1,145 @@
+//! Packs small commands into one log entry, a *bundle*.
+//!
+//! A bundle is applied with one atomic write. Applying a command cannot read the pending writes of another, so the next
+//! command for the same shard belongs to a later entry.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::model::ShardId;
+use crate::model::limits::ENTRY_WORK_MAX;
+use crate::wire::internal::{self as pb, group_command::Op};
+use crate::wire::settled;
+
+/// The first feature level that has bundles.
+pub const BUNDLE_LEVEL: u32 = 4;
+/// Maximum total size of a bundle's commands.
+const BYTES_MAX: usize = 30 << 10;
+const COMMANDS_MAX: usize = 128;
+/// The work of these commands depends on the shard's state, so a bundle takes only a limited number of them.
+const EXPIRE_WORK: u64 = ENTRY_WORK_MAX as u64 / 16;
+const CONSUME_WORK: u64 = ENTRY_WORK_MAX as u64 / 64;
+
+/// Describes a command that may be part of a bundle.
+#[derive(Debug, Clone, Copy)]
+pub struct Footprint {
+    pub(crate) shard: ShardId,
+    work: u64,
+}
+
+impl Footprint {
+    /// Describes a publish with the given estimated work. Returns `None` if the feature level has no bundles.
+    pub fn of_publish(feature_level: u32, shard: ShardId, work: u64) -> Option<Self> {
+        (feature_level >= BUNDLE_LEVEL).then_some(Self { shard, work })
+    }
+
+    pub(crate) fn of(command: &pb::GroupCommand) -> Option<Self> {
+        let (shard, work) = match &command.op {
+            Some(Op::Expire(expire)) => (expire.shard_id, EXPIRE_WORK),
+            Some(Op::Consume(consume)) => (consume.shard_id, CONSUME_WORK + settled::weight(&consume.settled)),
+            Some(_) | None => return None,
+        };
+        let shard = ShardId::new(shard);
+        (command.feature_level >= BUNDLE_LEVEL).then_some(Self { shard, work })
+    }
+}
+
+/// The commands of one log entry, and a reply handle for each.
+pub(crate) struct PackedEntry<T> {
+    commands: Vec<Bytes>,
+    replies: Vec<T>,
+    /// Empty if the only command cannot be bundled.
+    footprints: Vec<Footprint>,
+    bytes: usize,
+    work: u64,
+}
+
+impl<T> PackedEntry<T> {
+    fn must_precede(&self, next: Footprint) -> bool {
+        self.footprints.is_empty() || self.footprints.iter().any(|own| own.shard == next.shard)
+    }
+
+    fn accepts(&self, next: Footprint, bytes: usize) -> bool {
+        self.commands.len() < COMMANDS_MAX
+            && self.bytes + bytes <= BYTES_MAX
+            && self.work + next.work <= u64::from(ENTRY_WORK_MAX)
+            && !self.must_precede(next)
+    }
+
+    /// Returns the entry's payload. A single command is not wrapped or copied.
+    pub fn encode(self) -> (Bytes, Vec<T>) {
+        if let [only] = &self.commands[..] {
+            return (only.clone(), self.replies);
+        }
+        let bundle = pb::GroupCommand {
+            feature_level: BUNDLE_LEVEL,
+            op: Some(Op::Bundle(pb::Bundle {
+                commands: self.commands,
+            })),
+        };
+        (bundle.encode_to_vec().into(), self.replies)
+    }
+}
+
+/// Adds a command to the first entry that keeps the order of its shard. No command overtakes one without a footprint.
+pub(crate) fn pack<T>(entries: &mut Vec<PackedEntry<T>>, command: Bytes, footprint: Option<Footprint>, reply: T) {
+    let shared = footprint.and_then(|next| {
+        let first = entries.iter().rposition(|entry| entry.must_precede(next)).unwrap_or(0);
+        (first..entries.len()).find(|at| entries[*at].accepts(next, command.len()))
+    });
+    let at = shared.unwrap_or_else(|| {
+        entries.push(PackedEntry {
+            commands: Vec::new(),
+            replies: Vec::new(),
+            footprints: Vec::new(),
+            bytes: 0,
+            work: 0,
+        });
+        entries.len() - 1
+    });
+    let entry = &mut entries[at];
+    entry.bytes += command.len();
+    entry.work += footprint.map_or(0, |footprint| footprint.work);
+    entry.footprints.extend(footprint);
+    entry.commands.push(command);
+    entry.replies.push(reply);
+}
+
+/// Decodes the commands of a log entry. Their batches remain slices of `payload`, which payload files rely on.
+pub(crate) fn unpack(payload: Bytes) -> Result<Vec<pb::GroupCommand>, prost::DecodeError> {
+    let command = pb::GroupCommand::decode(payload)?;
+    if command.feature_level == BUNDLE_LEVEL
+        && let Some(Op::Bundle(bundle)) = &command.op
+    {
+        return bundle.commands.iter().cloned().map(pb::GroupCommand::decode).collect();
+    }
+    Ok(vec![command])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Packs publishes for `shards`, and returns their positions by entry. Shard 0 stands for any other command.
+    fn layout(shards: &[u64], bytes: usize, work: u64) -> Vec<Vec<usize>> {
+        let mut entries = Vec::new();
+        for (at, shard) in shards.iter().enumerate() {
+            let level = if *shard == 0 { 1 } else { BUNDLE_LEVEL };
+            let footprint = Footprint::of_publish(level, ShardId::new(*shard), work);
+            pack(&mut entries, vec![0; bytes].into(), footprint, at);
+        }
+        entries.into_iter().map(|entry| entry.replies).collect()
+    }
+
+    #[test]
+    fn bundles_keep_order_and_limits() {
+        assert_eq!(
+            layout(&[1, 1, 2, 2, 0, 3], 1, 1),
+            [vec![0, 2], vec![1, 3], vec![4], vec![5]]
+        );
+        assert_eq!(layout(&[1, 2, 3], BYTES_MAX / 2, 1), [vec![0, 1], vec![2]]);
+        assert_eq!(layout(&[1, 2], 1, ENTRY_WORK_MAX.into()), [[0], [1]]);
+        let many: Vec<u64> = (1..).take(COMMANDS_MAX + 1).collect();
+        assert_eq!(layout(&many, 1, 1)[1], [COMMANDS_MAX]);
+    }
+}
