@@ -8,6 +8,7 @@
 mod bundle;
 mod codec;
 mod group;
+mod linger;
 mod log;
 mod registry;
 mod rescue;
@@ -27,6 +28,7 @@ pub use bundle::{BUNDLE_LEVEL, Footprint};
 pub use group::in_sync::{ReplicaReport, in_sync_replicas};
 pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Members};
 pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode, Urgency};
+pub use linger::GroupLinger;
 pub use log::lag_history::LogLag;
 pub use log::purge::LogRetention;
 pub use registry::disk_stall::reads::{DiskReadError, DiskReads};

@@ -19,13 +19,13 @@ use tokio::time::Instant;
 
 use super::ProposeError;
 use super::bypass::Bypass;
-use crate::Containment;
 use crate::base::metric_names as names;
 use crate::base::tasks::Tasks;
 use crate::bundle::{self, Footprint};
-use crate::model::{GroupId, LogIndex, ReplicaId, Term};
+use crate::model::{GroupId, LogIndex, ReplicaId, ShardId, Term};
 use crate::state_machine::GroupStateMachine;
 use crate::types::{Applied, Mainstem, Proposal};
+use crate::{Containment, GroupLinger};
 
 /// Maximum time that a deferred proposal waits for an urgent one.
 const DEFER_LIMIT: Duration = Duration::from_millis(50);
@@ -37,7 +37,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// How soon a proposal needs a round of replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// Starts a round.
+    /// Starts a round. In a crowded group, it first [lingers](GroupLinger).
     Urgent,
     /// Joins the next round, or starts one after 50 ms.
     Deferred,
@@ -98,6 +98,7 @@ impl Staging {
             inbox,
             entries: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
             next: None,
+            linger: GroupLinger::default(),
             in_flight: FuturesUnordered::new(),
         };
         let tasks = Tasks::new(group.to_string());
@@ -150,6 +151,9 @@ impl Staging {
 /// The proposals that are held for the next round.
 struct Round {
     proposals: Vec<Staged>,
+    bytes: usize,
+    /// The distinct shards of the proposals that were not deferred.
+    shards: Vec<ShardId>,
     urgency: Urgency,
     since: Instant,
     drain: Option<oneshot::Sender<()>>,
@@ -168,8 +172,9 @@ struct Stager {
     inbox: mpsc::Receiver<Request>,
     entries: metrics::Counter,
     next: Option<Round>,
-    /// One future per round, which sends the round's outcomes.
-    in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
+    /// One future per round, which sends the round's outcomes and returns its number of shards.
+    in_flight: FuturesUnordered<BoxFuture<'static, usize>>,
+    linger: GroupLinger,
 }
 
 impl Stager {
@@ -178,6 +183,7 @@ impl Stager {
             // The disk is stalled. Dropping the replies releases the proposers with an unknown outcome.
             self.next = None;
             self.in_flight.clear();
+            self.linger = GroupLinger::default();
             let Some(request) = self.inbox.recv().await else { return };
             self.accept(request);
         }
@@ -202,7 +208,13 @@ impl Stager {
             }
             tokio::select! {
                 biased;
-                Some(()) = self.in_flight.next() => {}
+                Some(shards) = self.in_flight.next() => {
+                    self.linger.completed(shards);
+                    if self.next.is_some() {
+                        // Proposers that waited for these outcomes can still join the next round.
+                        tokio::task::yield_now().await;
+                    }
+                }
                 request = self.inbox.recv() => match request {
                     Some(request) => self.accept(request),
                     None => return,
@@ -217,6 +229,8 @@ impl Stager {
             (Request::Propose(staged, urgency), next) => {
                 let round = next.get_or_insert_with(|| Round {
                     proposals: Vec::new(),
+                    bytes: 0,
+                    shards: Vec::new(),
                     urgency,
                     since: Instant::now(),
                     drain: None,
@@ -224,6 +238,13 @@ impl Stager {
                 if round.urgency == Urgency::Deferred {
                     round.urgency = urgency;
                 }
+                if let Some(Footprint { shard, .. }) = staged.footprint
+                    && urgency != Urgency::Deferred
+                    && !round.shards.contains(&shard)
+                {
+                    round.shards.push(shard);
+                }
+                round.bytes += staged.command.len();
                 round.proposals.push(staged);
             }
             (Request::Flush, Some(round)) => round.urgency = Urgency::Urgent,
@@ -239,7 +260,7 @@ impl Stager {
             return Some(round.since);
         }
         Some(match round.urgency {
-            Urgency::Urgent => round.since,
+            Urgency::Urgent => self.linger.waits_until(round.bytes).unwrap_or(round.since),
             Urgency::Deferred | Urgency::Corked => round.since + DEFER_LIMIT,
         })
     }
@@ -260,7 +281,8 @@ impl Stager {
             let queued = self.raft.client_write_ff(Proposal(command), Some(responder)).await;
             entries.push((queued.map(|()| response).map_err(|e| e.to_string()), replies));
         }
-        let drain = round.drain;
+        let (drain, shards) = (round.drain, round.shards.len());
+        self.linger.started(shards);
         let respond = async move {
             for (queued, replies) in entries {
                 let result = match queued {
@@ -270,6 +292,7 @@ impl Stager {
                 send_outcomes(group, &containment, result, replies);
             }
             drop(drain);
+            shards
         };
         self.in_flight.push(respond.boxed());
     }
