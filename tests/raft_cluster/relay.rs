@@ -574,3 +574,39 @@ async fn purge_of_removed_stream_reports_removal() {
     assert!(matches!(result, Err(PublishError::Removed)), "{result:?}");
     shutdown(cluster, planes).await;
 }
+
+// With one thread, all workers queue their requests before the forwarder runs.
+#[tokio::test]
+async fn shards_share_a_forwarded_call_and_keep_their_outcomes() {
+    let mut cluster = TestCluster::new(2, Settings::default()).await;
+    cluster.bootstrap(GROUP, 1).await;
+    let planes: Vec<_> = cluster.running().map(|node| Some(DataPlane::start(node))).collect();
+    let plane = planes[1].as_ref().unwrap();
+    let shard = mainstem::model::ShardId::new;
+    for id in 1..=6 {
+        cluster.propose(GROUP, create_shard(shard(id))).await;
+        for n in 1..id {
+            cluster.propose(GROUP, publish(shard(id), n, 10)).await;
+        }
+    }
+    plane.publish(0).await;
+    let last_index = || cluster.node(0).group(GROUP).log().last().unwrap().index;
+    let (before, (tx, mut rx)) = (last_index(), mpsc::channel(6));
+    for id in 1..=6 {
+        let mut access = plane.access();
+        access.place.shard = shard(id);
+        plane
+            .broker
+            .publishes()
+            .submit(&access, plane.item(batch(id), id, tx.clone()));
+    }
+    for _ in 1..=6 {
+        let (id, outcome) = rx.recv().await.unwrap();
+        assert!(
+            matches!(&outcome, Ok(ItemOutcome::Stored(stored)) if stored.first.get() == id),
+            "{outcome:?}"
+        );
+    }
+    assert_eq!(last_index(), before + 1);
+    shutdown(cluster, planes).await;
+}

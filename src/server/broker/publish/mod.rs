@@ -3,6 +3,7 @@
 pub mod buckets;
 pub mod counters;
 mod forward;
+pub(super) mod forwarder;
 pub mod ingest;
 pub mod instructions;
 pub mod restriction;

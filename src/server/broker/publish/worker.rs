@@ -8,7 +8,7 @@
 //!
 //! # Forwarding and retries
 //!
-//! If another node leads the group, each entry is forwarded in one peer call. After a leader change, the worker first
+//! If another node leads the group, each entry is forwarded to that node. After a leader change, the worker first
 //! waits for the outcome of everything in flight. It then resends, in order, every batch that was certainly not stored
 //! or that has a producer sequence. A producer therefore sees a failover only as latency. The Rust client could do
 //! these retries, but other clients and unary publishes rely on the server.
@@ -48,6 +48,7 @@ use tokio_util::sync::CancellationToken;
 use self::linger::Linger;
 use self::unknown_outcomes::UnknownOutcomes;
 use super::forward::{EntryOutcome, call_failed, forwarded_outcome, wait_for_route};
+use super::forwarder::RELAY_TIMEOUT;
 use super::ingest::{ClosedProducers, Item, ReplyTo, is_query};
 use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
@@ -66,9 +67,6 @@ use crate::wire::internal as pb;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a batch waits if the group has no quorum. Clients are promised a response within two seconds.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
-/// Time to wait for the response to a forwarded entry. After that, its batches are resent or fail with an unknown
-/// outcome.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to wait for a forwarded entry to be written to the peer connection.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The send timeout for a connection that is known to be down. It is shorter, because other batches wait behind the
@@ -440,22 +438,21 @@ impl Worker {
             items,
             feature_level: self.router.view.feature_level(),
             within_us: waiting.iter().map(PendingBatch::within_us).collect(),
+            bundle: Vec::new(),
         };
-        let payload = call.encode_to_vec().into();
-        for (waiting, item) in waiting.iter_mut().zip(call.items) {
-            waiting.item = item;
-        }
-        let method = crate::raft::transport::PeerMethod::Publish;
-        let sending = peers.begin_call(node, method, payload, RELAY_TIMEOUT);
         let router = self.router.clone();
         let timeout = if router.is_disconnected(node) {
             DISCONNECTED_SEND_TIMEOUT
         } else {
             SEND_TIMEOUT
         };
-        match tokio::time::timeout(timeout, sending).await {
-            Ok(Ok(call)) => {
-                let answer = async move { forwarded_outcome(&router, node, group, call.response().await) };
+        let sent = router.forwarders.send(peers, node, &call, timeout).await;
+        for (waiting, item) in waiting.iter_mut().zip(call.items) {
+            waiting.item = item;
+        }
+        match sent {
+            Ok(response) => {
+                let answer = async move { forwarded_outcome(&router, node, group, response.await) };
                 self.in_flight.push_back(InFlight {
                     group,
                     to: Some(node),
@@ -466,11 +463,7 @@ impl Worker {
                     _in_flight: None,
                 });
             }
-            Ok(Err(e)) => self.enqueue_send_failure(waiting, group, call_failed(&router, node, group, &e)),
-            Err(_) => {
-                let stopped = ProposeError::NotLeader { group, leader: None };
-                self.enqueue_send_failure(waiting, group, stopped.into());
-            }
+            Err(e) => self.enqueue_send_failure(waiting, group, call_failed(&router, node, group, &e)),
         }
     }
 

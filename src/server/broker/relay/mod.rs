@@ -16,6 +16,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::error::{PublishError, ReadError};
+use super::publish::forwarder::BUNDLE_CALLS_MAX;
 use super::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo};
 
 use super::admin::purge;
@@ -163,11 +164,40 @@ impl PeerService for Relay {
 /// Serves a publish that another node forwarded. The batches are queued before this function returns, so they keep the
 /// order in which the requests arrived.
 fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResult> {
-    let call = match pb::RelayPublish::decode(payload) {
-        Ok(call) if call.items.len() <= ENTRY_ITEMS_MAX => call,
-        Ok(_) => return std::future::ready(Err(malformed("too many items"))).boxed(),
-        Err(e) => return std::future::ready(Err(malformed(e))).boxed(),
+    queue_publishes(broker, payload).unwrap_or_else(|failure| std::future::ready(Err(failure)).boxed())
+}
+
+/// Queues nothing if it fails.
+fn queue_publishes(broker: &Broker, payload: Bytes) -> Result<BoxFuture<'static, CallResult>, CallFailure> {
+    let decode = |raw: Bytes| match pb::RelayPublish::decode(raw) {
+        Ok(call) if call.items.len() <= ENTRY_ITEMS_MAX && call.bundle.len() <= BUNDLE_CALLS_MAX => Ok(call),
+        Ok(_) => Err(malformed("too many items")),
+        Err(e) => Err(malformed(e)),
     };
+    let (call, submitted) = (decode(payload)?, Instant::now());
+    if broker.clock().has_just_resumed() {
+        return Err(rejected("the node has just resumed from a pause"));
+    }
+    if call.bundle.is_empty() {
+        return Ok(publish_to_shard(broker, call, submitted));
+    }
+    let calls = call.bundle.into_iter().map(decode).collect::<Result<Vec<_>, _>>()?;
+    let queued: Vec<_> = calls
+        .into_iter()
+        .map(|call| publish_to_shard(broker, call, submitted))
+        .collect();
+    let respond = async move {
+        let mut responses = Vec::with_capacity(queued.len());
+        for response in queued {
+            // The caller treats an empty response as an unknown outcome.
+            responses.push(response.await.unwrap_or_default());
+        }
+        encoded(&pb::RelayPublishedBundle { responses })
+    };
+    Ok(respond.boxed())
+}
+
+fn publish_to_shard(broker: &Broker, call: pb::RelayPublish, submitted: Instant) -> BoxFuture<'static, CallResult> {
     let (shard, group) = (ShardId::new(call.shard_id), GroupId::new(call.group_id));
     if !broker.groups().get(group).is_some_and(|g| g.is_leader()) {
         let elsewhere = pb::relay_published::Result::Elsewhere(broker.router.redirect(group));
@@ -175,10 +205,6 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
             result: Some(elsewhere),
         };
         return std::future::ready(encoded(&answer)).boxed();
-    }
-    let submitted = Instant::now();
-    if broker.clock().has_just_resumed() {
-        return std::future::ready(Err(rejected("the node has just resumed from a pause"))).boxed();
     }
     broker.view().learn_level(call.feature_level);
     let count = call.items.len();
