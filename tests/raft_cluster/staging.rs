@@ -4,6 +4,7 @@ use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome};
 use mainstem::model::ShardId;
 use mainstem::raft::{Applied, Footprint, Group, Pending, Urgency};
 use mainstem::wire::internal as pb;
+use mainstem::wire::v1::RetentionPolicy;
 
 use crate::cluster::*;
 
@@ -85,5 +86,49 @@ async fn shards_share_an_entry_from_level_4() {
     cluster.kill(0).await;
     cluster.restart(0, GROUP).await;
     assert!(cluster.converge(GROUP).await == before);
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn consumer_commands_accompany_a_publish_only_with_limits_retention() {
+    use RetentionPolicy::{Limits, WorkQueue};
+    use pb::group_command::Op;
+
+    let (cluster, group) = start().await;
+    for (shard_id, actual, assumed, expected) in [
+        (1, Limits, Limits, [Some(1), Some(1), Some(1)]),
+        (2, WorkQueue, WorkQueue, [Some(1), Some(2), Some(3)]),
+        (3, WorkQueue, Limits, [None, Some(1), None]),
+    ] {
+        let config = Some(pb::ShardConfig {
+            retention: actual.into(),
+            ..Default::default()
+        });
+        let (base, _) = cluster
+            .propose(GROUP, command(Op::CreateShard(pb::CreateShard { shard_id, config })))
+            .await;
+        let shard = ShardId::new(shard_id);
+        let consume = || {
+            Op::Consume(pb::Consume {
+                shard_id,
+                ..Default::default()
+            })
+        };
+        let footprint = Footprint::of_publish(4, shard, 1)
+            .unwrap()
+            .with_retention(Some(assumed));
+        let proposals = [
+            group.submit_deferred(4, consume()).await,
+            group
+                .stage(publish(shard, 0, 10), Some(footprint), Urgency::Deferred)
+                .await,
+            group.submit(4, consume()).await,
+        ];
+        for (pending, entry) in proposals.into_iter().zip(expected) {
+            let outcome = pending.unwrap().wait().await;
+            assert_eq!(outcome.ok().map(|(index, ..)| index.get() - base.get()), entry);
+        }
+    }
+    drop(group);
     cluster.shutdown().await;
 }

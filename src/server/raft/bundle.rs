@@ -1,15 +1,18 @@
 //! Packs small commands into one log entry, a *bundle*.
 //!
 //! A bundle is applied with one atomic write. Applying a command cannot read the pending writes of another, so the next
-//! command for the same shard belongs to a later entry.
+//! command for the same shard belongs to a later entry. The exception is a shard with limits retention, where consumer
+//! commands use only in-memory state and can therefore accompany a publish.
 
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::machine::GroupMachine;
 use crate::model::ShardId;
 use crate::model::limits::ENTRY_WORK_MAX;
 use crate::wire::internal::{self as pb, group_command::Op};
 use crate::wire::settled;
+use crate::wire::v1::RetentionPolicy;
 
 /// The first feature level that has bundles.
 pub const BUNDLE_LEVEL: u32 = 4;
@@ -20,27 +23,68 @@ const COMMANDS_MAX: usize = 128;
 const EXPIRE_WORK: u64 = ENTRY_WORK_MAX as u64 / 16;
 const CONSUME_WORK: u64 = ENTRY_WORK_MAX as u64 / 64;
 
+/// Which commands of the same shard can share an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sharing {
+    Exclusive,
+    /// A publish that any number of consumer commands may accompany.
+    Publish,
+    Consume,
+}
+
+/// Returns whether consumer commands neither read nor delete stored messages.
+fn has_passive_consumers(retention: RetentionPolicy) -> bool {
+    matches!(retention, RetentionPolicy::Unspecified | RetentionPolicy::Limits)
+}
+
+/// Returns whether `command` must be skipped, because it was bundled on an outdated view of its shard's retention.
+pub(crate) fn is_misplaced(machine: &GroupMachine, command: &pb::GroupCommand, entry: &[pb::GroupCommand]) -> bool {
+    let Some(Op::Consume(consume)) = &command.op else {
+        return false;
+    };
+    let is_own_publish = |other: &pb::GroupCommand| matches!(&other.op, Some(Op::Publish(publish)) if publish.shard_id == consume.shard_id);
+    let shard = machine.shard(ShardId::new(consume.shard_id));
+    shard.is_some_and(|shard| !has_passive_consumers(shard.config().retention())) && entry.iter().any(is_own_publish)
+}
+
 /// Describes a command that may be part of a bundle.
 #[derive(Debug, Clone, Copy)]
 pub struct Footprint {
     pub(crate) shard: ShardId,
     work: u64,
+    sharing: Sharing,
 }
 
 impl Footprint {
     /// Describes a publish with the given estimated work. Returns `None` if the feature level has no bundles.
     pub fn of_publish(feature_level: u32, shard: ShardId, work: u64) -> Option<Self> {
-        (feature_level >= BUNDLE_LEVEL).then_some(Self { shard, work })
+        (feature_level >= BUNDLE_LEVEL).then_some(Self {
+            shard,
+            work,
+            sharing: Sharing::Exclusive,
+        })
+    }
+
+    /// Lets the shard's consumer commands accompany this publish, if the stream's retention policy permits that.
+    pub fn with_retention(mut self, retention: Option<RetentionPolicy>) -> Self {
+        if retention.is_some_and(has_passive_consumers) {
+            self.sharing = Sharing::Publish;
+        }
+        self
     }
 
     pub(crate) fn of(command: &pb::GroupCommand) -> Option<Self> {
-        let (shard, work) = match &command.op {
-            Some(Op::Expire(expire)) => (expire.shard_id, EXPIRE_WORK),
-            Some(Op::Consume(consume)) => (consume.shard_id, CONSUME_WORK + settled::weight(&consume.settled)),
+        let (shard, work, sharing) = match &command.op {
+            Some(Op::Expire(expire)) => (expire.shard_id, EXPIRE_WORK, Sharing::Exclusive),
+            Some(Op::Consume(consume)) => (
+                consume.shard_id,
+                CONSUME_WORK + settled::weight(&consume.settled),
+                Sharing::Consume,
+            ),
             Some(_) | None => return None,
         };
         let shard = ShardId::new(shard);
-        (command.feature_level >= BUNDLE_LEVEL).then_some(Self { shard, work })
+        (command.feature_level >= BUNDLE_LEVEL).then_some(Self { shard, work, sharing })
     }
 }
 
@@ -63,7 +107,18 @@ impl<T> PackedEntry<T> {
         self.commands.len() < COMMANDS_MAX
             && self.bytes + bytes <= BYTES_MAX
             && self.work + next.work <= u64::from(ENTRY_WORK_MAX)
-            && !self.must_precede(next)
+            && !self.footprints.is_empty()
+            && self.is_compatible(next)
+    }
+
+    fn is_compatible(&self, next: Footprint) -> bool {
+        let mut same_shard = self.footprints.iter().filter(|own| own.shard == next.shard).peekable();
+        same_shard.peek().is_none()
+            || match next.sharing {
+                Sharing::Exclusive => false,
+                Sharing::Publish => same_shard.all(|own| own.sharing == Sharing::Consume),
+                Sharing::Consume => same_shard.any(|own| own.sharing == Sharing::Publish),
+            }
     }
 
     /// Returns the entry's payload. A single command is not wrapped or copied.

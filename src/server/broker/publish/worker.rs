@@ -399,7 +399,13 @@ impl Worker {
                 window_us: self.clock.dedup_now_us(remembered),
             })),
         };
-        let footprint = Footprint::of_publish(command.feature_level, self.shard, work);
+        let retention = self
+            .router
+            .view
+            .stream_of(self.shard)
+            .map(|stream| stream.spec.retention());
+        let footprint = Footprint::of_publish(command.feature_level, self.shard, work)
+            .map(|footprint| footprint.with_retention(retention));
         let bytes: Bytes = command.encode_to_vec().into();
         // A standalone node never resends a batch, so it does not keep the bytes.
         if self.router.peers.is_some()

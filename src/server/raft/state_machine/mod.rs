@@ -323,6 +323,10 @@ impl GroupStateMachine {
         let _applying = directory.lock_all(shards.clone().flatten());
         let (mut outcomes, mut all_changes) = (Vec::with_capacity(commands.len()), Vec::with_capacity(commands.len()));
         for (command, shard) in commands.iter().zip(shards) {
+            if crate::bundle::is_misplaced(&self.machine, command, commands) {
+                outcomes.push(Applied::Done);
+                continue;
+            }
             if let Some(shard) = shard {
                 self.check_ownership(id, shard)?;
             }
@@ -330,7 +334,7 @@ impl GroupStateMachine {
                 .disk_reads
                 .track(|| self.run_command(id, command, shard, &mut batch))?;
             outcomes.push(applied);
-            all_changes.push(entry_changes);
+            entry_changes.merge_into(&mut all_changes);
         }
         self.write_applied(id, batch)?;
         for entry_changes in all_changes {

@@ -44,6 +44,19 @@ pub(crate) struct EntryChanges {
     pub meta: Vec<MetaChange>,
 }
 
+impl EntryChanges {
+    /// Adds these changes to those of a bundle's earlier commands, so that each shard is published once.
+    pub fn merge_into(self, all: &mut Vec<Self>) {
+        let Some(earlier) = all.iter_mut().find(|earlier| earlier.shard == self.shard) else {
+            return all.push(self);
+        };
+        earlier.holes |= self.holes;
+        earlier.batches.extend(self.batches);
+        earlier.consumers.extend(self.consumers);
+        earlier.consumers.dedup();
+    }
+}
+
 /// A sink that forwards every write to a [`StateBatch`] and records new batches, deletions and changed consumers.
 pub(crate) struct RecordingSink<'a> {
     pub inner: &'a mut StateBatch,

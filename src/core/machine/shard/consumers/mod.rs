@@ -138,6 +138,8 @@ impl ShardMachine {
 
     /// Applies a consumer's acks and assigns messages to the sessions that request them. Returns `None` if the consumer
     /// does not exist in this shard.
+    ///
+    /// With limits retention this must not read `view`, because a bundle may have pending writes for the shard.
     pub fn apply_consume(
         &mut self,
         view: &dyn ShardView,
