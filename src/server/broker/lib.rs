@@ -26,8 +26,6 @@ use mainstem_storage as storage;
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use crate::base::alarms::Alarms;
 use crate::base::budget::ByteBudget;
 use crate::base::clock::Clock;
@@ -144,7 +142,7 @@ impl Broker {
                 tasks: tasks.clone(),
                 memory: publish_memory,
                 metrics: metrics.clone(),
-                ingests: Mutex::default(),
+                ingests: Arc::default(),
             },
             lookups: replicas.lookups(),
             point_reads: PointReads::new(replicas.clone()),

@@ -3,23 +3,22 @@
 
 pub mod work;
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
+use super::Publishes;
 use super::worker::Worker;
 use crate::base::budget::BytePermit;
-use crate::base::clock::Clock;
-use crate::base::mailbox::{SendError, Sender, Slot, mailbox};
+use crate::base::mailbox::{Receiver, SendError, Sender, Slot, mailbox};
 use crate::error::PublishError;
 use crate::machine::ItemOutcome;
 use crate::metrics::BrokerMetrics;
 use crate::model::{GroupId, Revision, ShardId};
-use crate::router::Router;
 use crate::wire::internal as pb;
 
 /// Maximum number of batches queued per shard. Further publishes are rejected and are safe to retry.
@@ -144,6 +143,40 @@ impl ClosedProducers {
     }
 }
 
+/// The publish queues of a node.
+#[derive(Default)]
+pub(crate) struct Ingests {
+    pub running: HashMap<ShardId, Ingest>,
+    /// The closed producers that an idle worker had not yet reported when it exited.
+    pub unreported: HashMap<ShardId, ClosedProducers>,
+    /// The size of `unreported` above which it is pruned.
+    pub prune_above: usize,
+}
+
+impl Ingests {
+    /// Closes an idle worker's mailbox, unless a batch is queued or a caller can still submit one.
+    pub fn retire(all: &Weak<Mutex<Self>>, shard: ShardId, closed: &ClosedProducers, inbox: &Receiver<Item>) {
+        let Some(all) = all.upgrade() else { return };
+        let mut all = all.lock();
+        let is_registered = all
+            .running
+            .get(&shard)
+            .is_some_and(|ingest| Arc::ptr_eq(&ingest.closed.0, &closed.0));
+        // The worker and `running` hold one reference each. Any other belongs to a caller's `Ingest`.
+        if !is_registered || Arc::strong_count(&closed.0) > 2 {
+            return;
+        }
+        // Makes the batches of a caller that has just dropped its handle visible.
+        std::sync::atomic::fence(std::sync::atomic::Ordering::Acquire);
+        if inbox.depth() == 0 {
+            all.running.remove(&shard);
+            if !closed.0.lock().is_empty() {
+                all.unreported.insert(shard, closed.clone());
+            }
+        }
+    }
+}
+
 /// Handle for submitting batches to a shard.
 #[derive(Clone)]
 pub struct Ingest {
@@ -157,20 +190,26 @@ impl Ingest {
     pub(crate) fn new(
         shard: ShardId,
         group: GroupId,
-        router: Arc<Router>,
-        clock: Clock,
-        metrics: Arc<BrokerMetrics>,
-        token: CancellationToken,
-    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
+        publishes: &Publishes,
+        closed: ClosedProducers,
+    ) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let (tx, rx) = mailbox("ingest", MAILBOX_BATCHES);
-        let closed = ClosedProducers::default();
+        let (router, clock, metrics) = (
+            publishes.router.clone(),
+            publishes.clock.clone(),
+            publishes.metrics.clone(),
+        );
         let worker = Worker::new(shard, group, router, clock, metrics.clone(), rx, closed.clone());
         let ingest = Self {
             closed,
             mailbox: tx,
             metrics,
         };
-        (ingest, worker.run(token))
+        // Boxed, because each wrapper of a spawned future would otherwise reserve space for a copy.
+        (
+            ingest,
+            Box::pin(worker.run(Arc::downgrade(&publishes.ingests), publishes.tasks.token())),
+        )
     }
 
     /// Records that these producers have closed their sessions cleanly. Each stamp holds the producer sequence up to

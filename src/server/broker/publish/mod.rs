@@ -14,13 +14,12 @@ pub mod transform;
 pub mod validate;
 mod worker;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use self::ingest::{Ingest, Item};
+use self::ingest::{Ingest, Ingests, Item};
 use super::ShardAccess;
 use super::error::PublishError;
 use super::metrics::BrokerMetrics;
@@ -47,7 +46,7 @@ pub struct Publishes {
     /// Memory that batches hold from their arrival until their ack.
     pub(super) memory: ByteBudget,
     pub(super) metrics: Arc<BrokerMetrics>,
-    pub(super) ingests: Mutex<HashMap<ShardId, Ingest>>,
+    pub(super) ingests: Arc<Mutex<Ingests>>,
 }
 
 impl Publishes {
@@ -109,27 +108,49 @@ impl Publishes {
 
     pub(super) fn ingest_of(&self, shard: ShardId, group: GroupId) -> Ingest {
         let mut ingests = self.ingests.lock();
-        match ingests.get(&shard) {
-            Some(ingest) if !ingest.is_closed() => ingest.clone(),
-            Some(_) | None => {
-                let (ingest, task) = Ingest::new(
-                    shard,
-                    group,
-                    self.router.clone(),
-                    self.clock.clone(),
-                    self.metrics.clone(),
-                    self.tasks.token(),
-                );
-                self.tasks.spawn(format!("ingest {shard}"), task);
-                // Prune the mailboxes of removed shards, which stops their workers. Keep those of local shards, because
-                // this node may lead a shard that is not in its view of the catalog yet.
-                if ingests.len().is_power_of_two() {
-                    let is_here = |shard| self.router.groups.directory().get(shard).is_some();
-                    ingests.retain(|shard, _| self.router.view.owner_of(*shard).is_some() || is_here(*shard));
-                }
-                ingests.insert(shard, ingest.clone());
-                ingest
-            }
+        if let Some(ingest) = ingests.running.get(&shard).filter(|ingest| !ingest.is_closed()) {
+            return ingest.clone();
         }
+        let closed = ingests.unreported.remove(&shard).unwrap_or_default();
+        let (ingest, task) = Ingest::new(shard, group, self, closed);
+        self.tasks.spawn(format!("ingest {shard}"), task);
+        // Forget removed shards whenever the map has doubled.
+        if ingests.unreported.len() > ingests.prune_above {
+            ingests
+                .unreported
+                .retain(|shard, _| self.router.view.owner_of(*shard).is_some());
+            ingests.prune_above = 2 * ingests.unreported.len();
+        }
+        ingests.running.insert(shard, ingest.clone());
+        ingest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{SHARD, TestBroker};
+    use crate::wire::internal as pb;
+
+    #[tokio::test]
+    async fn idle_worker_exits_once_no_caller_holds_its_queue() {
+        let test = TestBroker::start(0).await;
+        let publishes = test.broker.publishes();
+        let counts = || {
+            let ingests = publishes.ingests.lock();
+            (ingests.running.len(), ingests.unreported.len())
+        };
+        tokio::time::pause();
+        let ingest = publishes.ingest_of(SHARD, GroupId::new(7));
+        ingest.mark_closed([pb::ProducerStamp::default()]);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!(counts(), (1, 0));
+        drop(ingest);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!(counts(), (0, 1));
+        assert!(!publishes.ingest_of(SHARD, GroupId::new(7)).is_closed());
+        assert_eq!(counts(), (1, 0));
+        tokio::time::resume();
+        test.shutdown().await;
     }
 }

@@ -35,12 +35,13 @@ mod overdue;
 mod unknown_outcomes;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +50,7 @@ use self::linger::Linger;
 use self::unknown_outcomes::UnknownOutcomes;
 use super::forward::{EntryOutcome, call_failed, forwarded_outcome, wait_for_route};
 use super::forwarder::RELAY_TIMEOUT;
-use super::ingest::{ClosedProducers, Item, ReplyTo, is_query};
+use super::ingest::{ClosedProducers, Ingests, Item, ReplyTo, is_query};
 use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
 use crate::base::mailbox::Receiver;
@@ -79,8 +80,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 /// During a shard move, the time to wait for the new Raft group to take over the shard before trying the old group
 /// again.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which in-flight log entries are checked for progress.
+/// Interval at which overdue log entries are checked for progress.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// A worker exits after an interval without a batch. The same timer detects overdue entries, which limits the interval.
+const IDLE_CHECK_INTERVAL: Duration = NO_QUORUM_TIMEOUT;
 
 /// A batch that the worker has taken from the mailbox.
 struct PendingBatch {
@@ -237,10 +240,25 @@ impl Worker {
         self.router.view.owner_of(self.shard).unwrap_or(self.fallback_group)
     }
 
-    pub async fn run(mut self, token: CancellationToken) {
-        let alone = self.router.peers.is_none();
-        let mut progress_check = tokio::time::interval(PROGRESS_CHECK_INTERVAL);
-        progress_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    /// Returns `true` if a new worker could replace this one.
+    fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+            && self.failed.is_empty()
+            && self.retries.is_empty()
+            && self.unknown_outcomes.is_expired()
+    }
+
+    fn next_check(&self) -> Instant {
+        let now = Instant::now();
+        self.in_flight.front().map_or(now + IDLE_CHECK_INTERVAL, |oldest| {
+            (oldest.since + NO_QUORUM_TIMEOUT).max(now + PROGRESS_CHECK_INTERVAL)
+        })
+    }
+
+    pub async fn run(mut self, ingests: Weak<Mutex<Ingests>>, token: CancellationToken) {
+        let mut check = std::pin::pin!(tokio::time::sleep_until(self.next_check()));
+        let mut cancelled = std::pin::pin!(token.cancelled());
+        let mut was_used = false;
         loop {
             if self.in_flight.is_empty() {
                 while let Some(waiting) = self.failed.pop_back() {
@@ -267,17 +285,28 @@ impl Worker {
                 biased;
                 (waiting, group, answer) = next_outcome(&mut self.in_flight) => self.finish(waiting, group, answer),
                 item = self.inbox.recv(), if !full && !held => match item {
-                    Some(item) => self.send(Some(item.into())).await,
+                    Some(item) => {
+                        was_used = true;
+                        self.send(Some(item.into())).await;
+                    }
                     None => break,
                 },
                 () = wait_for_route(&self.router, self.shard, group, self.target, self.resume), if held && settled => {
                     self.resume = None;
                     self.target = None;
                 }
-                _ = progress_check.tick(), if !alone && !settled => self.check_progress(),
+                () = &mut check => {
+                    if !self.router.is_standalone() {
+                        self.check_progress();
+                    }
+                    if !std::mem::take(&mut was_used) && self.is_idle() {
+                        Ingests::retire(&ingests, self.shard, &self.closed, &self.inbox);
+                    }
+                    check.as_mut().reset(self.next_check());
+                }
                 () = async { tokio::time::sleep(DISK_POLL_INTERVAL).await }, if waits_for_disk => {}
                 () = async { tokio::time::sleep_until(linger_until.unwrap_or_else(Instant::now)).await }, if linger_until.is_some() => {}
-                () = token.cancelled() => break,
+                () = &mut cancelled => break,
             }
         }
         // Fail the queued batches as not stored, and wait for the outcome of those in flight.

@@ -14,6 +14,7 @@ impl Worker {
     pub(super) fn check_progress(&mut self) {
         let group = self.group();
         let Some(front) = self.in_flight.front() else {
+            self.failed_checks = 0;
             return;
         };
         let lost = front.since.elapsed() >= NO_QUORUM_TIMEOUT

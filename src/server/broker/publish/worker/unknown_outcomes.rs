@@ -61,6 +61,11 @@ impl UnknownOutcomes {
             .is_some_and(|mark| stamp.sequence > mark.next && mark.since.elapsed() < RESEND_TIMEOUT)
     }
 
+    /// Returns `true` if no batch needs to be remembered any longer.
+    pub fn is_expired(&self) -> bool {
+        self.0.values().all(|range| range.since.elapsed() >= RETENTION_LIMIT)
+    }
+
     fn range(&self, stamp: &pb::ProducerStamp) -> Option<&UnknownRange> {
         // Called for each batch, so the common case must be cheap.
         if self.0.is_empty() {
