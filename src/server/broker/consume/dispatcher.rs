@@ -95,6 +95,7 @@ struct Proposed {
     calls: Vec<Call>,
     /// Upper bound on the number of messages that the log entry will assign to sessions.
     claimed: u64,
+    is_deferred: bool,
     pending: Pending,
 }
 
@@ -112,7 +113,7 @@ impl Dispatcher {
     /// Serves the sessions' requests until the dispatcher is idle or this node stops being the leader.
     pub async fn run(mut self) {
         let mut waiting: VecDeque<Call> = VecDeque::new();
-        let mut proposed = VecDeque::new();
+        let mut proposed: VecDeque<Proposed> = VecDeque::new();
         // A new leader may not have applied everything yet.
         let is_ready = self.group.read_barrier().await.is_ok();
         // Wait for the clock to settle. A clock that is ahead would make every outstanding delivery appear to have
@@ -155,6 +156,9 @@ impl Dispatcher {
                 continue;
             };
             self.record_session_state(&mut waiting);
+            if proposed.back().is_some_and(|last| last.is_deferred) && !self.may_defer(&status, proposed.len()) {
+                self.group.flush_deferred();
+            }
             if proposed.len() >= self.in_flight_max(&status) {
                 // The pipeline is full. Do not time out calls before they have had a chance to be selected.
                 tokio::select! {
@@ -182,10 +186,13 @@ impl Dispatcher {
             if claimed > 0 {
                 self.publishes_at_last_claim = supply.proposed;
             }
-            match self.propose(&chosen, &supply).await {
+            let is_deferred =
+                chosen.iter().all(|call| call.consume.may_defer) && self.may_defer(&status, proposed.len() + 1);
+            match self.propose(&chosen, &supply, is_deferred).await {
                 Ok(pending) => proposed.push_back(Proposed {
                     calls: chosen,
                     claimed,
+                    is_deferred,
                     pending,
                 }),
                 Err(error) => self.finish(chosen, Err(error), &mut waiting),
@@ -215,7 +222,7 @@ impl Dispatcher {
 
     /// Returns the maximum number of log entries in flight. The limit is 1 if the next assignment of messages depends
     /// on the result of the previous assignment.
-    fn in_flight_max(&self, status: &ConsumerStatus) -> usize {
+    pub(super) fn in_flight_max(&self, status: &ConsumerStatus) -> usize {
         if self.is_simple(status) && !status.is_exclusive() {
             ENTRIES_IN_FLIGHT
         } else {
@@ -462,7 +469,7 @@ impl Dispatcher {
     }
 
     /// Proposes the selected requests as one log entry.
-    async fn propose(&mut self, chosen: &[Call], supply: &Supply) -> Result<Pending, ProposeError> {
+    async fn propose(&mut self, chosen: &[Call], supply: &Supply, is_deferred: bool) -> Result<Pending, ProposeError> {
         let holder = self.shared.consumer(self.consumer).map_or(0, |status| status.holder.0);
         let max_useful = self.claim_limit();
         // Only one session may take over the exclusive consumer. A second takeover in the same log entry would displace
@@ -505,7 +512,11 @@ impl Dispatcher {
             claims,
         };
         let op = pb::group_command::Op::Consume(consume);
-        self.group.submit(self.view.feature_level(), op).await
+        if is_deferred {
+            self.group.submit_deferred(self.view.feature_level(), op).await
+        } else {
+            self.group.submit(self.view.feature_level(), op).await
+        }
     }
 
     /// Responds to the requests in a log entry once its outcome is known. A request that received no messages may go

@@ -5,6 +5,7 @@ mod backlog;
 mod changes;
 pub(crate) mod checkpoints;
 mod dead_letters;
+mod deferral;
 mod dispatcher;
 mod inactivity;
 mod keys;

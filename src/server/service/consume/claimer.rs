@@ -218,6 +218,7 @@ impl Claimer {
             settled,
             claim,
             wait_us: micros(wait),
+            ..pb::RelayConsume::default()
         };
         self.failed_calls += 1;
         let response = self

@@ -89,7 +89,8 @@ impl BoundConsumer {
     }
 
     /// Commits acks for messages that were delivered at `revision`. Returns `false` if the consumer has been reset since.
-    pub async fn settle(&mut self, revision: u64, acks: Vec<v1::Ack>) -> Result<bool, ServiceError> {
+    /// With `may_defer`, the acks can wait for the group's next replication round.
+    pub async fn settle(&mut self, revision: u64, acks: Vec<v1::Ack>, may_defer: bool) -> Result<bool, ServiceError> {
         self.handler
             .admission
             .ensure_member(&self.context, self.resolved.consume_permission())?;
@@ -101,6 +102,7 @@ impl BoundConsumer {
         let consume = pb::RelayConsume {
             consumer: self.resolved.record.id,
             settled,
+            may_defer,
             ..pb::RelayConsume::default()
         };
         let request = self

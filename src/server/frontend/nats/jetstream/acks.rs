@@ -29,6 +29,8 @@ const QUEUED_READS_MAX: usize = 128;
 const CONSUMERS_MAX: usize = 1_024;
 /// Maximum number of acks in one request to the leader.
 const COMMIT_ACKS_MAX: usize = 16_384;
+/// More acks than this justify a replication round of their own.
+const DEFERRED_ACKS_MAX: usize = 64;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -185,6 +187,35 @@ struct Batch {
     caller: Arc<Caller>,
 }
 
+impl Batch {
+    /// The first batch's caller keeps the later callers alive.
+    fn append(&mut self, later: Self) {
+        self.acks.extend(later.acks);
+        self.replies.extend(later.replies);
+    }
+
+    /// Returns `true` if the acks must not wait for the group's next replication round.
+    fn is_urgent(&self) -> bool {
+        !self.replies.is_empty()
+            || self.acks.len() > DEFERRED_ACKS_MAX
+            || self.acks.iter().any(|ack| ack.kind() != AckKind::Done)
+            || self.caller.awaited.is_cancelled()
+            || *self.caller.nats.draining.borrow()
+    }
+}
+
+/// Moves batches from `queue` to `next` until they are urgent. Cancel safe.
+async fn collect_until_urgent(queue: &mut mpsc::Receiver<Batch>, next: &mut Option<Batch>) {
+    while !next.as_ref().is_some_and(Batch::is_urgent)
+        && let Some(batch) = queue.recv().await
+    {
+        match next {
+            Some(next) => next.append(batch),
+            None => *next = Some(batch),
+        }
+    }
+}
+
 /// Each consumer has its own task, so that an unavailable stream does not delay the acks of the others.
 #[derive(Default)]
 pub(super) struct Acks {
@@ -280,23 +311,43 @@ struct Committer {
 
 impl Committer {
     async fn run(mut self, mut queue: mpsc::Receiver<Batch>) {
-        while let Some(mut batch) = queue.recv().await {
-            // The first batch's caller keeps the later callers alive.
+        let (mut next, mut was_urgent) = (None, false);
+        loop {
+            if next.is_none() {
+                next = queue.recv().await;
+            }
+            let Some(mut batch) = next.take() else { return };
             while batch.acks.len() < COMMIT_ACKS_MAX
                 && let Ok(more) = queue.try_recv()
             {
-                batch.acks.extend(more.acks);
-                batch.replies.extend(more.replies);
+                batch.append(more);
+            }
+            // A client that waited for its previous acks will probably wait for these too.
+            if !was_urgent && !batch.is_urgent() {
+                tokio::select! {
+                    result = self.commit(&batch, true) => {
+                        if result.is_ok() {
+                            continue;
+                        }
+                    }
+                    () = batch.caller.awaited.cancelled() => {}
+                    () = collect_until_urgent(&mut queue, &mut next) => {}
+                }
+                // Acks are idempotent, so the urgent request can repeat the deferred ones.
+                if let Some(more) = next.take() {
+                    batch.append(more);
+                }
             }
             let (started, caller) = (Instant::now(), &batch.caller);
             let result = loop {
-                match self.commit(&batch).await {
+                match self.commit(&batch, false).await {
                     Err(error) if error.retry != RetryClass::CannotWork && started.elapsed() < RETRY_TIMEOUT => {
                         tokio::time::sleep(RETRY_DELAY).await
                     }
                     result => break result,
                 }
             };
+            was_urgent = batch.is_urgent();
             // Some clients take any response as a confirmation, so an ack that is not durable gets none.
             match result {
                 Ok(true) => batch.replies.iter().for_each(|reply| caller.respond(reply, &[])),
@@ -312,9 +363,17 @@ impl Committer {
     }
 
     /// Returns `false` if the acks are stale.
-    async fn commit(&mut self, batch: &Batch) -> Result<bool, ServiceError> {
+    async fn commit(&mut self, batch: &Batch, may_defer: bool) -> Result<bool, ServiceError> {
+        let result = self.settle(batch, may_defer).await;
+        if !matches!(result, Ok(true)) {
+            self.consumer = None;
+        }
+        result
+    }
+
+    async fn settle(&mut self, batch: &Batch, may_defer: bool) -> Result<bool, ServiceError> {
         let (address, access) = (&self.address, &batch.caller.client.access);
-        let mut consumer = match self.consumer.take() {
+        let consumer = match self.consumer.take() {
             Some(consumer) => consumer,
             None => {
                 let delivery = &batch.caller.nats.service.delivery;
@@ -328,9 +387,10 @@ impl Committer {
                     .await?
             }
         };
+        let consumer = self.consumer.insert(consumer);
         let revision = match address.version {
             Version::Exact { instance, revision } if instance == consumer.instance() => revision,
-            Version::Tag(tag) if tag == tag_of(&consumer) || tag == tag_of(&consumer) % 1_000 => consumer.revision(),
+            Version::Tag(tag) if tag == tag_of(consumer) || tag == tag_of(consumer) % 1_000 => consumer.revision(),
             Version::Exact { .. } | Version::Tag(_) => return Ok(false),
         };
         let mut acks = batch.acks.clone();
@@ -345,8 +405,6 @@ impl Committer {
                 ..v1::Ack::default()
             }));
         }
-        let is_current = consumer.settle(revision, acks).await?;
-        self.consumer = Some(consumer);
-        Ok(is_current)
+        consumer.settle(revision, acks, may_defer).await
     }
 }

@@ -79,6 +79,8 @@ pub(super) struct Caller {
     client: Arc<Client>,
     upstream: Upstream,
     dropped: CancellationToken,
+    /// Cancelled when a request starts to wait for this caller's writes.
+    awaited: CancellationToken,
     /// Keeps the next caller alive, so that later requests also wait for this caller's writes.
     next: OnceLock<Arc<Caller>>,
 }
@@ -90,6 +92,7 @@ impl Caller {
             client,
             upstream,
             dropped: CancellationToken::new(),
+            awaited: CancellationToken::new(),
             next: OnceLock::new(),
         })
     }
@@ -164,6 +167,7 @@ impl Session {
     /// Waits until all submitted operations have finished.
     async fn finish(self) {
         let (writes, requests) = (self.caller.dropped.clone(), self.requests.clone());
+        self.caller.awaited.cancel();
         drop(self);
         writes.cancelled().await;
         drop(requests.acquire_many_owned(REQUESTS_MAX as u32).await);
@@ -190,6 +194,7 @@ impl Session {
             let next = Caller::new(nats.clone(), client.clone(), self.caller.upstream.clone());
             let previous = std::mem::replace(&mut self.caller, next);
             previous.next.get_or_init(|| self.caller.clone());
+            previous.awaited.cancel();
             previous.dropped.clone()
         });
         self.caller
