@@ -9,6 +9,7 @@ mod publishes;
 mod push;
 mod regions;
 mod stalls;
+mod workers;
 
 use std::path::Path;
 use std::time::Duration;

@@ -16,11 +16,12 @@ use super::backlog::first_unclaimed;
 use super::keys::KeyReader;
 use super::matches::Matches;
 use super::priorities::{Load, Priorities};
+use super::queue::enqueue;
 use super::supply::{Pace, RECHECK_INTERVAL, Supply};
 use crate::base::clock::Clock;
 use crate::control::view::View;
 use crate::machine::{AckTimes, Claimed, Consumed, ConsumerStatus, GroupOutcome};
-use crate::model::{Term, TimeUs};
+use crate::model::{Term, TimeUs, micros};
 use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
@@ -58,6 +59,9 @@ pub(super) enum CallOutcome {
 /// A session's request to the dispatcher. It asks for messages (a claim), reports acks, or both.
 pub(super) struct Call {
     pub consume: pb::RelayConsume,
+    pub received: Instant,
+    /// Time from `received` until the call was selected for a log entry. Zero for a repeated claim.
+    pub waited: Duration,
     pub deadline: Instant,
     pub reply: oneshot::Sender<CallOutcome>,
 }
@@ -242,7 +246,7 @@ impl Dispatcher {
         while waiting.len() < CALLS_MAX
             && let Ok(call) = self.calls.try_recv()
         {
-            self.enqueue(call, waiting);
+            enqueue(call, waiting);
         }
         let now = Instant::now();
         let sessions = waiting.iter().filter_map(|call| call.consume.claim.as_ref());
@@ -250,27 +254,6 @@ impl Dispatcher {
         self.last_seen
             .retain(|_, seen| now.duration_since(*seen) <= SESSION_TIMEOUT);
         Some(())
-    }
-
-    /// Queues a session's request, and cancels that session's earlier request for messages if one is still queued.
-    ///
-    /// A session has only one request for messages open at a time, so a new request means that it has abandoned the
-    /// earlier one. Messages assigned to the abandoned request would reach no client until their ack wait expired.
-    fn enqueue(&self, call: Call, waiting: &mut VecDeque<Call>) {
-        let session = call
-            .consume
-            .claim
-            .map(|claim| claim.session)
-            .filter(|session| *session != 0);
-        if let Some(session) = session {
-            let is_old = |claim: &pb::Claim| claim.session == session;
-            let old = waiting
-                .iter_mut()
-                .filter(|old| old.consume.claim.as_ref().is_some_and(is_old));
-            old.for_each(|old| old.consume.claim = None);
-            waiting.retain(|old| old.consume.claim.is_some() || !old.consume.settled.is_empty());
-        }
-        waiting.push_back(call);
     }
 
     /// Records the priority and credit that each session reports, and refunds the bytes that it did not send to the
@@ -371,6 +354,9 @@ impl Dispatcher {
             available = available.saturating_sub(claims);
             load.behind = load.behind.saturating_sub(claims);
             entry_weight += weight(&call.consume.settled);
+            if !is_repeated {
+                call.waited = call.received.elapsed();
+            }
             chosen.push(call);
         }
         *waiting = remaining;
@@ -462,7 +448,7 @@ impl Dispatcher {
         tokio::select! {
             () = self.matches.new_messages(&self.shared, supply.tail) => {}
             () = self.shared.in_flight.wait_after(supply.proposed), if expects_match => {}
-            Some(call) = self.calls.recv() => self.enqueue(call, waiting),
+            Some(call) = self.calls.recv() => enqueue(call, waiting),
             () = tokio::time::sleep(wait) => {}
             () = self.stop.cancelled() => {}
         }
@@ -618,9 +604,11 @@ impl Dispatcher {
                 self.priorities
                     .record_claim(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
             }
-            // Only a unary request may keep waiting. A session's claim is numbered, and its result is final even if it
-            // is empty.
-            let may_wait = call.consume.claim.is_some_and(|claim| claim.session == 0);
+            // The result of a repeatable claim is final even if it is empty.
+            let may_wait = call
+                .consume
+                .claim
+                .is_some_and(|claim| claim.session == 0 && claim.call.is_none());
             if has_claim && claimed.is_empty() && call.deadline > now && may_wait {
                 // The acks are committed. Keep waiting for messages.
                 call.consume.settled.clear();
@@ -631,6 +619,7 @@ impl Dispatcher {
                 claimed: Claimed::to_numbers(&claimed),
                 settled,
                 isolate,
+                waited_us: micros(call.waited),
                 capacity: Some(capacity.max(1)),
                 revision: consumed.revision,
                 bytes: if claimed.is_empty() { None } else { allowed },

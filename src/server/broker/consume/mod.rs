@@ -12,6 +12,7 @@ mod keys;
 mod liveness;
 mod matches;
 mod priorities;
+mod queue;
 mod rate_limit;
 mod replay;
 mod report;
@@ -157,9 +158,19 @@ impl Consumers {
                     Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
                 }
             } else {
-                self.forward_consumer_request(group, call, left, &mut may_have_run)
-                    .await
+                let is_waiting = matches!(&request, What::Consume(consume) if consume.wait_us > 0);
+                tokio::select! {
+                    biased;
+                    response = self.forward_consumer_request(group, call, left, &mut may_have_run) => response,
+                    // A leader that is paused or partitioned does not end the wait.
+                    () = self.next_term(group), if is_waiting => {
+                        Err(ReadError::Unreachable(format!("the leader of {group} has changed")))
+                    }
+                }
             };
+            if let What::Consume(consume) = &mut request {
+                consume.wait_us = micros(wait.saturating_sub(started.elapsed()));
+            }
             may_have_applied |= is_change && (may_have_run || response.is_err());
             if (may_have_run || response.is_err())
                 && mark_repeated(&mut request)
@@ -194,6 +205,17 @@ impl Consumers {
                 Ok(answer) => return Ok(answer),
             }
         }
+    }
+
+    /// Waits until the group's local replica enters another term. Never completes if there is no such replica.
+    async fn next_term(&self, group: GroupId) {
+        if let Some(mut leader) = self.groups.get(group).map(|group| group.watch_leader()) {
+            let term = leader.borrow().term;
+            if leader.wait_for(|leader| leader.term != term).await.is_ok() {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     async fn forward_consumer_request(
@@ -364,8 +386,11 @@ impl Consumers {
     ) -> Result<ConsumerResponse, ProposeError> {
         let id = group.id;
         let (reply, answer) = oneshot::channel();
+        let received = Instant::now();
         let call = Call {
-            deadline: Instant::now() + Duration::from_micros(consume.wait_us),
+            received,
+            waited: Duration::ZERO,
+            deadline: received + Duration::from_micros(consume.wait_us),
             consume,
             reply,
         };
@@ -440,7 +465,7 @@ fn mark_repeated(request: &mut What) -> bool {
     let What::Consume(pb::RelayConsume { claim: Some(claim), .. }) = request else {
         return false;
     };
-    claim.call.is_some() && !std::mem::replace(&mut claim.may_hold, true)
+    claim.call.is_some() && claim.max > 0 && !std::mem::replace(&mut claim.may_hold, true)
 }
 
 fn standby() -> ConsumerResponse {

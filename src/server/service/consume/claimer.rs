@@ -4,10 +4,13 @@
 //! messages from any replica. It tells the leader which of those sequences do not match the consumer's filters or have
 //! been deleted.
 
+mod waiting;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub(super) use self::waiting::claim_wait;
 use crate::ServiceError;
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::{Delivery, ShardReader, Step};
@@ -299,7 +302,8 @@ impl Claimer {
         self.call(self.pending_reports(), Some(claim), wait).await?;
         self.unconfirmed_claim = None;
         self.clear_pending_reports();
-        (self.number, self.claimed_at, self.deliverable) = (number, started, self.pending_max);
+        let waited = Duration::from_micros(self.last_response.waited_us).min(started.elapsed());
+        (self.number, self.claimed_at, self.deliverable) = (number, started + waited, self.pending_max);
         self.claimed = Claimed::from_numbers(&self.last_response.claimed).into();
         Ok(())
     }
@@ -318,6 +322,11 @@ impl Claimer {
     /// Returns `true` if some assigned messages have not been sent yet and their ack wait has not expired.
     pub fn has_any(&self) -> bool {
         !self.claimed.is_empty() && !self.is_overdue()
+    }
+
+    /// Returns the number of assigned sequences that have not been read yet.
+    pub fn unread(&self) -> u64 {
+        self.claimed.iter().map(|run| run.count).sum()
     }
 
     /// Returns `true` if the next assigned messages have been delivered before.

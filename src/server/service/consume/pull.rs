@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::claimer::{ClaimError, Claimer};
+use super::claimer::{ClaimError, Claimer, claim_wait};
 use super::unary::acks_by_shard;
 use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
 use crate::access::Rate;
@@ -22,6 +22,8 @@ use crate::{RequestContext, ServiceError};
 
 const PAGE_MESSAGES: u64 = 4_096;
 const PAGE_BYTES: u64 = 1 << 20;
+/// Memory that is reserved for each claimed message until its size is known.
+const MESSAGE_BYTES_ESTIMATE: u64 = 4 << 10;
 /// Duration of one long poll to the leader.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -158,6 +160,7 @@ impl BoundConsumer {
             buffer: Buffer::default(),
             sent: Vec::new(),
             remaining: 0,
+            is_drained: false,
             spec,
             consumer: self,
         };
@@ -175,6 +178,8 @@ pub struct Puller {
     /// For a consumer without acks, the messages that were sent, as pairs of first sequence and count.
     sent: Vec<u64>,
     remaining: u64,
+    /// The last claim left no deliverable message.
+    is_drained: bool,
 }
 
 fn sequence_of(delivery: &v1::Delivery) -> u64 {
@@ -231,22 +236,52 @@ impl Puller {
         is_replaced || self.claimer.last_response.revision > self.consumer.revision()
     }
 
+    /// Returns how long the next claim should wait at the leader, if at all.
+    pub fn claim_wait(&self) -> Option<Duration> {
+        if self.is_drained && self.claimer.can_withdraw() {
+            claim_wait(&self.spec)
+        } else {
+            None
+        }
+    }
+
     /// Claims and reads up to `messages` messages. The page is empty if none can be delivered now.
     pub async fn fill(&mut self, messages: u64) -> Result<(), ServiceError> {
+        self.fill_until(messages, Duration::ZERO, std::future::pending()).await
+    }
+
+    /// Like [`fill`](Self::fill), but waits for messages until `wait` has passed or `interrupt` completes.
+    pub async fn fill_until(
+        &mut self,
+        messages: u64,
+        wait: Duration,
+        interrupt: impl Future<Output = ()>,
+    ) -> Result<(), ServiceError> {
         let BoundConsumer {
             handler,
             context,
             resolved,
         } = &self.consumer;
-        handler
-            .admission
-            .ensure_accepting(context, resolved.consume_permission())?;
+        let (admission, messages) = (&handler.admission, messages.min(PAGE_MESSAGES));
+        admission.ensure_accepting(context, resolved.consume_permission())?;
         context.throttle(Rate::Read).await;
-        self.buffer.reserve(&handler.admission, PAGE_BYTES)?;
-        let bytes = self.read_page(messages.min(PAGE_MESSAGES)).await;
+        let claimed = self.claimer.claim_until(messages, wait, interrupt).await;
+        self.is_drained = true;
+        if !claimed.map_err(|error| resolved.claim_error(error))? {
+            return Ok(());
+        }
+        // The permission may have been revoked during the wait.
+        admission.ensure_accepting(context, resolved.consume_permission())?;
+        let reserved = PAGE_BYTES.min(self.claimer.unread().min(messages) * MESSAGE_BYTES_ESTIMATE);
+        self.buffer.reserve(admission, reserved)?;
+        let bytes = self.read_page(messages).await;
         let bytes = bytes.map_err(|error| self.consumer.resolved.claim_error(error))?;
         if self.buffer.messages.is_empty() {
             return Ok(());
+        }
+        if bytes.min(PAGE_BYTES) > reserved {
+            self.buffer
+                .reserve(&self.consumer.handler.admission, bytes.min(PAGE_BYTES))?;
         }
         let broker = &self.consumer.handler.broker;
         broker.metrics().record_read(self.buffer.messages.len() as u64, bytes);
@@ -265,6 +300,7 @@ impl Puller {
                 .backlog
                 .estimate(broker, &self.claimer.access, Sequence::new(next), count)
                 .await;
+        self.is_drained = self.remaining == count;
         Ok(())
     }
 

@@ -235,6 +235,7 @@ impl Session {
             self.credit.stop();
             // Wait for sends in progress, so that no message follows the confirmation of `stop`.
             for returned in &self.shard_states {
+                returned.withdraw.notify_one();
                 drop(returned.sending.lock().await);
             }
         }
@@ -318,6 +319,7 @@ impl Session {
             };
             let is_unused = |settled: &pb::Settled| settled.kind() == pb::SettledKind::Unused;
             let unused = if consume.settled.iter().any(is_unused) {
+                self.shard_states[shard].withdraw.notify_one();
                 Some(self.shard_states[shard].unused.lock().await)
             } else {
                 None

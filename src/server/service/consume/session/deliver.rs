@@ -13,7 +13,7 @@ use crate::base::RetryClass;
 use crate::broker::consume::{key_of, silence_timeout};
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::Delivery;
-use crate::consume::claimer::{ClaimError, Claimer};
+use crate::consume::claimer::{ClaimError, Claimer, claim_wait};
 use crate::consume::headers_only::without_payloads;
 use crate::machine::consumer::ack_wait_us;
 use crate::model::micros;
@@ -76,9 +76,13 @@ impl Session {
         let shards = self.consumer.shards.len() as u64;
         let (mut has_none, mut isolate) = (false, false);
         loop {
-            // Wait for messages without holding credit that another shard could use.
-            if has_none && self.credit.messages() > 0 {
+            let may_wait = shards == 1 && claimer.can_withdraw() && !claimer.last_response.has_ranks;
+            let wait = if may_wait { claim_wait(&self.spec) } else { None };
+            if has_none {
                 claimer.drop_read_ahead();
+            }
+            // Wait for messages without holding credit that another shard could use.
+            if has_none && wait.is_none() && self.credit.messages() > 0 {
                 self.update_standing(claimer);
                 let has_any = claimer.wait(POLL_TIMEOUT).await?;
                 if let Some(end) = self.end_reason(claimer) {
@@ -112,8 +116,16 @@ impl Session {
             };
             self.update_standing(claimer);
             let has_some = {
-                let _unused = self.shard_states[shard].unused.lock().await;
-                claimer.claim(credit.messages, generation, CLAIM_TIMEOUT).await?
+                let state = &self.shard_states[shard];
+                let _unused = state.unused.lock().await;
+                match wait {
+                    Some(wait) => {
+                        claimer
+                            .claim_until(credit.messages, wait.min(POLL_TIMEOUT), state.withdraw.notified())
+                            .await?
+                    }
+                    None => claimer.claim(credit.messages, generation, CLAIM_TIMEOUT).await?,
+                }
             };
             if let Some(end) = self.end_reason(claimer) {
                 return Ok(end);

@@ -11,6 +11,8 @@ pub(super) struct ShardState {
     /// Held while the session requests messages from the leader, and while it gives unused messages back. A request to
     /// give messages back may be retried, and the retry must not undo a new assignment of the same messages.
     pub unused: Mutex<()>,
+    /// Withdraws a waiting claim, which holds `unused`.
+    pub withdraw: tokio::sync::Notify,
     /// For a keyed consumer: the client has sent a nak since messages were last sent. The remaining assigned messages
     /// must not be sent before the redelivery, to keep each key in order.
     pub has_new_nak: AtomicBool,

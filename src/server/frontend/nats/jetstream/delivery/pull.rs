@@ -70,6 +70,8 @@ pub(in crate::nats::jetstream) struct Pull {
     pub publisher: Publisher,
     /// The consumer existed after this request arrived.
     pub is_established: bool,
+    /// The request's claim was waiting at the leader when it failed.
+    pub has_waited: bool,
     expires_ns: u64,
 }
 
@@ -99,6 +101,7 @@ impl Pull {
             has_received: false,
             publisher: Publisher::default(),
             is_established: false,
+            has_waited: false,
             expires_ns,
         })
     }

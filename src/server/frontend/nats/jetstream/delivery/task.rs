@@ -1,5 +1,7 @@
 //! Moves one consumer's messages to its pull requests or its deliver subject.
 
+mod waiting;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +47,8 @@ pub(super) struct Task {
     pub key: Key,
     pub handle: Arc<Handle>,
     commands: mpsc::Receiver<Command>,
+    /// The command that interrupted a waiting claim. It belongs to the next round.
+    next_command: Option<Command>,
     /// The caller for whom a stored consumer is looked up. `None` for an ordered consumer.
     context: Option<RequestContext>,
     source: Option<Source>,
@@ -75,6 +79,7 @@ impl Task {
                 ordered,
             }),
             commands,
+            next_command: None,
             context: None,
             source: None,
             config: ConsumerConfig::default(),
@@ -144,6 +149,9 @@ impl Task {
 
     pub async fn run(mut self) {
         loop {
+            if let Some(command) = self.next_command.take() {
+                self.accept(command);
+            }
             while self.pulls.len() <= PULLS_MAX
                 && let Ok(command) = self.commands.try_recv()
             {
@@ -160,6 +168,9 @@ impl Task {
             self.progress.waiting = self.pulls.len();
             *self.handle.progress.lock() = self.progress;
             self.reports.clear();
+            if self.next_command.is_some() || (wait == Wait::Messages && self.claim_wait().is_some()) {
+                continue;
+            }
             if let Err(error) = self.wait(wait).await
                 && self.recover(&error) == Wait::Retry
             {
@@ -288,10 +299,15 @@ impl Task {
         self.bind().await?;
         let demand = self.demand();
         let must_count = self.key.owner == Owner::Ordered && !self.reports.is_empty();
+        let claim_wait = self.claim_wait();
         let Some(mut source) = self.source.take_if(|_| demand > 0 || must_count) else {
             return Ok(Wait::Demand);
         };
-        let filled = source.fill(demand).await;
+        let filled = if let (Source::Stored(puller), Some(wait)) = (&mut source, claim_wait) {
+            self.fill_waiting(puller, demand, wait).await
+        } else {
+            source.fill(demand).await
+        };
         let wait = if demand == 0 {
             Wait::Demand
         } else if filled.is_err() || source.is_outdated() {
@@ -432,6 +448,10 @@ impl Task {
     fn send_statuses(&mut self, is_drained: bool) {
         let now = Instant::now();
         self.end_pulls(|pull| pull.end(now, is_drained));
+        self.send_heartbeats(now);
+    }
+
+    fn send_heartbeats(&mut self, now: Instant) {
         let heartbeat = |subject: &str| {
             let mut status = HeaderBlock::status("100 Idle Heartbeat")
                 .with_number("Nats-Last-Consumer", self.progress.delivered)
@@ -482,6 +502,7 @@ impl Task {
             (true, true) => Some(HeaderBlock::status(DELETED)),
             // The request may be for a new consumer with the same name.
             (true, false) if was_bound => None,
+            (true, false) if pull.has_waited => Some(HeaderBlock::status(DELETED)),
             (true, false) => Some(HeaderBlock::status("503")),
             (false, _) => Some(HeaderBlock::status(&format!("400 {}", error.message))),
         });
@@ -491,23 +512,24 @@ impl Task {
         Wait::Nothing
     }
 
+    /// Returns the time of the next heartbeat or expiry, or `limit` if that is earlier.
+    fn next_timer(&self, limit: Instant) -> Instant {
+        let timers = self.pulls.iter().flat_map(|pull| [pull.deadline, pull.heartbeat.due]);
+        timers.chain([self.heartbeat.due]).flatten().fold(limit, Instant::min)
+    }
+
     async fn wait(&mut self, wait: Wait) -> Result<(), ServiceError> {
         if wait == Wait::Nothing {
             tokio::task::yield_now().await;
             return Ok(());
         }
-        let timers = self
-            .pulls
-            .iter()
-            .flat_map(|pull| [pull.deadline, pull.heartbeat.due])
-            .chain([self.heartbeat.due]);
         let limit = if wait == Wait::Retry {
             RETRY_DELAY
         } else {
             CHECK_INTERVAL
         };
         let idle = self.idle_deadline().max(Instant::now() + Duration::from_millis(10));
-        let deadline = timers.flatten().fold(idle.min(Instant::now() + limit), Instant::min);
+        let deadline = self.next_timer(idle.min(Instant::now() + limit));
         let (is_push, mut draining) = (self.is_push(), self.nats.draining.clone());
         let ready = async {
             match (wait, &mut self.source, &self.flow) {

@@ -1,0 +1,58 @@
+//! Workers whose claims wait at the leader, and whose acks are deferred.
+
+use async_nats::jetstream::consumer::pull;
+
+use super::{config, connect, jetstream, next, start_cluster};
+use crate::harness::TIMEOUT;
+
+const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.s.c";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_worker_shares_rounds_and_leaves_without_using_an_attempt() {
+    const MESSAGES: u32 = 100;
+    let mut cluster = start_cluster().await;
+    let stream = jetstream(&cluster[0])
+        .await
+        .create_stream(config("s", 3))
+        .await
+        .unwrap();
+    let durable = pull::Config {
+        durable_name: Some("c".into()),
+        ack_wait: 10 * TIMEOUT,
+        ..Default::default()
+    };
+    stream.create_consumer(durable).await.unwrap();
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    let publisher = jetstream(&cluster[leader]).await;
+    let publish = async || publisher.publish("s.a", "x".into()).await.unwrap().await.unwrap();
+    let worker = connect(&cluster[(leader + 1) % 3]).await;
+    let mut inbox = worker.subscribe("inbox").await.unwrap();
+    worker.publish_with_reply(PULL, "inbox", "1000".into()).await.unwrap();
+
+    let syncs = async || cluster[leader].metric("mainstem_storage_sync_seconds_count").await;
+    let before = syncs().await;
+    for _ in 0..MESSAGES {
+        publish().await;
+        let ack = next(&mut inbox).await.reply.unwrap();
+        worker.publish(ack, "".into()).await.unwrap();
+        // An ack that was not deferred would start its own round in this time.
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    let rounds = (syncs().await - before) / f64::from(MESSAGES);
+    println!("{rounds} rounds per message");
+    assert!((1.0..2.0).contains(&rounds));
+
+    // A request observes the deferred acks of its connection.
+    let info = worker.request("$JS.API.CONSUMER.INFO.s.c", "".into()).await.unwrap();
+    let info: serde_json::Value = serde_json::from_slice(&info.payload).unwrap();
+    assert_eq!(info["num_ack_pending"], 0);
+
+    inbox.unsubscribe().await.unwrap();
+    worker.request("$JS.API.INFO", "".into()).await.unwrap();
+    publish().await;
+    let successor = stream.get_consumer::<pull::Config>("c").await.unwrap();
+    let message = next(&mut successor.messages().await.unwrap()).await.unwrap();
+    assert_eq!(message.info().unwrap().delivered, 1);
+    message.double_ack().await.unwrap();
+}
