@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use mainstem::client::proto::{Ack, AckKind, ConsumerSharing, ConsumerSpec};
+use mainstem::client::proto::{Ack, AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
 use mainstem::client::{Client, Consumer, Delivered, Message};
 
 use super::{client_of, number, publish, spec, stream};
@@ -198,4 +198,28 @@ async fn confirmed_ack_discards_an_early_redelivery() {
         tokio::time::sleep(Duration::from_millis(n % 10)).await;
         message.ack_confirmed().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn singly_published_backlog_without_acks_takes_few_entries() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    for number in 0..60 {
+        let message = Message::new("jobs.a", number.to_string());
+        client.publish("jobs", vec![message], None).await.unwrap();
+    }
+    let without_acks = ConsumerSpec {
+        ack: AckPolicy::None.into(),
+        ack_wait_us: None,
+        ..spec("workers")
+    };
+    client.create_consumer("jobs", without_acks).await.unwrap();
+    let before = node.metric("mainstem_raft_proposals_total").await;
+    let mut consumer = client.consumer("jobs", "workers").open().await.unwrap();
+    for number in 0..60 {
+        assert_eq!(super::next(&mut consumer).await, (number, 1));
+    }
+    let entries = node.metric("mainstem_raft_proposals_total").await - before;
+    assert!(entries < 30.0, "{entries} entries");
 }

@@ -10,6 +10,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
+
 pub(super) use self::waiting::claim_wait;
 use crate::ServiceError;
 use crate::broker::error::ReadError;
@@ -491,7 +493,7 @@ impl Claimer {
                 Step::Skipped | Step::Truncated { .. } => {
                     self.record_skipped(&ranges, next, &[]);
                     self.advance(ranges.len(), next);
-                    if self.claimed_at.elapsed() >= SCAN_TIME_LIMIT.min(self.ack_wait / 2) {
+                    if self.claimed_at.elapsed() >= self.scan_time_limit() {
                         // Report the skipped ranges before their ack wait expires.
                         self.window = (self.window / 2).max(WINDOW_MIN);
                         self.give_back().await?;
@@ -511,6 +513,20 @@ impl Claimer {
             }
         }
         Ok(None)
+    }
+
+    /// Like [`next`](Self::next), but returns only messages that were read ahead. It never waits, so the caller cannot
+    /// be cancelled while it holds unsent messages.
+    pub fn next_ready(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
+        let may_call_leader = self.deliverable == 0 || self.claimed_at.elapsed() >= self.scan_time_limit() / 2;
+        if may_call_leader || self.allowed.is_some() || self.reader.ahead_bytes() == 0 {
+            return Ok(None);
+        }
+        self.next(messages, bytes).now_or_never().unwrap_or(Ok(None))
+    }
+
+    fn scan_time_limit(&self) -> Duration {
+        SCAN_TIME_LIMIT.min(self.ack_wait / 2)
     }
 
     /// Removes the sequences below `next` from the first `runs` assigned ranges, which are in ascending order.

@@ -13,10 +13,10 @@ use crate::base::RetryClass;
 use crate::broker::consume::{key_of, silence_timeout};
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::Delivery;
-use crate::consume::claimer::{ClaimError, Claimer, claim_wait};
+use crate::consume::claimer::{ClaimError, ClaimedBatch, Claimer, claim_wait};
 use crate::consume::headers_only::without_payloads;
 use crate::machine::consumer::ack_wait_us;
-use crate::model::micros;
+use crate::model::{Sequence, micros};
 use crate::read::session::frame_of;
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
@@ -35,6 +35,27 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(20);
 /// Upper bound on the size of a frame without its batch.
 const FRAME_OVERHEAD: usize = 6;
+/// Maximum number of frames that are queued together.
+const PAGE_FRAMES_MAX: usize = 256;
+
+/// Frames that are queued together, each with the ranges of its messages.
+#[derive(Default)]
+struct Page {
+    frames: Vec<(v1::ConsumeBatch, Vec<(Sequence, Sequence)>)>,
+    messages: u64,
+    batch_bytes: u64,
+    frame_bytes: usize,
+}
+
+impl Page {
+    fn put_back(self, claimer: &mut Claimer) {
+        for (batch, ranges) in self.frames.into_iter().rev() {
+            for (from, to) in ranges.into_iter().rev() {
+                claimer.put_back(from, to, batch.attempt);
+            }
+        }
+    }
+}
 
 impl Session {
     /// Delivers the messages of one shard.
@@ -266,6 +287,41 @@ impl Session {
         }
     }
 
+    /// Reads the next batch, and any later ones that need no waiting.
+    async fn read_page(
+        &self,
+        claimer: &mut Claimer,
+        page: &mut Page,
+        messages: u64,
+        bytes: u64,
+    ) -> Result<(), ClaimError> {
+        let mut next = claimer.next(messages, bytes).await?;
+        while let Some(ClaimedBatch { mut delivery, attempt }) = next {
+            if self.spec.headers_only {
+                delivery = without_payloads(delivery)?;
+            }
+            page.messages += delivery.messages;
+            page.batch_bytes += delivery.batch.len() as u64;
+            let ranges = delivery.ranges();
+            let batch = v1::ConsumeBatch {
+                keys: self.keys_of(&delivery)?,
+                retry_delay_us: Some(retry_delay_us(&self.spec, attempt)),
+                batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
+                attempt,
+                age_us: u64::MAX,
+            };
+            page.frame_bytes += batch.encoded_len() + FRAME_OVERHEAD;
+            page.frames.push((batch, ranges));
+            // Stop at half of the limit, so that large batches are not sliced to fill the page.
+            if page.messages >= messages || page.frame_bytes as u64 >= bytes / 2 || page.frames.len() >= PAGE_FRAMES_MAX
+            {
+                break;
+            }
+            next = claimer.next_ready(messages - page.messages, bytes - page.frame_bytes as u64)?;
+        }
+        Ok(())
+    }
+
     /// Sends as many of the assigned messages as the client's credit allows, and gives the rest back to the leader.
     /// Returns `false` if the client has disconnected.
     async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, ClaimError> {
@@ -275,30 +331,21 @@ impl Session {
             let Ok(permit) = self.output.reserve().await else {
                 return Ok(false);
             };
-            let Some(taken) = claimer.next(credit.messages, credit.bytes.min(permit.bytes())).await? else {
+            let (mut page, bytes) = (Page::default(), credit.bytes.min(permit.bytes()));
+            if let Err(error) = self.read_page(claimer, &mut page, credit.messages, bytes).await {
+                page.put_back(claimer);
+                return Err(error);
+            }
+            if page.frames.is_empty() {
                 break;
-            };
-            let delivery = if self.spec.headers_only {
-                without_payloads(taken.delivery)?
-            } else {
-                taken.delivery
-            };
-            let (count, size, ranges) = (delivery.messages, delivery.batch.len() as u64, delivery.ranges());
-            let mut batch = v1::ConsumeBatch {
-                keys: self.keys_of(&delivery)?,
-                retry_delay_us: Some(retry_delay_us(&self.spec, taken.attempt)),
-                batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
-                attempt: taken.attempt,
-                age_us: u64::MAX,
-            };
-            let Ok(permit) = self.output.fit(permit, batch.encoded_len() + FRAME_OVERHEAD).await else {
+            }
+            let (count, size) = (page.messages, page.batch_bytes);
+            let Ok(permit) = self.output.fit(permit, page.frame_bytes).await else {
                 return Ok(false);
             };
             let sending = state.sending.lock().await;
             if claimer.is_overdue() || self.credit.is_stopped() || state.has_new_nak.swap(false, Ordering::Relaxed) {
-                for (from, to) in ranges.into_iter().rev() {
-                    claimer.put_back(from, to, taken.attempt);
-                }
+                page.put_back(claimer);
                 claimer.forget_if_overdue();
                 break;
             }
@@ -308,26 +355,26 @@ impl Session {
             self.context.charge_session(Rate::Read, size);
             claimer.sent(size);
             metrics.record_read(count, size);
-            if self.spec.ack() == AckPolicy::All {
-                state.sent.lock().add(&ranges);
+            let age_us = micros(claimer.claimed_at.elapsed());
+            let (mut frames, mut acknowledged) = (Vec::with_capacity(page.frames.len()), Vec::new());
+            for (batch, ranges) in page.frames {
+                if self.spec.ack() == AckPolicy::All {
+                    state.sent.lock().add(&ranges);
+                } else if self.spec.ack() == AckPolicy::None {
+                    acknowledged.extend(ranges.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]));
+                }
+                if let Some(isolation) = &self.isolation {
+                    let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, batch.attempt));
+                    isolation.sent(claimer.access.place.index, &ranges, ack_wait);
+                }
+                frames.push(Ok(response(Out::Batch(v1::ConsumeBatch { age_us, ..batch }))));
             }
-            if let Some(isolation) = &self.isolation {
-                let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, taken.attempt));
-                isolation.sent(claimer.access.place.index, &ranges, ack_wait);
-            }
-            batch.age_us = micros(claimer.claimed_at.elapsed());
-            if self
-                .output
-                .send(Ok(response(Out::Batch(batch))), Some(permit))
-                .await
-                .is_err()
-            {
+            if self.output.send_all(frames, Some(permit)).await.is_err() {
                 return Ok(false);
             }
             drop(sending);
-            if self.spec.ack() == AckPolicy::None {
-                let delivered = ranges.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]);
-                claimer.acknowledge(delivered.collect()).await?;
+            if !acknowledged.is_empty() {
+                claimer.acknowledge(acknowledged).await?;
             }
         }
         claimer.give_back().await?;
