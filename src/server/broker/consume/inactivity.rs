@@ -37,7 +37,7 @@ impl Consumers {
         self.changes.prune();
         let mut unused = Vec::new();
         let mut known = HashSet::new();
-        for shared in self.groups.directory().all() {
+        for shared in self.groups.directory().with_consumers() {
             let group = self.groups.get(shared.group());
             let Some(group) = group.filter(Group::is_leader) else {
                 continue;
@@ -66,26 +66,26 @@ impl Consumers {
         unused
     }
 
-    /// Returns the locally led shards that have consumers.
-    pub fn shards_with_consumers(&self) -> Vec<ShardId> {
-        let mut shards: Vec<_> = self.groups.directory().all().iter().map(|s| s.shard).collect();
-        shards.retain(|shard| {
-            self.confirmed_local_leader(*shard)
-                .is_some_and(|shared| !shared.consumers().is_empty())
+    /// Returns the locally led shards that have a consumer for which `is_wanted` returns `true`.
+    pub fn shards_with_consumers(&self, is_wanted: impl Fn(&pb::ConsumerRecord) -> bool) -> Vec<ShardId> {
+        let mut shards = self.groups.directory().with_consumers();
+        shards.retain(|shared| {
+            shared.consumers().iter().any(|status| is_wanted(&status.consumer))
+                && self.confirmed_local_leader(shared.shard).is_some()
         });
-        shards
+        shards.iter().map(|shared| shared.shard).collect()
     }
 
     /// Returns the local shards that have standby consumers.
     pub fn shards_with_standby(&self) -> BTreeSet<ShardId> {
-        let mut shards = self.groups.directory().all();
+        let mut shards = self.groups.directory().with_consumers();
         shards.retain(|shared| shared.has_standby());
         shards.iter().map(|shared| shared.shard).collect()
     }
 
     /// Returns the locally led shards that have suspended interest retention, with the revisions of their settings.
     pub fn shards_awaiting_consumers(&self) -> Vec<(ShardId, u64)> {
-        let shards = self.groups.directory().all().into_iter();
+        let shards = self.groups.directory().with_consumers().into_iter();
         let awaiting = shards.filter_map(|shared| Some((shared.shard, shared.awaits_consumers()?)));
         awaiting
             .filter(|(shard, _)| self.confirmed_local_leader(*shard).is_some())

@@ -10,7 +10,7 @@ use super::rate_limit::RateLimiter;
 use super::replay::Replay;
 use crate::error::ReadError;
 use crate::machine::ConsumerStatus;
-use crate::model::Sequence;
+use crate::model::{Sequence, micros};
 use crate::wire::v1::ReplayPolicy;
 
 /// Interval at which a waiting dispatcher rechecks its consumer, which may have been changed.
@@ -102,6 +102,8 @@ impl Dispatcher {
             (None, true) => RECHECK_INTERVAL,
             (None, false) => waiting.into_iter().chain(due).min().unwrap_or(RECHECK_INTERVAL),
         };
+        // The rechecks of all dispatchers are aligned, so that they share one wakeup of the runtime.
+        let next_tick = RECHECK_INTERVAL - Duration::from_micros(time.get() % micros(RECHECK_INTERVAL));
         Supply {
             tail,
             until,
@@ -114,7 +116,7 @@ impl Dispatcher {
             claimed: 0,
             proposed,
             is_paused: pause.is_some(),
-            recheck_after: recheck_after.clamp(Duration::from_millis(1), RECHECK_INTERVAL),
+            recheck_after: recheck_after.min(next_tick).max(Duration::from_millis(1)),
         }
     }
 

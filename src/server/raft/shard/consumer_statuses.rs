@@ -68,6 +68,10 @@ impl ConsumerStatuses {
         statuses
     }
 
+    fn is_indexed(&self) -> bool {
+        !self.by_id.is_empty() || self.role.awaits_consumers
+    }
+
     fn is_loaded(&self) -> bool {
         self.cursor.history != 0
     }
@@ -164,9 +168,9 @@ impl ConsumerStatuses {
 impl ShardHandle {
     /// Makes the status of the `changed` consumers visible to readers.
     pub(crate) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
-        let (is_loaded, role) = {
+        let (is_loaded, was_indexed, role) = {
             let statuses = self.consumers.read();
-            (statuses.is_loaded(), statuses.role)
+            (statuses.is_loaded(), statuses.is_indexed(), statuses.role)
         };
         if !is_loaded {
             return self.publish_all_consumers(machine);
@@ -175,6 +179,9 @@ impl ShardHandle {
             return;
         }
         let is_deactivated = self.consumers.write().update(machine, changed);
+        if self.consumers.read().is_indexed() != was_indexed {
+            self.index_consumers(!was_indexed);
+        }
         self.consumer_changes.send_replace(());
         if is_deactivated {
             self.standby_changes.send_replace(());
@@ -183,7 +190,9 @@ impl ShardHandle {
 
     /// Makes the status of every consumer visible to readers.
     pub(crate) fn publish_all_consumers(&self, machine: &ShardMachine) {
-        *self.consumers.write() = ConsumerStatuses::of(machine);
+        let statuses = ConsumerStatuses::of(machine);
+        self.index_consumers(statuses.is_indexed());
+        *self.consumers.write() = statuses;
         self.consumer_changes.send_replace(());
         self.standby_changes.send_replace(());
     }

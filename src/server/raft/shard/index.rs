@@ -15,6 +15,7 @@ pub(super) struct ShardIndex {
     deadlines: Mutex<BTreeSet<(TimeUs, ShardId)>>,
     /// The shards that may have cached batches.
     cached: Mutex<BTreeSet<ShardId>>,
+    with_consumers: Mutex<BTreeSet<ShardId>>,
     bytes: AtomicU64,
     layout_version: AtomicU64,
 }
@@ -64,6 +65,7 @@ impl IndexEntry {
 impl Drop for IndexEntry {
     fn drop(&mut self) {
         self.update(&Positions::initial());
+        self.index.with_consumers.lock().remove(&self.shard);
         self.index.layout_changed();
     }
 }
@@ -72,6 +74,18 @@ impl ShardHandle {
     pub(super) fn layout_changed(&self) {
         if let Some(entry) = &*self.index_entry.lock() {
             entry.index.layout_changed();
+        }
+    }
+
+    /// Records whether the shard has consumers or awaits them.
+    pub(super) fn index_consumers(&self, has_consumers: bool) {
+        if let Some(entry) = &*self.index_entry.lock() {
+            let mut shards = entry.index.with_consumers.lock();
+            if has_consumers {
+                shards.insert(self.shard);
+            } else {
+                shards.remove(&self.shard);
+            }
         }
     }
 
@@ -89,6 +103,12 @@ impl ShardDirectory {
         let last = (now, ShardId::new(u64::MAX));
         let due: Vec<_> = self.index.deadlines.lock().range(..=last).copied().collect();
         due.into_iter().filter_map(|(_, shard)| self.get(shard)).collect()
+    }
+
+    /// Returns the shards that have consumers or await them.
+    pub fn with_consumers(&self) -> Vec<Arc<ShardHandle>> {
+        let shards: Vec<_> = self.index.with_consumers.lock().iter().copied().collect();
+        shards.into_iter().filter_map(|shard| self.get(shard)).collect()
     }
 
     /// Returns the stored size of the retained messages of all shards.

@@ -56,17 +56,23 @@ impl DeliveryHandler {
         })
     }
 
-    /// Returns the active consumers of the shards that this node leads.
-    pub fn led_consumers(&self) -> impl Iterator<Item = pb::ConsumerRecord> {
+    /// Returns the active consumers of the shards that this node leads, filtered by `is_wanted`.
+    pub fn led_consumers(
+        &self,
+        is_wanted: fn(&pb::ConsumerRecord) -> bool,
+    ) -> impl Iterator<Item = pb::ConsumerRecord> {
         let consumers = self.broker.consumers();
-        let mut shards = consumers.shards_with_consumers();
+        let mut shards = consumers.shards_with_consumers(is_wanted);
         shards.retain(|shard| {
             self.broker
                 .view()
                 .stream_of(*shard)
                 .is_some_and(|stream| stream.state == v1::StreamState::Active)
         });
-        shards.into_iter().flat_map(|shard| consumers.consumers_of(shard))
+        shards
+            .into_iter()
+            .flat_map(|shard| consumers.consumers_of(shard))
+            .filter(is_wanted)
     }
 }
 

@@ -66,7 +66,7 @@ impl ConsumerReconciler {
             }
             checks += 1;
             if checks % CHECKS_PER_RECONCILE == 0 {
-                for shard in self.broker.consumers().shards_with_consumers() {
+                for shard in self.broker.consumers().shards_with_consumers(|_| true) {
                     self.reconcile_consumers(shard).await;
                 }
             }

@@ -12,6 +12,7 @@ use super::json::OVERRIDES_KEY;
 use crate::bus::{Interest, Message, NODE_NAMESPACE, Publisher, Subscriber, Subscription};
 use crate::nats::Nats;
 use crate::nats::headers::HeaderBlock;
+use crate::wire::v1::ConsumerSpec;
 
 const SYNC_SUBJECT: &str = "sync";
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,17 +89,19 @@ pub(in crate::nats) async fn supervise(nats: Arc<Nats>) {
     }
 }
 
+fn is_push(spec: &ConsumerSpec) -> bool {
+    let overrides = spec.metadata.get(OVERRIDES_KEY);
+    overrides.is_some_and(|overrides| overrides.contains("\"deliver_subject\""))
+}
+
 fn scan(nats: &Arc<Nats>, mut previous: Running) -> Running {
     let mut running = Running::new();
-    for record in nats.service.delivery.led_consumers() {
+    for record in nats
+        .service
+        .delivery
+        .led_consumers(|record| record.spec.as_ref().is_some_and(is_push))
+    {
         let (version, spec) = ((record.id, record.revision), record.spec.unwrap_or_default());
-        if !spec
-            .metadata
-            .get(OVERRIDES_KEY)
-            .is_some_and(|overrides| overrides.contains("\"deliver_subject\""))
-        {
-            continue;
-        }
         let key = Key {
             namespace: spec.namespace,
             stream: spec.stream,
