@@ -392,6 +392,7 @@ impl Group {
     /// Returns once the change is committed. The learner may still be behind; see
     /// [`wait_caught_up`](Self::wait_caught_up).
     pub async fn add_learner(&self, replica: ReplicaId) -> Result<LogIndex, ChangeError> {
+        self.ensure_member()?;
         let node = EmptyNode::new();
         let result = self.raft().add_learner(replica.get(), node, false).await;
         let written = result.map_err(|e| change_error(self.id, e))?;
@@ -399,6 +400,7 @@ impl Group {
     }
 
     pub async fn remove_learner(&self, replica: ReplicaId) -> Result<LogIndex, ChangeError> {
+        self.ensure_member()?;
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([replica.get()]));
         let result = self.raft().change_membership(change, false).await;
         let written = result.map_err(|e| change_error(self.id, e))?;
@@ -418,6 +420,7 @@ impl Group {
         known: LogIndex,
         voters: BTreeSet<ReplicaId>,
     ) -> Result<LogIndex, ChangeError> {
+        self.ensure_member()?;
         let voters: BTreeSet<u64> = voters.into_iter().map(ReplicaId::get).collect();
         let last = *self.metrics().membership_config.log_id();
         if last.as_ref().map_or(0, |id| id.index) != known.get() {
@@ -436,6 +439,7 @@ impl Group {
 
     /// Commits the current membership again. Afterwards, no earlier uncommitted change can take effect.
     pub async fn confirm_members(&self) -> Result<LogIndex, ChangeError> {
+        self.ensure_member()?;
         let none = ChangeMembers::AddVoterIds(BTreeSet::new());
         let result = self.raft().change_membership(none, false).await;
         let written = result.map_err(|e| change_error(self.id, e))?;
@@ -481,6 +485,17 @@ impl Group {
             timeout,
             reason: reason.to_string(),
         }
+    }
+
+    /// A leader that has removed itself keeps leading for a moment, and openraft would accept its membership changes.
+    fn ensure_member(&self) -> Result<(), ChangeError> {
+        if self.members().contains(self.replica) {
+            return Ok(());
+        }
+        Err(ChangeError::NotLeader {
+            group: self.id,
+            leader: None,
+        })
     }
 
     fn ensure_leader(&self, metrics: &Metrics) -> Result<(), ChangeError> {
