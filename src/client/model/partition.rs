@@ -168,7 +168,6 @@ pub enum ShardMapError {
 pub struct ShardMap {
     epoch: u64,
     ranges: Vec<SlotRange>,
-    table: Box<[u16]>,
     shards: u32,
 }
 
@@ -191,10 +190,9 @@ impl ShardMap {
 
     /// Checks that the ranges are ascending and cover every slot once.
     pub fn from_ranges(epoch: u64, ranges: Vec<SlotRange>) -> Result<Self, ShardMapError> {
-        let mut table = Vec::with_capacity(SLOTS as usize);
+        let mut expected = 0;
         let mut shards = 0;
         for range in &ranges {
-            let expected = table.len() as u32;
             if range.first != expected {
                 return Err(ShardMapError::Gap {
                     expected,
@@ -211,19 +209,12 @@ impl ShardMap {
                 return Err(ShardMapError::Shard { shard: range.shard });
             }
             shards = shards.max(range.shard + 1);
-            table.resize(range.last as usize + 1, range.shard as u16);
+            expected = range.last + 1;
         }
-        if table.len() as u32 != SLOTS {
-            return Err(ShardMapError::Short {
-                from: table.len() as u32,
-            });
+        if expected != SLOTS {
+            return Err(ShardMapError::Short { from: expected });
         }
-        Ok(Self {
-            epoch,
-            ranges,
-            table: table.into_boxed_slice(),
-            shards,
-        })
+        Ok(Self { epoch, ranges, shards })
     }
 
     /// Returns the map's epoch, which increases with each change.
@@ -233,7 +224,13 @@ impl ShardMap {
 
     /// Returns the index of the shard that owns a slot.
     pub fn shard(&self, slot: Slot) -> u32 {
-        u32::from(self.table[usize::from(slot.0)])
+        let slot = slot.get();
+        // In an even map, this is always the slot's range.
+        let likely = &self.ranges[((slot as usize + 1) * self.ranges.len() - 1) / SLOTS as usize];
+        if (likely.first..=likely.last).contains(&slot) {
+            return likely.shard;
+        }
+        self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard
     }
 
     /// Returns the number of shards.
@@ -313,6 +310,19 @@ mod tests {
             );
         }
         assert!(ShardMap::even(0).is_err() && ShardMap::even(1_025).is_err());
+    }
+
+    #[test]
+    fn every_slot_maps_to_the_shard_of_its_range() {
+        let uneven = [(0, 0, 2), (1, 4_000, 0), (4_001, 4_094, 2), (4_095, 4_095, 1)];
+        let uneven = uneven.map(|(first, last, shard)| SlotRange { first, last, shard });
+        let even = [1, 3, 1_000].map(ShardMap::even);
+        for map in even.into_iter().chain([ShardMap::from_ranges(1, uneven.to_vec())]) {
+            let map = map.expect("valid");
+            for range in map.ranges() {
+                assert!((range.first..=range.last).all(|slot| map.shard(Slot(slot as u16)) == range.shard));
+            }
+        }
     }
 
     #[test]
