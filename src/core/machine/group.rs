@@ -99,7 +99,8 @@ pub fn is_adoptable(command: &pb::GroupCommand, view: &dyn ShardView) -> Result<
 #[derive(Debug)]
 pub struct GroupMachine {
     group: GroupId,
-    shards: BTreeMap<ShardId, ShardMachine>,
+    /// The machines are boxed, because ascending IDs leave almost half of the map's slots empty.
+    shards: BTreeMap<ShardId, Box<ShardMachine>>,
     meta: Option<MetaMachine>,
 }
 
@@ -108,7 +109,10 @@ impl GroupMachine {
     pub fn data(group: GroupId, shards: impl IntoIterator<Item = ShardMachine>) -> Self {
         Self {
             group,
-            shards: shards.into_iter().map(|shard| (shard.shard(), shard)).collect(),
+            shards: shards
+                .into_iter()
+                .map(|shard| (shard.shard(), Box::new(shard)))
+                .collect(),
             meta: None,
         }
     }
@@ -127,12 +131,12 @@ impl GroupMachine {
     }
 
     pub fn shard(&self, shard: ShardId) -> Option<&ShardMachine> {
-        self.shards.get(&shard)
+        self.shards.get(&shard).map(|shard| &**shard)
     }
 
     /// Returns all shards in ID order.
     pub fn shards(&self) -> impl ExactSizeIterator<Item = &ShardMachine> {
-        self.shards.values()
+        self.shards.values().map(|shard| &**shard)
     }
 
     /// Returns the catalog, or `None` in a data group.
@@ -251,7 +255,7 @@ impl GroupMachine {
                 Some(seal) => Err(GroupOutcome::Moved {
                     to: GroupId::new(seal.to_group),
                 }),
-                None => Ok(shard),
+                None => Ok(shard.as_mut()),
             },
         }
     }
@@ -259,11 +263,7 @@ impl GroupMachine {
     /// Returns the state digest of each shard, or 0 for a missing shard. A shard that is frozen for a move counts as
     /// missing, because a replica that has restarted since the freeze may no longer have it.
     fn digests(&self, shards: &[u64]) -> Vec<u64> {
-        let open = |id: &u64| {
-            self.shards
-                .get(&ShardId::new(*id))
-                .filter(|shard| shard.seal().is_none())
-        };
+        let open = |id: &u64| self.shard(ShardId::new(*id)).filter(|shard| shard.seal().is_none());
         shards
             .iter()
             .map(|id| open(id).map_or(0, ShardMachine::digest))
@@ -335,7 +335,7 @@ impl GroupMachine {
         }
         let shard = ShardMachine::apply_adopt(view, sink, self.group, adopt)??;
         let tail = shard.tail();
-        self.shards.insert(id, shard);
+        self.shards.insert(id, Box::new(shard));
         Ok(GroupOutcome::Adopted { tail, existed: false })
     }
 
@@ -352,7 +352,7 @@ impl GroupMachine {
         if !existed {
             let config = create.config.clone().unwrap_or_default();
             self.shards
-                .insert(id, ShardMachine::create(sink, id, self.group, config));
+                .insert(id, Box::new(ShardMachine::create(sink, id, self.group, config)));
         }
         Ok(GroupOutcome::Created { existed })
     }

@@ -207,7 +207,8 @@ impl MessageStore {
 
     /// Forgets the writes of the current log entry. The storage view reflects them from the next entry on.
     pub fn finish_entry(&mut self) {
-        self.written.batches.clear();
+        // Free the buffer, so that an idle shard does not keep the capacity of its largest entry.
+        self.written.batches = Vec::new();
         self.written.holes.clear();
         self.written.replaced.clear();
     }
