@@ -212,9 +212,8 @@ impl ConsistencyChecker {
             return Ok(());
         };
         let all = || {
-            let here = self.local.groups.directory().all();
-            let ours = here.iter().filter(|handle| handle.group() == group.id);
-            ours.map(|handle| handle.shard).collect()
+            let shards = self.local.groups.directory().of_group(group.id);
+            shards.iter().map(|handle| handle.shard).collect()
         };
         let Some(shards) = self.with_comparison(group.id, |known| known.next(all)) else {
             return Ok(());

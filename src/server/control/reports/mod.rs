@@ -87,7 +87,10 @@ impl Reporter {
         // Look up the requested shards directly instead of listing all shards. Creating a stream requests only that
         // stream's shards, and must not become slower as the cluster grows.
         let directory = self.groups.directory();
-        let handles = if call.shard_ids.is_empty() {
+        let handles = if call.shard_ids.is_empty() && !call.shards {
+            report.bytes = directory.bytes();
+            Vec::new()
+        } else if call.shard_ids.is_empty() {
             directory.all()
         } else {
             let named = call.shard_ids.iter().map(|id| ShardId::new(*id));
@@ -154,9 +157,8 @@ impl Reporter {
     }
 
     fn bytes_of(&self, group: GroupId) -> u64 {
-        let all = self.groups.directory().all();
-        let of_it = all.iter().filter(|shard| shard.group() == group);
-        of_it.map(|shard| shard.positions().bytes).sum()
+        let shards = self.groups.directory().of_group(group);
+        shards.iter().map(|shard| shard.positions().bytes).sum()
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::{Positions, ShardDirectory, ShardHandle};
-use crate::model::{ShardId, TimeUs};
+use crate::model::{GroupId, ShardId, TimeUs};
 
 #[derive(Debug, Default)]
 pub(super) struct ShardIndex {
@@ -16,6 +16,7 @@ pub(super) struct ShardIndex {
     /// The shards that may have cached batches.
     cached: Mutex<BTreeSet<ShardId>>,
     with_consumers: Mutex<BTreeSet<ShardId>>,
+    by_group: Mutex<BTreeSet<(GroupId, ShardId)>>,
     bytes: AtomicU64,
     layout_version: AtomicU64,
 }
@@ -31,15 +32,18 @@ impl ShardIndex {
 pub(super) struct IndexEntry {
     index: Arc<ShardIndex>,
     shard: ShardId,
+    group: GroupId,
     deadline: Option<TimeUs>,
     bytes: u64,
 }
 
 impl IndexEntry {
-    pub fn new(index: Arc<ShardIndex>, shard: ShardId) -> Self {
+    pub fn new(index: Arc<ShardIndex>, shard: ShardId, group: GroupId) -> Self {
+        index.by_group.lock().insert((group, shard));
         Self {
             index,
             shard,
+            group,
             deadline: None,
             bytes: 0,
         }
@@ -66,13 +70,18 @@ impl Drop for IndexEntry {
     fn drop(&mut self) {
         self.update(&Positions::initial());
         self.index.with_consumers.lock().remove(&self.shard);
+        self.index.by_group.lock().remove(&(self.group, self.shard));
         self.index.layout_changed();
     }
 }
 
 impl ShardHandle {
     pub(super) fn layout_changed(&self) {
-        if let Some(entry) = &*self.index_entry.lock() {
+        if let Some(entry) = &mut *self.index_entry.lock() {
+            let mut by_group = entry.index.by_group.lock();
+            by_group.remove(&(entry.group, self.shard));
+            entry.group = self.group();
+            by_group.insert((entry.group, self.shard));
             entry.index.layout_changed();
         }
     }
@@ -111,6 +120,14 @@ impl ShardDirectory {
         shards.into_iter().filter_map(|shard| self.get(shard)).collect()
     }
 
+    /// Returns the shards that a group owns, in ID order.
+    pub fn of_group(&self, group: GroupId) -> Vec<Arc<ShardHandle>> {
+        let range = (group, ShardId::new(0))..=(group, ShardId::new(u64::MAX));
+        let shards: Vec<_> = self.index.by_group.lock().range(range).copied().collect();
+        let handles = shards.into_iter().filter_map(|(_, shard)| self.get(shard));
+        handles.filter(|handle| handle.group() == group).collect()
+    }
+
     /// Returns the stored size of the retained messages of all shards.
     pub fn bytes(&self) -> u64 {
         self.index.bytes.load(Ordering::Relaxed)
@@ -133,8 +150,19 @@ impl ShardDirectory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::GroupId;
     use crate::shard::RecentBudget;
+
+    #[test]
+    fn group_index_follows_moves_and_removals() {
+        let (directory, budget) = (ShardDirectory::default(), RecentBudget::new(0));
+        let (shard, groups) = (ShardId::new(1), [7, 8].map(GroupId::new));
+        for (owner, counts) in groups.into_iter().zip([[1, 0], [0, 1]]) {
+            directory.handle(shard, (owner, None), &budget, Positions::initial());
+            assert_eq!(groups.map(|group| directory.of_group(group).len()), counts);
+        }
+        directory.detach(shard, groups[1]);
+        assert!(directory.index.by_group.lock().is_empty());
+    }
 
     #[test]
     fn index_follows_the_live_handle() {

@@ -519,7 +519,7 @@ impl ShardDirectory {
         }
         let handle = ShardHandle::new(shard, group, budget.clone(), self.id_budget.clone());
         handle.set_owner(group, target);
-        *handle.index_entry.lock() = Some(IndexEntry::new(self.index.clone(), shard));
+        *handle.index_entry.lock() = Some(IndexEntry::new(self.index.clone(), shard, group));
         handle.publish(positions);
         self.shards.write().insert(shard, handle.clone());
         self.index.layout_changed();

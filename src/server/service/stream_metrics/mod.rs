@@ -11,8 +11,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;
@@ -85,10 +85,9 @@ impl StreamMetricsHandler {
             tokio::select! {
                 () = token.cancelled() => return,
                 Some(group) = applying.next() => {
-                    // Each call visits every shard, so take all groups that are ready.
-                    let others = std::iter::from_fn(|| applying.next().now_or_never().flatten());
-                    let ready = others.chain([group]).filter(|group| leading.contains(&group.id));
-                    self.set_led(&ready.map(|group| group.id).collect(), true);
+                    if leading.contains(&group.id) {
+                        self.set_led(&HashSet::from([group.id]), true);
+                    }
                 }
                 event = events.recv() => {
                     if event == Err(RecvError::Closed) {
@@ -108,7 +107,7 @@ impl StreamMetricsHandler {
         }
         let directory = self.broker.groups().directory();
         let mut ledger = self.ledger.lock();
-        for handle in directory.all().iter().filter(|handle| groups.contains(&handle.group())) {
+        for handle in groups.iter().flat_map(|group| directory.of_group(*group)) {
             if let Some(stream) = self.broker.view().stream_of(handle.shard) {
                 ledger.open_if_new(handle.group(), handle.shard, stream.created.get());
             }
