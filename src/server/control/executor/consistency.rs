@@ -35,6 +35,8 @@ const MIN_FEATURE_LEVEL: u32 = 2;
 /// Maximum number of shards checked by one Raft log entry. Replicas compute the shard digests while they apply the
 /// entry, which takes about a millisecond per 200,000 stored message IDs.
 const SHARDS_MAX: usize = 16;
+/// Number of shards without message IDs, producers or consumers that count as one shard towards [`SHARDS_MAX`].
+const SMALL_SHARDS_PER_SHARD: usize = 32;
 /// Delay before a leader starts to compare its group's replicas after a leader or membership change. Also the delay
 /// before an incomplete comparison is retried.
 const START_DELAY: Duration = Duration::from_secs(10);
@@ -79,10 +81,15 @@ impl Comparison {
         }
     }
 
-    /// Returns the next shards to compare. Returns the same shards until [`record`](Self::record) is called.
-    fn next(&mut self, all: impl FnOnce() -> Vec<ShardId>) -> Vec<ShardId> {
+    /// Returns the next shards to compare. They remain pending until [`record`](Self::record) is called.
+    fn next(&mut self, all: impl FnOnce() -> Vec<ShardId>, is_small: impl Fn(ShardId) -> bool) -> Vec<ShardId> {
         let left = self.remaining.get_or_insert_with(all);
-        left[left.len().saturating_sub(SHARDS_MAX)..].to_vec()
+        let mut cost = 0;
+        let excluded = left.iter().rposition(|shard| {
+            cost += if is_small(*shard) { 1 } else { SMALL_SHARDS_PER_SHARD };
+            cost > SHARDS_MAX * SMALL_SHARDS_PER_SHARD
+        });
+        left[excluded.map_or(0, |at| at + 1)..].to_vec()
     }
 
     /// Records the replicas' digests for the shards that were just compared. Returns true if no shards remain.
@@ -205,6 +212,17 @@ impl ConsistencyChecker {
         self.comparisons.lock().get_mut(&group).map(f)
     }
 
+    /// Returns true if the shard's digest covers only its state record.
+    fn is_small(&self, shard: ShardId) -> bool {
+        let Some(handle) = self.local.groups.directory().get(shard) else {
+            return true;
+        };
+        let (at, stream) = (handle.positions(), self.local.view.stream_of(shard));
+        // A mirror has no expiry deadlines, even if it has producers.
+        let is_writer = stream.is_some_and(|stream| stream.written_elsewhere().is_none());
+        is_writer && at.ids == 0 && at.due.producers.is_none() && handle.consumers().is_empty()
+    }
+
     /// Compares the next few shards across the group's replicas. After the last shard, rebuilds a diverged replica or
     /// raises an alarm if needed.
     pub(super) async fn compare(&self, group: &Group) -> Result<(), ProposeError> {
@@ -215,7 +233,7 @@ impl ConsistencyChecker {
             let shards = self.local.groups.directory().of_group(group.id);
             shards.iter().map(|handle| handle.shard).collect()
         };
-        let Some(shards) = self.with_comparison(group.id, |known| known.next(all)) else {
+        let Some(shards) = self.with_comparison(group.id, |known| known.next(all, |shard| self.is_small(shard))) else {
             return Ok(());
         };
         let over = |known: &mut Comparison| (known.finished, known.urgent) = (true, false);
@@ -499,12 +517,20 @@ mod tests {
     }
 
     #[test]
+    fn small_shards_share_an_entry() {
+        let all: Vec<ShardId> = (1..=1_000).map(ShardId::new).collect();
+        let mut comparison = Comparison::new(1);
+        assert_eq!(comparison.next(|| all.clone(), |_| true).len(), 512);
+        assert_eq!(comparison.next(Vec::new, |shard| shard.get() <= 985).len(), 15 + 32);
+    }
+
+    #[test]
     fn every_shard_is_compared_exactly_once() {
         let all: Vec<ShardId> = (1..=40).map(ShardId::new).collect();
         let mut comparison = Comparison::new(1);
         let mut rounds = 0;
         loop {
-            let shards = comparison.next(|| all.clone());
+            let shards = comparison.next(|| all.clone(), |_| false);
             assert!(shards.len() <= SHARDS_MAX);
             rounds += 1;
             let digests = shards.iter().map(|shard| shard.get()).collect();
