@@ -92,8 +92,26 @@ fn repeated_commands_change_nothing() {
 }
 
 #[test]
+fn stream_creations_do_not_fill_the_request_table() {
+    let mut catalog = Catalog::new(1);
+    catalog.upgrade(4);
+    for n in 1..REQUESTS_MAX {
+        catalog.apply_unchecked(&n.to_string(), Op::TrimAudit(0));
+    }
+    for (id, name) in [(1, "a"), (2, "b")] {
+        let created = catalog.apply_unchecked(name, Op::CreateStream(create_stream(id, "shop", name)));
+        assert!(matches!(created, MetaOutcome::StreamCreated(_)), "{created:?}");
+    }
+    changed(catalog.apply_unchecked("last", Op::CreateUser(billing())));
+    let excess = catalog.apply_unchecked("excess", Op::CreateUser(user("other")));
+    assert_eq!(excess, MetaOutcome::Rejected(MetaRejection::RequestsFull));
+}
+
+#[test]
 fn full_request_table_does_not_block_a_revocation() {
     let mut catalog = catalog(1);
+    // Before cluster version 4, a stream does not raise the limit.
+    catalog.apply_ok(Op::CreateStream(create_stream(1, "shop", "orders")));
     catalog.apply_ok(Op::CreateUser(billing()));
     for n in 0..REQUESTS_MAX {
         catalog.apply_unchecked(&n.to_string(), Op::TrimAudit(0));

@@ -238,7 +238,7 @@ impl MetaMachine {
             return Ok(self.execute(sink, command, op));
         }
         let digest = requests::digest(op);
-        if let Some(outcome) = requests::check(&self.requests, id, window_us, digest) {
+        if let Some(outcome) = requests::check(&self.requests, id, window_us, digest, self.request_limit()) {
             // While too few nodes report their clocks, stored responses do not expire, so the request table can fill
             // up. Removing the dead nodes lets the responses expire again, so a node removal must be allowed even if
             // the table is full.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::{MetaOutcome, MetaRejection};
+use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::LoadError;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::{REQUEST_MEMORY_US, REQUESTS_BYTES_MAX, REQUESTS_MAX};
@@ -13,6 +13,20 @@ use crate::wire::internal::v1 as pb;
 
 /// Maximum number of expired responses that one log entry deletes.
 const DROPPED_MAX: usize = 1_000;
+/// The first cluster version in which each stream raises the limit on stored responses.
+const LIMIT_PER_STREAM_VERSION: u32 = 4;
+
+impl MetaMachine {
+    /// Returns the maximum number of stored responses. It grows with the number of streams, so that creating many
+    /// streams does not block other requests.
+    pub(super) fn request_limit(&self) -> usize {
+        if self.cluster_version() >= LIMIT_PER_STREAM_VERSION {
+            REQUESTS_MAX + self.streams.len()
+        } else {
+            REQUESTS_MAX
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
@@ -91,8 +105,8 @@ impl Requests {
         });
     }
 
-    pub fn is_full(&self) -> bool {
-        self.by_id.len() >= REQUESTS_MAX || self.bytes >= REQUESTS_BYTES_MAX
+    fn is_full(&self, limit: usize) -> bool {
+        self.by_id.len() >= limit || self.bytes >= REQUESTS_BYTES_MAX
     }
 
     pub fn remember(&mut self, sink: &mut dyn ShardSink, id: &str, time_us: u64, digest: u64, outcome: &MetaOutcome) {
@@ -118,7 +132,7 @@ pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Res
     let Some(id) = requests.by_id.keys().next().cloned() else {
         return Ok(None);
     };
-    Ok(check(&requests, &id, time_us, digest(op)))
+    Ok(check(&requests, &id, time_us, digest(op), REQUESTS_MAX))
 }
 
 /// Like [`remembered`], but does not check that the stored response belongs to the same request. The caller must verify
@@ -291,13 +305,13 @@ fn digest_of(kind: u8, name: &str) -> u64 {
 
 /// Returns the stored response for `id`, or a rejection if the ID was used for another request or the table is full.
 /// Returns `None` if the request should be executed.
-pub(super) fn check(requests: &Requests, id: &str, time_us: u64, digest: u64) -> Option<MetaOutcome> {
+pub(super) fn check(requests: &Requests, id: &str, time_us: u64, digest: u64, limit: usize) -> Option<MetaOutcome> {
     match requests.get(id, time_us) {
         Some((known, outcome)) if known == digest => Some(outcome),
         Some(_) => Some(MetaOutcome::Rejected(MetaRejection::RequestIdReused {
             request_id: id.to_string(),
         })),
-        None if requests.is_full() => Some(MetaOutcome::Rejected(MetaRejection::RequestsFull)),
+        None if requests.is_full(limit) => Some(MetaOutcome::Rejected(MetaRejection::RequestsFull)),
         None => None,
     }
 }
