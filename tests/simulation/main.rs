@@ -48,6 +48,7 @@ fn scenario(name: &str) -> Scenario {
         moves: false,
         trims: false,
         consumers: false,
+        bundles: false,
         failed_syncs: false,
         control_plane: false,
         admin_bursts: false,
@@ -98,9 +99,10 @@ fn scenario(name: &str) -> Scenario {
             trims: true,
             ..scenario("short_logs")
         },
-        // Like `short_logs`, with consumers.
+        // Like `short_logs`, with consumers and bundles.
         "consumers" => Scenario {
             consumers: true,
+            bundles: true,
             ..scenario("short_logs")
         },
         // Five nodes with the real control plane and catalog.
@@ -221,8 +223,8 @@ const REPLAYED: &[&str] = if cfg!(debug_assertions) {
 
 /// Runs the seeds in parallel, and asserts that none violates an invariant. Returns the sums of the outcomes'
 /// statistics.
-fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 6] {
-    let totals = Mutex::new([0; 6]);
+fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 7] {
+    let totals = Mutex::new([0; 7]);
     for_each_seed(seeds, |seed| {
         let outcome = simulate(seed, scenario);
         if std::env::var_os("DIGESTS").is_some() {
@@ -249,6 +251,7 @@ fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 6] {
             outcome.adoptions,
             outcome.snapshots,
             outcome.continued,
+            outcome.bundles,
         ];
         (totals.lock().iter_mut().zip(all)).for_each(|(total, one)| *total += one);
     });
@@ -258,10 +261,11 @@ fn run_seeds(scenario: &'static str, seeds: &[u64]) -> [u64; 6] {
 /// Runs the seeds of a scenario with one cluster.
 fn assert_passes(scenario: &'static str, seeds: &[u64]) {
     let begun = Instant::now();
-    let [acked, seconds, delivered, adoptions, snapshots, continued] = run_seeds(scenario, seeds);
+    let [acked, seconds, delivered, adoptions, snapshots, continued, bundles] = run_seeds(scenario, seeds);
+    let about = crate::scenario(scenario);
+    assert!(bundles > 0 || !about.bundles, "{scenario}: no bundle was applied");
     // One seed may be uneventful, but several seeds together must exercise the scenario's purpose.
     if seeds.len() > 1 {
-        let about = crate::scenario(scenario);
         let is_short = about.retention != LogRetention::default();
         assert!(acked > 0, "{scenario}: nothing was acknowledged");
         assert!(
@@ -276,7 +280,8 @@ fn assert_passes(scenario: &'static str, seeds: &[u64]) {
     }
     println!(
         "{scenario}: {} seeds in {:.1} s; {seconds} simulated seconds, {delivered} segments delivered, {acked} messages \
-         acknowledged, {adoptions} shards moved, {snapshots} snapshots installed, {continued} removals continued",
+         acknowledged, {adoptions} shards moved, {snapshots} snapshots installed, {continued} removals continued, \
+         {bundles} bundles applied",
         seeds.len(),
         begun.elapsed().as_secs_f64()
     );

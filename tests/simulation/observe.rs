@@ -131,7 +131,10 @@ impl World {
                 let held = &mut self.invariants.seal_before_adopt;
                 match entry {
                     LogItem::Members(members) => self.invariants.one_leader.committed(group.id, members),
-                    LogItem::Command(command) => held.applied(group.id, index, &command, group.replica, own)?,
+                    LogItem::Command(command) => {
+                        self.bundles += u64::from(matches!(command.op, Some(pb::group_command::Op::Bundle(_))));
+                        held.applied(group.id, index, &command, group.replica, own)?;
+                    }
                     LogItem::Nothing => {}
                 }
             }

@@ -9,14 +9,19 @@ use bytes::Bytes;
 use mainstem::base::RetryClass;
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, LogIndex, ReplicaId, Sequence, ShardId};
-use mainstem::raft::{Applied, Group, Groups, ProposeError};
+use mainstem::raft::{Applied, Footprint, Group, Groups, Pending, ProposeError, Urgency};
+use mainstem::wire::internal::{self as pb, group_command::Op};
+use mainstem::wire::v1::RetentionPolicy;
 use parking_lot::Mutex;
+use prost::Message as _;
 
 use super::invariants::log_matching::Leader;
 
 #[derive(Debug, Clone)]
 pub enum Request {
     Propose(Bytes),
+    /// Like `Propose`, but the command may become part of a bundle.
+    Stage(Bytes),
     /// A planted bug: like `Propose`, but responds as soon as the leader has queued the entry.
     ProposeWithEarlyAck(Bytes),
     Read(ShardId),
@@ -64,16 +69,12 @@ pub async fn serve(id: u64, group: Group, groups: Arc<Groups>, request: Request,
 
 async fn execute(group: &Group, groups: &Groups, request: Request) -> Response {
     match request {
-        Request::Propose(command) => match propose(group, command).await {
-            Ok((index, term, applied)) => Response::Applied(index, term, applied),
-            Err(e) => {
-                let leader = match &e {
-                    ProposeError::NotLeader { leader, .. } => *leader,
-                    ProposeError::Stopped { .. } | ProposeError::Unknown { .. } | ProposeError::Damaged(_) => None,
-                };
-                Response::Failed(e.retry_class(), leader, e.to_string())
-            }
-        },
+        Request::Propose(command) => outcome(group, group.propose(command).await)
+            .await
+            .unwrap_or_else(proposal_failed),
+        Request::Stage(command) => outcome(group, stage(group, command).await)
+            .await
+            .unwrap_or_else(proposal_failed),
         Request::ProposeWithEarlyAck(command) => {
             if !group.status().is_leader {
                 return Response::Failed(RetryClass::DidNotHappen, group.status().leader, "not the leader".into());
@@ -129,10 +130,39 @@ async fn read(group: &Group, groups: &Groups, shard: ShardId) -> Result<Response
     Err("the shard keeps moving between groups".into())
 }
 
-async fn propose(group: &Group, command: Bytes) -> Result<(u64, Leader, Applied), ProposeError> {
-    let (index, term, applied) = group.propose(command).await?.wait().await?;
+/// A node runs until it is idle after each request, so urgent proposals rarely share a round. Consumer commands and
+/// publishes without a producer are therefore deferred.
+async fn stage(group: &Group, command: Bytes) -> Result<Pending, ProposeError> {
+    let pb::GroupCommand { feature_level, op } = pb::GroupCommand::decode(command.clone()).unwrap();
+    match op {
+        Some(Op::Publish(publish)) => {
+            let footprint = Footprint::of_publish(feature_level, ShardId::new(publish.shard_id), 1)
+                .map(|footprint| footprint.with_retention(Some(RetentionPolicy::Limits)));
+            let has_producer = publish.items.iter().any(|item| item.producer.is_some());
+            let urgency = if has_producer {
+                Urgency::Urgent
+            } else {
+                Urgency::Deferred
+            };
+            group.stage(command, footprint, urgency).await
+        }
+        Some(op @ Op::Consume(_)) => group.submit_deferred(feature_level, op).await,
+        _ => group.propose(command).await,
+    }
+}
+
+async fn outcome(group: &Group, queued: Result<Pending, ProposeError>) -> Result<Response, ProposeError> {
+    let (index, term, applied) = queued?.wait().await?;
     let by = group.log().id_at(index.get()).map_or(0, |id| id.leader_id.node_id);
-    Ok((index.get(), (term.get(), by), applied))
+    Ok(Response::Applied(index.get(), (term.get(), by), applied))
+}
+
+fn proposal_failed(error: ProposeError) -> Response {
+    let leader = match &error {
+        ProposeError::NotLeader { leader, .. } => *leader,
+        ProposeError::Stopped { .. } | ProposeError::Unknown { .. } | ProposeError::Damaged(_) => None,
+    };
+    Response::Failed(error.retry_class(), leader, error.to_string())
 }
 
 fn failed(why: impl ToString) -> Response {

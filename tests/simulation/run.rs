@@ -32,6 +32,8 @@ pub struct Outcome {
     pub adoptions: u64,
     /// Number of installed snapshots.
     pub snapshots: u64,
+    /// Number of applied bundles, summed over the replicas.
+    pub bundles: u64,
     /// Number of message removals that needed another entry.
     pub continued: u64,
     /// Number of events of each kind in a simulation of two regions.
@@ -127,6 +129,7 @@ fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
         delivered,
         adoptions: world.catalog.adoptions,
         snapshots: world.snapshots,
+        bundles: world.bundles,
         continued: world.trims.continued,
         counts: BTreeMap::new(),
     };

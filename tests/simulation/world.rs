@@ -47,6 +47,8 @@ pub struct Scenario {
     pub trims: bool,
     /// Enables consumers.
     pub consumers: bool,
+    /// Lets publishes and consumer commands share log entries.
+    pub bundles: bool,
     /// Enables fsync failures, which stop the node.
     pub failed_syncs: bool,
     /// Runs the real control plane, whose catalog determines the groups.
@@ -117,6 +119,8 @@ pub struct World {
     pub slices: u64,
     /// Number of installed snapshots.
     pub snapshots: u64,
+    /// Number of applied bundles, summed over the replicas.
+    pub bundles: u64,
     /// The shards that exist.
     pub shards: BTreeSet<ShardId>,
     pub catalog: Catalog,
@@ -190,6 +194,7 @@ impl World {
             last_id: 0,
             slices: 0,
             snapshots: 0,
+            bundles: 0,
             shards: BTreeSet::new(),
             catalog: Catalog::default(),
             swaps: BTreeMap::new(),
@@ -460,6 +465,7 @@ impl World {
             Request::Propose(command) if acks_early && matches!(requester, Requester::Client(_)) => {
                 Request::ProposeWithEarlyAck(command)
             }
+            Request::Propose(command) if self.scenario.bundles => Request::Stage(command),
             other => other,
         };
         run.runtime.spawn(requests::serve(
