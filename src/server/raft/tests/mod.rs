@@ -26,6 +26,7 @@ use crate::model::{GroupId, ReplicaId, Sequence, ShardId};
 use crate::storage::{Store, StoreOptions};
 use crate::wire::internal as pb;
 
+mod bundles;
 mod moves;
 mod snapshots;
 
