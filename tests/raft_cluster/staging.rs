@@ -49,6 +49,21 @@ async fn defer_publish(group: &Group, level: u32, shard: ShardId) -> Pending {
         .unwrap()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn leadership_transfer_flushes_deferred_proposals() {
+    let mut cluster = TestCluster::new(2, Settings::default()).await;
+    cluster.bootstrap(GROUP, 2).await;
+    let leader = cluster.leader(GROUP).await;
+    let group = cluster.node(leader).group(GROUP);
+    let target = cluster.node(1 - leader).group(GROUP).replica;
+    let _pending = defer_publish(&group, FEATURE_LEVEL, SHARD_OF(GROUP)).await;
+    group.transfer_leader(target, TIMEOUT).await.unwrap();
+    cluster.converge(GROUP).await;
+    cluster.assert_stored(1 - leader, GROUP, 0..1);
+    drop(group);
+    cluster.shutdown().await;
+}
+
 /// Returns the log index and the sequence of a publish.
 async fn stored(mut pending: Pending) -> (u64, u64) {
     let (index, _, applied) = pending.wait().await.unwrap();

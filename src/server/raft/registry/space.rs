@@ -91,3 +91,34 @@ fn stores_messages(entry: &Entry) -> bool {
         Some(_) | None => false,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::types::{LeaderId, LogId, Proposal};
+
+    fn encode(op: Op) -> Bytes {
+        let command = pb::GroupCommand {
+            feature_level: crate::BUNDLE_LEVEL,
+            op: Some(op),
+        };
+        command.encode_to_vec().into()
+    }
+
+    #[test]
+    fn bundle_stores_messages_only_if_it_has_a_publish() {
+        for (last, expected) in [
+            (Op::Expire(pb::Expire::default()), false),
+            (Op::Publish(pb::Publish::default()), true),
+        ] {
+            let commands = vec![encode(Op::Consume(pb::Consume::default())), encode(last)];
+            let entry = Entry {
+                log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, 1),
+                payload: EntryPayload::Normal(Proposal(encode(Op::Bundle(pb::Bundle { commands })))),
+            };
+            assert_eq!(stores_messages(&entry), expected);
+        }
+    }
+}
