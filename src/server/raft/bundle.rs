@@ -9,6 +9,7 @@ use prost::Message as _;
 
 use crate::machine::GroupMachine;
 use crate::model::ShardId;
+use crate::model::batch::BatchHeader;
 use crate::model::limits::ENTRY_WORK_MAX;
 use crate::wire::internal::{self as pb, group_command::Op};
 use crate::wire::settled;
@@ -22,6 +23,10 @@ const COMMANDS_MAX: usize = 128;
 /// The work of these commands depends on the shard's state, so a bundle takes only a limited number of them.
 const EXPIRE_WORK: u64 = ENTRY_WORK_MAX as u64 / 16;
 const CONSUME_WORK: u64 = ENTRY_WORK_MAX as u64 / 64;
+/// Work of a mirrored record that has a message ID and its own subject.
+const MIRRORED_RECORD_WORK: u64 = 4;
+/// Number of decompressed bytes that make up one unit of work.
+const BODY_BYTES_PER_UNIT: u64 = 512;
 
 /// Which commands of the same shard can share an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +50,21 @@ pub(crate) fn is_misplaced(machine: &GroupMachine, command: &pb::GroupCommand, e
     let is_own_publish = |other: &pb::GroupCommand| matches!(&other.op, Some(Op::Publish(publish)) if publish.shard_id == consume.shard_id);
     let shard = machine.shard(ShardId::new(consume.shard_id));
     shard.is_some_and(|shard| !has_passive_consumers(shard.config().retention())) && entry.iter().any(is_own_publish)
+}
+
+/// Estimates the work of a mirror command. Trimming and deleting can each cost as much as an expiry.
+fn mirror_work(mirror: &pb::Mirror) -> u64 {
+    let batches = mirror.batches.iter().map(|batch| {
+        let body = BatchHeader::peek(&batch.batch).map_or(0, |header| u64::from(header.body_bytes));
+        u64::from(batch.record_count) * MIRRORED_RECORD_WORK + body / BODY_BYTES_PER_UNIT
+    });
+    let deletions = if mirror.deleted.is_empty() { 0 } else { EXPIRE_WORK };
+    EXPIRE_WORK + deletions + batches.sum::<u64>()
+}
+
+fn import_work(changes: &pb::ConsumerChanges) -> u64 {
+    let removals = if changes.existing.is_some() { EXPIRE_WORK } else { 0 };
+    removals + changes.checkpoints.len() as u64 * CONSUME_WORK
 }
 
 /// Describes a command that may be part of a bundle.
@@ -80,6 +100,15 @@ impl Footprint {
                 consume.shard_id,
                 CONSUME_WORK + settled::weight(&consume.settled),
                 Sharing::Consume,
+            ),
+            // A list of known IDs can affect every message ID of the shard.
+            Some(Op::Mirror(mirror)) if mirror.ids.is_none() => {
+                (mirror.shard_id, mirror_work(mirror), Sharing::Exclusive)
+            }
+            Some(Op::ImportConsumers(import)) => (
+                import.shard_id,
+                import_work(import.changes.as_ref()?),
+                Sharing::Exclusive,
             ),
             Some(_) | None => return None,
         };
@@ -184,6 +213,44 @@ mod tests {
             pack(&mut entries, vec![0; bytes].into(), footprint, at);
         }
         entries.into_iter().map(|entry| entry.replies).collect()
+    }
+
+    #[test]
+    fn mirrors_share_entries_and_imports_follow_their_messages() {
+        let mirror = |shard_id, record_count| {
+            Op::Mirror(pb::Mirror {
+                shard_id,
+                batches: vec![pb::MirroredBatch {
+                    record_count,
+                    ..pb::MirroredBatch::default()
+                }],
+                ..pb::Mirror::default()
+            })
+        };
+        let import = |shard_id| {
+            Op::ImportConsumers(pb::ImportConsumers {
+                shard_id,
+                revision: 1,
+                changes: Some(pb::ConsumerChanges::default()),
+            })
+        };
+        let packed = |feature_level| -> Vec<Vec<usize>> {
+            let ops = [
+                mirror(1, 1),
+                import(1),
+                mirror(2, 1),
+                import(2),
+                mirror(3, ENTRY_WORK_MAX),
+            ];
+            let mut entries = Vec::new();
+            for (at, op) in ops.into_iter().map(Some).enumerate() {
+                let footprint = Footprint::of(&pb::GroupCommand { feature_level, op });
+                pack(&mut entries, Bytes::new(), footprint, at);
+            }
+            entries.into_iter().map(|entry| entry.replies).collect()
+        };
+        assert_eq!(packed(BUNDLE_LEVEL), [vec![0, 2], vec![1, 3], vec![4]]);
+        assert_eq!(packed(BUNDLE_LEVEL - 1).len(), 5);
     }
 
     #[test]
