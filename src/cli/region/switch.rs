@@ -69,6 +69,11 @@ impl Task {
         matches!(self.phase, Phase::Done | Phase::Failed)
     }
 
+    /// Returns whether the task cannot advance without a new status.
+    fn needs_status(&self) -> bool {
+        matches!(self.phase, Phase::Idle | Phase::Settling)
+    }
+
     fn fail(&mut self, error: String) {
         (self.phase, self.error) = (Phase::Failed, error);
     }
@@ -327,8 +332,19 @@ async fn execute(
             last_report = Instant::now();
             report_progress(&tasks);
         }
+        let interval = tokio::time::sleep(POLL_INTERVAL);
+        // The status covers all streams in both regions, and collecting it competes with the promotions.
+        let mut needs_status = tasks.values().any(Task::needs_status);
+        let report_at = tokio::time::Instant::from_std(last_report + PROGRESS_INTERVAL);
+        while !needs_status
+            && let Ok(Some((key, action, result))) = tokio::time::timeout_at(report_at, requests.next()).await
+        {
+            let task = tasks.entry(key).or_default();
+            task.finish_request(action, result);
+            needs_status = task.needs_status();
+        }
         let mut poll = pin!(async {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            interval.await;
             fetch(client, &selection.query).await
         });
         let polled = loop {
