@@ -135,9 +135,9 @@ struct SwitchArgs {
     /// Do not move the streams that match this pattern; repeatable
     #[arg(long, value_name = "PATTERN")]
     except: Vec<String>,
-    /// Maximum number of streams to promote concurrently
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=512))]
-    parallel: u16,
+    /// Maximum number of streams to promote concurrently [default: 24, or 64 in a forced failover]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=512))]
+    parallel: Option<u16>,
     /// Maximum time to wait for mirrors to catch up
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration)]
     wait: Duration,

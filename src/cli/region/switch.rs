@@ -28,6 +28,10 @@ use crate::units::{show_count, show_quantity};
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the link to the other cluster, which reconnects within 5 seconds.
 const LINK_TIMEOUT: Duration = Duration::from_secs(8);
+/// Default of `--parallel`. In a busy cluster, each stream's write pause grows with the number of concurrent promotions.
+const PLANNED_PARALLEL: u16 = 24;
+/// Default of `--parallel` with `--force`, where only the total time matters.
+const FORCED_PARALLEL: u16 = 64;
 /// Maximum number of failed requests for one stream.
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -273,7 +277,12 @@ async fn execute(
     args: &SwitchArgs,
     region: &mut RegionStatus,
 ) -> Result<Vec<Task>, Failure> {
-    let permits = &Semaphore::new(args.parallel.into());
+    let default_parallel = if selection.mode == Mode::Forced {
+        FORCED_PARALLEL
+    } else {
+        PLANNED_PARALLEL
+    };
+    let permits = &Semaphore::new(args.parallel.unwrap_or(default_parallel).into());
     let mut clients: BTreeMap<String, Client> = BTreeMap::new();
     let mut tasks: BTreeMap<StreamKey, Task> = BTreeMap::new();
     let mut requests = FuturesUnordered::new();
