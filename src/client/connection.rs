@@ -68,6 +68,9 @@ pub(crate) struct Connection {
     remote_streams: Mutex<HashMap<String, Arc<Connection>>>,
     /// The addresses at which a call has succeeded. Forwarding connections share the set with their parent.
     accepted: Arc<Mutex<HashSet<String>>>,
+    /// When each address was last found to support forwarding. Shared with the parent, so that a region failover does
+    /// not repeat the check for every session.
+    forwarding_checks: Arc<Mutex<HashMap<String, Instant>>>,
     /// Whether the cluster is known to run at version 2 or later.
     has_version_2: AtomicBool,
 }
@@ -118,7 +121,7 @@ impl Address {
 
 impl Connection {
     pub(crate) fn new(config: ClientConfig) -> Result<Arc<Self>, ClientError> {
-        Self::build(None, None, config, Certificates::default(), Arc::default())
+        Self::build(None, None, config, Certificates::default(), None)
     }
 
     /// Creates a connection whose calls are forwarded to the linked cluster with this name.
@@ -136,7 +139,7 @@ impl Connection {
             self.bearer.clone(),
             config,
             self.certificates.lock().clone(),
-            Arc::clone(&self.accepted),
+            Some(self),
         )?;
         linked.inherit_failures(self);
         Ok(linked)
@@ -149,7 +152,7 @@ impl Connection {
             Some(bearer),
             self.config.clone(),
             self.certificates.lock().clone(),
-            Arc::default(),
+            None,
         )?;
         for address in &connection.config.addresses {
             connection.endpoint(address)?;
@@ -162,7 +165,7 @@ impl Connection {
         bearer: Option<Bearer>,
         config: ClientConfig,
         certificates: Certificates,
-        accepted: Arc<Mutex<HashSet<String>>>,
+        parent: Option<&Self>,
     ) -> Result<Arc<Self>, ClientError> {
         config.check()?;
         let addresses = config.addresses.iter().map(|name| Address::new(name)).collect();
@@ -176,7 +179,10 @@ impl Connection {
             bearer,
             certificates: Mutex::new(certificates),
             remote_streams: Mutex::default(),
-            accepted,
+            accepted: parent.map(|parent| Arc::clone(&parent.accepted)).unwrap_or_default(),
+            forwarding_checks: parent
+                .map(|parent| Arc::clone(&parent.forwarding_checks))
+                .unwrap_or_default(),
             has_version_2: AtomicBool::new(false),
         }))
     }

@@ -1,7 +1,6 @@
 //! Certificate files that are read again after a renewal, and detection of an expired client certificate.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -80,13 +79,7 @@ impl Client {
         config.tls = Some(tls.clone());
         certificates.loaded = Some((tls, Instant::now()));
         Ok(Client {
-            connection: Connection::build(
-                old.linked.clone(),
-                old.bearer.clone(),
-                config,
-                certificates,
-                Arc::default(),
-            )?,
+            connection: Connection::build(old.linked.clone(), old.bearer.clone(), config, certificates, None)?,
             ..self.clone()
         })
     }

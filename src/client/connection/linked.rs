@@ -15,8 +15,8 @@ impl Connection {
     /// Fails if this connection targets a linked cluster and the server at `index` does not support forwarding.
     pub(super) async fn check_forwarding(&self, index: usize) -> Result<(), ClientError> {
         let address = self.address(index);
-        let is_recent = |at: Instant| at.elapsed() < DISCOVERY_INTERVAL;
-        if self.linked.is_none() || address.verified.lock().is_some_and(is_recent) {
+        let is_recent = |at: &Instant| at.elapsed() < DISCOVERY_INTERVAL;
+        if self.linked.is_none() || self.forwarding_checks.lock().get(&address.name).is_some_and(is_recent) {
             return Ok(());
         }
         let channel = self.channel(index)?.with_destination(self.destination(index).direct());
@@ -36,7 +36,9 @@ impl Connection {
             );
             return Err(ClientError::local(Code::Unimplemented, reason::TOO_OLD, message));
         }
-        *address.verified.lock() = Some(Instant::now());
+        self.forwarding_checks
+            .lock()
+            .insert(address.name.clone(), Instant::now());
         Ok(())
     }
 
@@ -99,5 +101,23 @@ impl Connection {
         let cluster = error.cluster()?;
         tracing::debug!(cluster, "following a redirect to a linked cluster");
         self.via_link(cluster).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::MockServer;
+
+    #[tokio::test]
+    async fn redirects_share_the_forwarding_check() {
+        let server = MockServer::start(1).await;
+        let client = server.client();
+        let [first, second] = ["us"; 2].map(|cluster| client.connection.via_link(cluster).unwrap());
+        assert_eq!(second.check_forwarding(0).await.unwrap_err().reason, reason::TOO_OLD);
+        let name = first.address(0).name.clone();
+        first.forwarding_checks.lock().insert(name, Instant::now());
+        second.check_forwarding(0).await.unwrap();
     }
 }
