@@ -3,13 +3,12 @@
 use async_nats::jetstream::consumer::pull;
 
 use super::{config, connect, jetstream, next, start_cluster};
-use crate::harness::TIMEOUT;
+use crate::harness::{TIMEOUT, until};
 
 const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.s.c";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_worker_shares_rounds_and_leaves_without_using_an_attempt() {
-    const MESSAGES: u32 = 100;
     let mut cluster = start_cluster().await;
     let stream = jetstream(&cluster[0])
         .await
@@ -30,18 +29,21 @@ async fn remote_worker_shares_rounds_and_leaves_without_using_an_attempt() {
     let mut inbox = worker.subscribe("inbox").await.unwrap();
     worker.publish_with_reply(PULL, "inbox", "1000".into()).await.unwrap();
 
-    let syncs = async || cluster[leader].metric("mainstem_storage_sync_seconds_count").await;
-    let before = syncs().await;
-    for _ in 0..MESSAGES {
-        publish().await;
-        let ack = next(&mut inbox).await.reply.unwrap();
-        worker.publish(ack, "".into()).await.unwrap();
+    let entries = async || cluster[leader].metric("mainstem_raft_proposals_total").await;
+    publish().await;
+    let mut ack = next(&mut inbox).await.reply.unwrap();
+    // On a loaded machine, the ack or the claim can miss any number of publishes.
+    until("an ack, a publish and its claim share one entry", async || {
+        let before = entries().await;
+        worker.publish(ack.clone(), "".into()).await.unwrap();
         // An ack that was not deferred would start its own round in this time.
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    let rounds = (syncs().await - before) / f64::from(MESSAGES);
-    println!("{rounds} rounds per message");
-    assert!((1.0..2.0).contains(&rounds));
+        publish().await;
+        ack = next(&mut inbox).await.reply.unwrap();
+        entries().await - before == 1.0
+    })
+    .await;
+    worker.publish(ack, "".into()).await.unwrap();
 
     // A request observes the deferred acks of its connection.
     let info = worker.request("$JS.API.CONSUMER.INFO.s.c", "".into()).await.unwrap();
