@@ -390,7 +390,7 @@ impl Consumers {
         let call = Call {
             received,
             waited: Duration::ZERO,
-            deadline: received + Duration::from_micros(consume.wait_us),
+            deadline: received + queue::aligned_wait(self.clock.now_us(), consume.wait_us),
             consume,
             reply,
         };
