@@ -33,22 +33,34 @@ impl Changes {
         self.0.lock().retain(|_, sender| !sender.is_closed());
     }
 
-    /// Waits until the consumer of a long poll changes, the leader changes, or the poll times out.
+    /// Waits until the consumer of a long poll changes, the leader changes, or the poll times out. Returns `true` if it
+    /// timed out.
     pub async fn wait(
         &self,
         group: &Group,
         shared: &ShardHandle,
         look: &pb::RelayConsumerLook,
         stop: CancellationToken,
-    ) {
+    ) -> bool {
         let (&[id], &[revision], 1..) = (&look.ids[..], &look.revisions[..], look.wait_us) else {
-            return;
+            return false;
         };
+        tokio::select! {
+            biased;
+            () = self.changed(group, shared, id, revision) => false,
+            () = stop.cancelled() => false,
+            () = tokio::time::sleep(Duration::from_micros(look.wait_us)) => true,
+        }
+    }
+
+    /// Waits until the consumer may have reached `revision`, been deleted or been put on standby, or the leader changes.
+    pub async fn changed(&self, group: &Group, shared: &ShardHandle, id: u64, revision: u64) {
         let (mut changed, mut leader) = (self.subscribe(id), group.watch_leader());
         let mut standby = shared.watch_standby();
-        if shared
-            .consumer(id)
-            .is_none_or(|status| status.standby || status.consumer.revision >= revision)
+        if !group.is_leader()
+            || shared
+                .consumer(id)
+                .is_none_or(|status| status.standby || status.consumer.revision >= revision)
         {
             return;
         }
@@ -56,8 +68,6 @@ impl Changes {
             _ = changed.changed() => {}
             _ = leader.changed() => {}
             _ = standby.changed() => {}
-            () = stop.cancelled() => {}
-            () = tokio::time::sleep(Duration::from_micros(look.wait_us)) => {}
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
 /// A leader that has had no response from a quorum for this long cannot tell whether a consumer is in use.
-const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
 impl Consumers {
     /// Returns how long a consumer has been inactive: the time since its last request, or since its last ack wait, nak

@@ -256,7 +256,14 @@ impl Consumers {
             return elsewhere();
         }
         if let What::Look(look) = &what {
-            self.changes.wait(&group, &shared, look, self.tasks.token()).await;
+            let timed_out = self.changes.wait(&group, &shared, look, self.tasks.token()).await;
+            if timed_out && !shared.positions().closed && group.has_quorum(inactivity::QUORUM_SILENCE_LIMIT) {
+                // The session only polls again after this response, so it needs no read barrier.
+                return Ok(ConsumerResponse::Consumers(pb::RelayConsumers {
+                    missing: look.ids.clone(),
+                    ..pb::RelayConsumers::default()
+                }));
+            }
         }
         let response = match what {
             What::Consume(consume) => self.claim(group, shared, consume).await,
