@@ -443,11 +443,15 @@ impl Dispatcher {
         }
         let ends = waiting.iter().filter(|call| may_end(call));
         let wait = ends.map(|call| call.deadline.saturating_duration_since(now)).min();
-        let wait = wait.unwrap_or(supply.recheck_after).min(supply.recheck_after);
+        let mut wait = wait.unwrap_or(supply.recheck_after);
+        if !supply.is_idle {
+            wait = wait.min(supply.recheck_after);
+        }
         let expects_match = self.expects_match();
         tokio::select! {
             () = self.matches.new_messages(&self.shared, supply.tail) => {}
             () = self.shared.in_flight.wait_after(supply.proposed), if expects_match => {}
+            () = supply.outdated(&self.consumers, &self.group, &self.shared, self.consumer), if supply.is_idle => {}
             Some(call) = self.calls.recv() => enqueue(call, waiting),
             () = tokio::time::sleep(wait) => {}
             () = self.stop.cancelled() => {}

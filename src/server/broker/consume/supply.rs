@@ -1,8 +1,10 @@
 //! Computes which messages are deliverable now under the consumer's rate limit and replay policy, regardless of the
 //! session that receives them.
 
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
+use super::Consumers;
 use super::backlog::Backlog;
 use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
 use super::matches::RECOUNT_INTERVAL;
@@ -11,6 +13,7 @@ use super::replay::Replay;
 use crate::error::ReadError;
 use crate::machine::ConsumerStatus;
 use crate::model::{Sequence, micros};
+use crate::raft::{Group, Positions, ShardHandle};
 use crate::wire::v1::ReplayPolicy;
 
 /// Interval at which a waiting dispatcher rechecks its consumer, which may have been changed.
@@ -42,6 +45,34 @@ pub(super) struct Supply {
     pub is_paused: bool,
     /// Time after which more messages may become deliverable without a new publish.
     pub recheck_after: Duration,
+    /// Time alone cannot make a message deliverable, so a recheck is needed only after an event.
+    pub is_idle: bool,
+    /// The consumer's revision.
+    revision: u64,
+}
+
+impl Supply {
+    /// Waits for the first tick after an event that may affect an idle consumer. Waiting for the tick limits the cost of
+    /// frequent events, such as catalog changes.
+    pub async fn outdated(&self, consumers: &Weak<Consumers>, group: &Group, shared: &ShardHandle, consumer: u64) {
+        let Some(consumers) = consumers.upgrade() else { return };
+        let (mut catalog, mut positions) = (consumers.view.watch(), shared.watch());
+        // A replica whose disk stalls wakes its readers, and stops leading without a leader change.
+        let is_changed = |at: &Positions| at.closed || at.tail > self.tail || !group.is_leader();
+        let shard_changed = async { positions.wait_for(is_changed).await.is_ok() };
+        tokio::select! {
+            () = consumers.changes.changed(group, shared, consumer, self.revision + 1) => {}
+            _ = shard_changed => {}
+            // The shard may have moved.
+            _ = catalog.changed() => {}
+        }
+        tokio::time::sleep(next_tick(consumers.clock.delivery_now_us())).await;
+    }
+}
+
+/// The rechecks of all dispatchers are aligned, so that they share one wakeup of the runtime.
+fn next_tick(now_us: u64) -> Duration {
+    RECHECK_INTERVAL - Duration::from_micros(now_us % micros(RECHECK_INTERVAL))
 }
 
 /// Rate limit and replay state of a consumer in one shard.
@@ -102,8 +133,15 @@ impl Dispatcher {
             (None, true) => RECHECK_INTERVAL,
             (None, false) => waiting.into_iter().chain(due).min().unwrap_or(RECHECK_INTERVAL),
         };
-        // The rechecks of all dispatchers are aligned, so that they share one wakeup of the runtime.
-        let next_tick = RECHECK_INTERVAL - Duration::from_micros(time.get() % micros(RECHECK_INTERVAL));
+        // On a busy shard, a filtered consumer would be woken by a non-matching publish before every tick.
+        let is_busy = at
+            .last_time
+            .is_some_and(|last| time < last.plus_us(micros(RECHECK_INTERVAL)));
+        let is_idle = first >= tail
+            && status.pending == 0
+            && status.next_time.is_none()
+            && !status.is_exclusive()
+            && (status.filters().is_empty() || !is_busy);
         Supply {
             tail,
             until,
@@ -116,7 +154,9 @@ impl Dispatcher {
             claimed: 0,
             proposed,
             is_paused: pause.is_some(),
-            recheck_after: recheck_after.min(next_tick).max(Duration::from_millis(1)),
+            recheck_after: recheck_after.min(next_tick(time.get())).max(Duration::from_millis(1)),
+            is_idle,
+            revision: status.consumer.revision,
         }
     }
 
