@@ -22,7 +22,7 @@
 //! | `max_open_files` | -1 | -1 | every table is opened, and its footer checked, at open |
 //! | `bytes_per_sync`, `wal_bytes_per_sync` | 0, 0 | 1 MiB | the log is synced anyway; flushes spread their writes |
 //! | mmap reads and writes | off | off | fault injection can intercept all I/O |
-//! | `memtable_insert_with_hint_prefix_extractor` (options string) | by group | by kind | the keys of one write are adjacent, so each insert can start from the previous position |
+//! | `memtable_insert_with_hint_prefix_extractor` (options string) | by group | by kind and shard | successive keys with the same prefix are adjacent, so each insert can start from the previous position |
 //! | `max_background_jobs` | 2 | 2 | the smallest supported machine has two cores |
 //! | `keep_log_file_num`, `max_log_file_size` | 2, 4 MiB | 2, 4 MiB | RocksDB's own text logs stay small |
 
@@ -147,7 +147,8 @@ fn open_state_once(
     db.set_atomic_flush(true);
     db.set_bytes_per_sync(1 << 20);
 
-    let mut index = base_options(&format!("{string};memtable_insert_with_hint_prefix_extractor=fixed:1"))?;
+    let family = format!("{string};memtable_insert_with_hint_prefix_extractor=fixed:9");
+    let mut index = base_options(&family)?;
     index.set_write_buffer_size(opts.state_write_buffer_bytes);
     index.set_compression_type(DBCompressionType::Lz4);
     index.set_target_file_size_base(16 << 20);
@@ -160,7 +161,7 @@ fn open_state_once(
     t.set_bloom_filter(10.0, false);
     index.set_block_based_table_factory(&t);
 
-    let mut batches = base_options(string)?;
+    let mut batches = base_options(&family)?;
     batches.set_write_buffer_size(opts.state_write_buffer_bytes);
     batches.set_enable_blob_files(true);
     batches.set_min_blob_size(opts.min_blob_bytes);
