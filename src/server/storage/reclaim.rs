@@ -35,6 +35,7 @@ use super::snapshot::stage::STAGED_IDLE_TIMEOUT;
 use super::space::SpaceMeter;
 use super::state::StateDb;
 use crate::model::{Sequence, ShardId};
+use crate::state::floors::FloorTable;
 
 /// Maximum number of shards to compact individually. Larger sets are compacted as a single range.
 const RANGES_MAX: usize = 16;
@@ -93,6 +94,8 @@ pub(super) struct Reclaim {
     is_low: bool,
     /// Time since which removed batches have been waiting for a flush. They can be physically deleted only after it.
     waiting_since: Option<Instant>,
+    /// The floors at the previous pass, which need not be examined again.
+    seen_floors: Arc<FloorTable>,
     /// Earliest time of the next compaction.
     compact_not_before: Instant,
     collect_not_before: Instant,
@@ -117,6 +120,7 @@ impl Reclaim {
             leftovers_compacted: false,
             is_low: false,
             waiting_since: None,
+            seen_floors: Arc::default(),
             compact_not_before: Instant::now(),
             collect_not_before: Instant::now(),
             collected: HashMap::new(),
@@ -199,6 +203,13 @@ impl Reclaim {
         let limits = self.garbage_limits(quiet);
         let mut payload = self.state.0.garbage.payload.lock();
         payload.step((&self.log, &self.state), limits, &self.stop)
+    }
+
+    /// Returns the durable floors that have changed since the previous call.
+    fn moved_floors(&mut self) -> FloorTable {
+        let seen = std::mem::replace(&mut self.seen_floors, self.state.0.floors.durable());
+        let all = self.seen_floors.iter().map(|(shard, floors)| (*shard, *floors));
+        all.filter(|(shard, floors)| seen.get(shard) != Some(floors)).collect()
     }
 
     /// Returns the size of the garbage in these blob files and in all payload files.
@@ -405,8 +416,9 @@ impl Reclaim {
     }
 
     fn compact_indexes(&mut self) {
+        let moved = self.moved_floors();
         let inner = &*self.state.0;
-        for (shard, floors) in inner.floors.durable().iter() {
+        for (shard, floors) in &moved {
             let last = self.indexed.get(shard).copied().unwrap_or(Sequence::new(0));
             let stale = floors.batches.since(last);
             let live = self.last_base(*shard).since(floors.batches);
