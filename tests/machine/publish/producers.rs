@@ -447,3 +447,28 @@ fn level_1_expires_producers_by_shard_clock() {
         "{expired:?}"
     );
 }
+
+#[test]
+fn settled_batch_is_forgotten_but_not_stored_again() {
+    for level in [3, 4] {
+        let mut shard = Shard::new(level, Limits::default());
+        let numbered = |sequence| pb::PublishItem {
+            earlier_settled: sequence == 2,
+            ..item(1, 1, sequence, batch(sequence))
+        };
+        shard.publish((1..=3).map(numbered).collect());
+        shard.restart();
+        let retried = shard.publish((1..=3).map(numbered).collect());
+        let is_replayed =
+            |outcome: &ItemOutcome| matches!(outcome, ItemOutcome::Stored(stored) if stored.whole_duplicate);
+        assert!(retried[1..].iter().all(is_replayed), "{retried:?}");
+        if level == 3 {
+            assert!(is_replayed(&retried[0]));
+        } else {
+            assert_eq!(
+                retried[0],
+                ItemOutcome::Rejected(PublishRejection::ResponseEvicted { oldest: 2 })
+            );
+        }
+    }
+}

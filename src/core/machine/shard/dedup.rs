@@ -159,6 +159,10 @@ impl Deduplication {
         self.producers.record_response(producer, self.stamped, response, digest);
     }
 
+    pub fn forget_responses(&mut self, producer: u64) {
+        self.producers.forget_responses(producer);
+    }
+
     pub fn close_producer(&mut self, stamp: &pb::ProducerStamp) {
         self.producers.close(stamp);
     }

@@ -67,6 +67,8 @@ pub struct BatchOptions {
     pub instructions: Option<pb::Instructions>,
     /// Estimated cost of applying the records, from [`work::of_records`]. If 0, the worst case is assumed.
     pub work: u32,
+    /// The producer will not retry any earlier batch, so the shard can forget their responses.
+    pub earlier_settled: bool,
 }
 
 impl BatchOptions {
@@ -78,6 +80,7 @@ impl BatchOptions {
             increments: item.increments.clone(),
             instructions: item.instructions.clone(),
             work: item.work,
+            earlier_settled: item.earlier_settled,
         }
     }
 }

@@ -151,6 +151,7 @@ impl From<Item> for PendingBatch {
                 waited: None,
                 ids_share: None,
                 work: item.options.work,
+                earlier_settled: item.options.earlier_settled,
             },
             submitted: item.reply.submitted,
             reply: Some((item.reply, item.permit)),

@@ -343,6 +343,7 @@ impl PublishHandler {
                     increments: part.increments,
                     instructions: part.instructions,
                     work: part.work,
+                    earlier_settled: false,
                 },
                 permit: part.permit,
                 relayed: false,

@@ -452,6 +452,7 @@ impl Session {
                 what: "memory for publishes",
             })?;
         let options = BatchOptions {
+            earlier_settled: false,
             divisible: batch.divisible,
             atomic: false,
             increments: increments(&self.stream, &batch.batch),

@@ -274,6 +274,9 @@ impl ShardMachine {
             },
         };
         if let Some(response) = response {
+            if entry.level >= 4 && item.earlier_settled {
+                self.dedup.forget_responses(stamp.producer_id);
+            }
             self.dedup.record_response(stamp.producer_id, response, digest);
         }
         Ok(outcome)

@@ -243,6 +243,13 @@ impl Producers {
         self.touch(id, time);
     }
 
+    /// Forgets a producer's responses before the next one is recorded. Every batch rewrites all of them.
+    pub fn forget_responses(&mut self, id: u64) {
+        if let Some(producer) = self.known.get_mut(&id) {
+            producer.responses.clear();
+        }
+    }
+
     /// Records, on a mirror, a producer's batch that the origin has stored. If producer sequences are missing before
     /// it, the origin rejected those batches or found only duplicates in them. Their responses are unknown to the
     /// mirror.
@@ -401,7 +408,6 @@ impl Producers {
 
     /// Passes the record of each producer that changed since the last call to `write`.
     pub fn write_dirty(&mut self, tail: Sequence, term: Term, mut write: impl FnMut(u64, &[u8])) {
-        let mut buffer = Vec::new();
         for id in self.dirty.drain(..) {
             // A producer that the current log entry closed may have been evicted since.
             let Some(producer) = self.known.get_mut(&id) else {
@@ -426,9 +432,7 @@ impl Producers {
             if producer.responses.iter().any(|(_, digest)| *digest != Digest::UNKNOWN) {
                 record.digests = producer.responses.iter().map(|(_, digest)| digest.0).collect();
             }
-            buffer.clear();
-            record.encode(&mut buffer).expect("encoding into a Vec cannot fail");
-            write(id, &buffer);
+            write(id, &record.encode_to_vec());
         }
     }
 

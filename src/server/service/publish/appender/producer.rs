@@ -200,6 +200,7 @@ impl<R: Receipt> Producer<R> {
             increments: part.increments,
             instructions: part.instructions,
             work: part.work,
+            earlier_settled: false,
         };
         Ok(Encoded {
             batch: part.batch,
@@ -214,6 +215,7 @@ impl<R: Receipt> Producer<R> {
             None => self.encode(&self.batches[index].entries)?,
         };
         encoded.options.divisible &= index >= self.unknown;
+        encoded.options.earlier_settled = index == 0;
         let broker = &self.handler.broker;
         let (access, permit) = (
             broker.shard(&self.stream, self.shard)?,
