@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Minimum interval between writes of the list of damaged batches.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Each shard counts as at least this many bytes, so that the rate also limits the CPU time for many small shards.
-const SHARD_COST_MIN: u64 = 32 << 10;
+const SHARD_COST_MIN: u64 = 256 << 10;
 /// A step continues with further shards until it has reached this cost.
 const STEP_COST: u64 = 512 << 10;
 
