@@ -30,13 +30,17 @@ async fn expiry_of_many_shards_shares_fsyncs() {
         subject: subjects[0].clone(),
         ..Default::default()
     });
-    api.publish("aging", one_per_shard.collect()).await.unwrap();
-    let before = node.metric(FSYNCS).await;
-    until("the messages have expired", async || {
-        node.metric("mainstem_broker_expiry_runs_total").await >= 64.0
-            && api.read_all("aging").await.is_ok_and(|found| found.is_empty())
-    })
-    .await;
-    let fsyncs = node.metric(FSYNCS).await - before;
+    let mut fsyncs = f64::MAX;
+    // The first rounds can overlap the log entries that complete the stream's creation.
+    for round in 1..=3 {
+        api.publish("aging", one_per_shard.clone().collect()).await.unwrap();
+        let before = node.metric(FSYNCS).await;
+        until("the messages have expired", async || {
+            node.metric("mainstem_broker_expiry_runs_total").await >= f64::from(64 * round)
+                && api.read_all("aging").await.is_ok_and(|found| found.is_empty())
+        })
+        .await;
+        fsyncs = node.metric(FSYNCS).await - before;
+    }
     assert!(fsyncs < 48.0, "{fsyncs}");
 }
