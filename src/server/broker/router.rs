@@ -13,7 +13,7 @@ use super::error::{Reachability, ReadError};
 use crate::base::RetryClass;
 use crate::control::view::View;
 use crate::machine::placement::voters_of;
-use crate::model::{GroupId, NodeId, ReplicaId};
+use crate::model::{GroupId, NodeId, ReplicaId, ShardId};
 use crate::publish::forwarder::Forwarders;
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::raft::{BarrierError, Group, Groups};
@@ -301,24 +301,24 @@ impl Router {
     }
 
     /// Tries one node after another until one serves the request or `timeout` expires. The request may be executed
-    /// twice, so it must be idempotent.
+    /// twice, so it must be idempotent. Stops retrying when the shard moves to another group.
     pub async fn call<T>(
         &self,
-        group: GroupId,
+        (group, shard): (GroupId, ShardId),
         target: Target,
         method: PeerMethod,
         payload: Bytes,
         timeout: Duration,
         parse: impl Fn(Bytes) -> Reply<T>,
     ) -> Result<T, ReadError> {
-        self.call_tracked((group, target), method, payload, timeout, parse, &mut false)
+        self.call_tracked((group, shard, target), method, payload, timeout, parse, &mut false)
             .await
     }
 
     /// Like [`call`](Self::call), but sets `may_have_run` if a failed attempt may have been executed.
     pub(super) async fn call_tracked<T>(
         &self,
-        (group, target): (GroupId, Target),
+        (group, shard, target): (GroupId, ShardId, Target),
         method: PeerMethod,
         payload: Bytes,
         timeout: Duration,
@@ -328,7 +328,7 @@ impl Router {
         let Some(peers) = &self.peers else {
             return Err(ReadError::Unreachable("this node has no peers".into()));
         };
-        let started = Instant::now();
+        let (started, owner) = (Instant::now(), self.view.owner_of(shard));
         let mut last = format!("the leader of {group} is unknown");
         loop {
             let candidates = self.candidates(group, target);
@@ -372,6 +372,13 @@ impl Router {
             }
             if damaged > 0 && damaged == candidates.len() {
                 return Err(ReadError::DamagedEverywhere(last));
+            }
+            if self
+                .view
+                .owner_of(shard)
+                .is_some_and(|now| Some(now) != owner && now != group)
+            {
+                return Err(ReadError::Unreachable(format!("{shard} has moved to another group")));
             }
             if started.elapsed() + READ_RETRY_DELAY >= timeout {
                 return Err(ReadError::Unreachable(last));

@@ -3,7 +3,7 @@
 use async_nats::jetstream::consumer::pull;
 
 use super::{config, connect, jetstream, next, start_cluster};
-use crate::harness::{TIMEOUT, until};
+use crate::harness::{TIMEOUT, cli, until};
 
 const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.s.c";
 
@@ -57,4 +57,46 @@ async fn remote_worker_shares_rounds_and_leaves_without_using_an_attempt() {
     let message = next(&mut successor.messages().await.unwrap()).await.unwrap();
     assert_eq!(message.info().unwrap().delivered, 1);
     message.double_ack().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shard_move_costs_no_delivery() {
+    let cluster = start_cluster().await;
+    let (api, publisher) = (cluster[0].api().await, jetstream(&cluster[0]).await);
+    until("cluster version 4 is active", async || {
+        api.info().await.is_ok_and(|info| info.cluster_version >= 4)
+    })
+    .await;
+    publisher.create_stream(config("s", 3)).await.unwrap();
+    let mut workers = Vec::new();
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        let durable = pull::Config {
+            durable_name: Some(format!("c{index}")),
+            ack_wait: 10 * TIMEOUT,
+            ..Default::default()
+        };
+        let consumer = jetstream(node).await.create_consumer_on_stream(durable, "s").await;
+        workers.push(consumer.unwrap().messages().await.unwrap());
+    }
+    let mut deliver = async || {
+        let ack = publisher.publish("s.a", "x".into()).await.unwrap().await.unwrap();
+        for worker in &mut workers {
+            let message = next(worker).await.unwrap();
+            let info = message.info().unwrap();
+            assert_eq!((info.stream_sequence, info.delivered), (ack.sequence, 1));
+            message.ack().await.unwrap();
+        }
+    };
+    deliver().await;
+    let mut edit = cli(
+        &cluster[0].client_addr(),
+        cluster[0].place(),
+        "stream edit s --dedicated --within 60s",
+    );
+    let edit = tokio::task::spawn_blocking(move || edit.output().unwrap());
+    while !edit.is_finished() {
+        deliver().await;
+    }
+    assert!(edit.await.unwrap().status.success());
+    deliver().await;
 }

@@ -179,12 +179,14 @@ impl Consumers {
                 // The router repeated the claim without the mark, so the leader may not have proposed it.
                 continue;
             }
+            // An attempt without time for its response could assign messages that the caller never receives.
+            let is_last = started.elapsed() + 2 * READ_RETRY_DELAY >= LEADER_TIMEOUT + wait;
             match response {
-                Ok(ConsumerResponse::Elsewhere(_)) if left.is_zero() => {
+                Ok(ConsumerResponse::Elsewhere(_)) if is_last => {
                     let error = ReadError::Unreachable(format!("{group} has no leader"));
                     return Err(failed(error, may_have_applied));
                 }
-                Err(error) if left.is_zero() => return Err(failed(error, may_have_applied)),
+                Err(error) if is_last => return Err(failed(error, may_have_applied)),
                 Ok(ConsumerResponse::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
                 // An earlier attempt may have dropped or replayed some dead letters, which this response does not
                 // count.
@@ -232,7 +234,7 @@ impl Consumers {
         };
         let payload = call.encode_to_vec().into();
         let response = self.router.call_tracked(
-            (group, Target::Leader),
+            (group, ShardId::new(call.shard_id), Target::Leader),
             PeerMethod::Consumer,
             payload,
             left,

@@ -93,7 +93,7 @@ impl Exports {
         let parse = |bytes: Bytes| pb::ExportSnapshot::decode(bytes).map_or(Reply::Malformed, Reply::Served);
         let (group, payload) = (access.place.group, call.encode_to_vec().into());
         let pinned = self.router.call(
-            group,
+            (group, access.place.shard),
             Target::AnyReplica,
             PeerMethod::Export,
             payload,

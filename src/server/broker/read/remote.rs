@@ -182,7 +182,7 @@ impl RemoteShard {
             wait_us: 0,
         };
         let answer = router.call(
-            group,
+            (group, self.shard),
             Target::AnyReplica,
             PeerMethod::Positions,
             call.encode_to_vec().into(),
@@ -304,7 +304,7 @@ impl RemoteShard {
         let answer = self
             .router
             .call(
-                group,
+                (group, self.shard),
                 Target::AnyReplica,
                 PeerMethod::Fetch,
                 payload,
@@ -376,7 +376,7 @@ impl RemoteShard {
         let payload = call.encode_to_vec().into();
         self.router
             .call(
-                group,
+                (group, self.shard),
                 Target::AnyReplica,
                 PeerMethod::Lookup,
                 payload,
@@ -400,8 +400,15 @@ impl Router {
             None => Reply::Malformed,
         };
         let payload = call.encode_to_vec().into();
-        self.call(group, Target::Leader, PeerMethod::Barrier, payload, READ_TIMEOUT, parse)
-            .await
+        self.call(
+            (group, shard),
+            Target::Leader,
+            PeerMethod::Barrier,
+            payload,
+            READ_TIMEOUT,
+            parse,
+        )
+        .await
     }
 }
 
@@ -489,7 +496,7 @@ pub(crate) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
         };
         let payload = call.encode_to_vec().into();
         let request = router.call(
-            group,
+            (group, ShardId::new(call.shard_id)),
             Target::AnyReplica,
             PeerMethod::Positions,
             payload,
