@@ -169,7 +169,8 @@ async fn impossible_operations_are_rejected() {
         stream: "s".into(),
         index: 0,
     };
-    assert_rejected(client.step_down(shard(), "").await, "HAND_OVER_FAILED");
+    let error = assert_rejected(client.step_down(shard(), "").await, "HAND_OVER_FAILED");
+    assert!(error.message.contains("only voting replica"), "{error}");
     // The node is already the leader.
     let done = client.step_down(shard(), &name).await.unwrap();
     assert_eq!(done.from_node, done.to_node);

@@ -616,6 +616,11 @@ impl Group {
         let best = others.min_by_key(|r| (r.last_ack.map(|a| a.as_secs()), r.lag));
         match best {
             Some(best) => self.transfer_leader(best.replica, timeout).await,
+            None if report.members.voters.iter().all(|voter| *voter == self.replica) => Err(ChangeError::Rejected {
+                group: self.id,
+                reason: "the leader is the group's only voting replica, so no other replica can become the leader"
+                    .into(),
+            }),
             None => Err(ChangeError::Rejected {
                 group: self.id,
                 reason: "no other voter has responded, so none can become the leader".into(),
