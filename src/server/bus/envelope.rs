@@ -19,6 +19,7 @@ pub enum EnvelopeKind {
     Subscribe = 3,
     /// Ends a subscription or a pull request.
     Cancel = 4,
+    /// If the final status of a pull request has a note, the note names the new writer of the stream.
     Response = 5,
     /// The note is a JetStream error in JSON.
     Rejected = 6,

@@ -296,3 +296,42 @@ async fn purges_follow_planned_failovers() {
         purger.await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_pulls_follow_planned_failovers() {
+    let (eu, us) = two_regions("read,publish,mirror,take-over").await;
+    let near = super::jetstream(&eu.node).await;
+    let orders = near.create_stream(config("orders", 1)).await.unwrap();
+    let clients = [(near.client(), "near"), (connect(&us.node).await, "far")];
+    for (_, name) in &clients {
+        let consumer = pull::Config {
+            durable_name: Some((*name).to_owned()),
+            ..Default::default()
+        };
+        orders.create_consumer(consumer).await.unwrap();
+    }
+    us.says("mirror create orders --from eu");
+    let mut inboxes = Vec::new();
+    for (client, name) in &clients {
+        wait_for(client, &format!("$JS.API.CONSUMER.INFO.orders.{name}"), "\"config\"").await;
+        let (subject, inbox) = (format!("$JS.API.CONSUMER.MSG.NEXT.orders.{name}"), client.new_inbox());
+        inboxes.push(client.subscribe(inbox.clone()).await.unwrap());
+        let body = r#"{"batch":3,"max_bytes":10000,"expires":600000000000}"#;
+        client.publish_with_reply(subject, inbox, body.into()).await.unwrap();
+    }
+    for (payload, promoted) in [("before", None), ("failover", Some(&us)), ("failback", Some(&eu))] {
+        if let Some(region) = promoted {
+            let output = region.says("mirror promote orders --yes");
+            assert!(!output.contains("error"), "{output}");
+        }
+        expect(&near.client(), "orders.a", payload, "\"seq\"").await;
+        for (inbox, (client, _)) in inboxes.iter_mut().zip(&clients) {
+            let message = next(inbox).await;
+            assert_eq!(message.payload, payload, "{message:?}");
+            client.request(message.reply.unwrap(), "".into()).await.unwrap();
+        }
+    }
+    for inbox in &mut inboxes {
+        assert_eq!(next(inbox).await.description.as_deref(), Some("Batch Completed"));
+    }
+}

@@ -258,7 +258,7 @@ impl Acks {
                 nats: &caller.nats,
                 access: &caller.client.access,
             }
-            .pull(&address.stream, &address.consumer, message.reply, inbox, pull);
+            .pull(&address.stream, &address.consumer, message.reply, inbox, pull, None);
         } else if !message.reply.is_empty() {
             batch.replies.push(message.reply.to_owned());
         }

@@ -130,7 +130,9 @@ impl Account<'_> {
         } = request;
         let tokens: Vec<&str> = call.split('.').collect();
         match tokens[..] {
-            ["CONSUMER", "MSG", "NEXT", stream, consumer] => self.pull(stream, consumer, &reply, inbox, &body),
+            ["CONSUMER", "MSG", "NEXT", stream, consumer] => {
+                self.pull(stream, consumer, &reply, inbox, &body, Some(upstream.clone()))
+            }
             ["DIRECT", "GET", stream, ref subject @ ..] => {
                 self.direct_get(stream, &subject.join("."), &reply, &body).await
             }

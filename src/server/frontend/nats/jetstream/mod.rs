@@ -46,7 +46,7 @@ pub(super) fn is_reserved(subject: &str) -> bool {
         .any(|prefix| subject.starts_with(prefix))
 }
 
-/// The source of a session's operations, which takes back a publish if its stream fails over.
+/// The source of a session's operations, which takes back a publish or a request if its stream fails over.
 #[derive(Clone)]
 pub(super) enum Upstream {
     Client(Arc<Forwarder>),

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pull::Pull;
 use self::task::Task;
+use super::Upstream;
 use super::api::{Account, check_size};
 use super::consumer_config::ConsumerConfig;
 use super::error::{ApiError, ApiResult};
@@ -166,7 +167,15 @@ impl Nats {
 
 impl Account<'_> {
     /// Handles `CONSUMER.MSG.NEXT`.
-    pub(super) fn pull(&self, stream: &str, name: &str, reply: &str, inbox: String, body: &[u8]) {
+    pub(super) fn pull(
+        &self,
+        stream: &str,
+        name: &str,
+        reply: &str,
+        inbox: String,
+        body: &[u8],
+        upstream: Option<Upstream>,
+    ) {
         let reject = |status: &str| self.respond(reply, HeaderBlock::status(status), &[]);
         let (context, ordered) = (self.context(), self.ordered(stream, name));
         if ordered.is_none()
@@ -177,11 +186,12 @@ impl Account<'_> {
         if let Err(error) = check_size(body) {
             return reject(&format!("400 {error}"));
         }
-        let pull = match Pull::parse(reply.to_owned(), inbox, body) {
+        let mut pull = match Pull::parse(reply.to_owned(), inbox, body) {
             Ok(_) if reply.is_empty() => return,
             Ok(pull) => pull,
             Err(error) => return reject(&format!("400 Bad Request - {error}")),
         };
+        pull.upstream = upstream;
         // The users of another cluster have no credential here, and their access mode depends on that cluster.
         let credential = match &self.access.link {
             Some(cluster) => format!("{cluster} {} {:?}", context.user(), context.mode()),

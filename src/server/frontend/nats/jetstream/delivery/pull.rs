@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde_json::json;
 use tokio::time::Instant;
 
 use crate::bus::{Bus, Publisher};
 use crate::nats::headers::HeaderBlock;
+use crate::nats::jetstream::Upstream;
 use crate::nats::jetstream::consumer_config::ConsumerConfig;
 use crate::nats::jetstream::error::{ApiError, ApiResult};
 use crate::nats::jetstream::json::{Unknown, parse, reject_unknown};
@@ -72,6 +74,8 @@ pub(in crate::nats::jetstream) struct Pull {
     pub is_established: bool,
     /// The request's claim was waiting at the leader when it failed.
     pub has_waited: bool,
+    /// Takes the request back after a region failover. `None` for a request that is part of an ack.
+    pub upstream: Option<Upstream>,
     expires_ns: u64,
 }
 
@@ -102,8 +106,35 @@ impl Pull {
             publisher: Publisher::default(),
             is_established: false,
             has_waited: false,
+            upstream: None,
             expires_ns,
         })
+    }
+
+    /// Returns the body of a request for the remaining messages, bytes and time.
+    pub fn remainder(&self) -> Vec<u8> {
+        // An expired request keeps 1 ns, because 0 disables the expiry.
+        let expires = self.deadline.map_or(0, |deadline| {
+            deadline.saturating_duration_since(Instant::now()).as_nanos().max(1) as u64
+        });
+        let heartbeat = self
+            .heartbeat
+            .due
+            .map_or(0, |_| self.heartbeat.interval.as_nanos() as u64);
+        let request = json!({
+            "batch": self.messages,
+            "max_bytes": self.bytes,
+            "expires": expires,
+            "idle_heartbeat": heartbeat.min(expires / 2),
+            "no_wait": self.no_wait,
+        });
+        request.to_string().into_bytes()
+    }
+
+    /// Returns `true` if the request may follow a region failover. A request without a deadline must have reached an
+    /// active consumer, so that it cannot circulate forever while the clusters disagree about the writer.
+    pub fn may_reroute(&self, now: Instant) -> bool {
+        self.end(now, true).is_none() && (self.deadline.is_some() || self.is_established || self.has_waited)
     }
 
     /// Returns `true` while the requester is subscribed. An observer with a broader filter does not count.

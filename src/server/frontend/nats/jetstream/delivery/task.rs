@@ -471,6 +471,25 @@ impl Task {
         }
     }
 
+    /// Passes the pull requests to the stream's new writer, and keeps those that cannot be rerouted.
+    fn reroute_pulls(&mut self, writer: &str) {
+        // The new writer restarts the heartbeat timers, so clients would otherwise miss a heartbeat.
+        let now = Instant::now();
+        for pull in &mut self.pulls {
+            pull.heartbeat.due = pull.heartbeat.due.and(Some(now));
+        }
+        self.send_heartbeats(now);
+        for mut pull in std::mem::take(&mut self.pulls) {
+            if pull.may_reroute(now)
+                && let Some(upstream) = pull.upstream.take()
+            {
+                upstream.reroute_pull(&self.key, pull, writer);
+            } else {
+                self.pulls.push_back(pull);
+            }
+        }
+    }
+
     fn recover(&mut self, error: &ServiceError) -> Wait {
         tracing::debug!(
             stream = self.key.stream,
@@ -487,7 +506,6 @@ impl Task {
             error.reason,
             reason::CONSUMER_NOT_FOUND | reason::STREAM_NOT_FOUND | reason::STREAM_REMOVED
         );
-        // After a region failover, the client's next request is routed to the new writer.
         let has_moved = error.reason == reason::STREAM_IS_MIRROR && error.cluster.is_some();
         if has_moved && self.key.owner == Owner::Ordered {
             self.nats.respond(
@@ -496,8 +514,11 @@ impl Task {
                 HeaderBlock::sequence_gap(),
                 &[],
             );
+        } else if has_moved && let Some(writer) = &error.cluster {
+            self.reroute_pulls(writer);
         }
         self.end_pulls(|pull| match (is_missing, pull.is_established) {
+            // The client's next request is routed to the new writer.
             _ if has_moved => Some(pull.expired()),
             (true, true) => Some(HeaderBlock::status(DELETED)),
             // The request may be for a new consumer with the same name.

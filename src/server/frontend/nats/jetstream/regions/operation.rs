@@ -38,6 +38,8 @@ pub(super) struct Operation {
     payload: Vec<u8>,
     /// The unused part of a pull request.
     pub pull: Option<Box<Pull>>,
+    /// The pull request has followed a failover, so only its unused part may be sent.
+    is_rerouted: bool,
     /// The user may not publish the subject in this cluster.
     pub is_denied_locally: bool,
     pub queued: Instant,
@@ -64,6 +66,7 @@ impl Operation {
             headers: message.headers.to_vec(),
             payload: message.payload.to_vec(),
             pull: pull.map(Box::new),
+            is_rerouted: false,
             is_denied_locally: false,
             queued: Instant::now(),
             charge: Charge::new(forwarder, bytes + OVERHEAD_BYTES),
@@ -116,6 +119,24 @@ impl Operation {
         pull.messages = pull.messages.saturating_sub(1);
         pull.bytes = pull.bytes.map(|bytes| bytes.saturating_sub(size as u64));
         matches!((pull.messages, pull.bytes), (_, Some(0)) | (0, None))
+    }
+
+    /// Directs a pull request to its stream's new writer. Its earlier wait does not count towards the retry timeouts.
+    pub fn reroute(&mut self, writer: &str) {
+        self.redirect = Some(writer.into());
+        self.is_rerouted = true;
+        self.queued = Instant::now();
+    }
+
+    /// Reduces a rerouted pull request to its unused part. Returns `false` if it has expired or was abandoned.
+    pub fn refresh_pull(&mut self) -> bool {
+        let (Some(pull), true) = (&self.pull, self.is_rerouted) else {
+            return true;
+        };
+        self.payload = pull.remainder();
+        let forwarder = &self.charge.forwarder;
+        pull.end(Instant::now(), false).is_none()
+            && pull.has_subscriber(&forwarder.nats.bus, &forwarder.client.access.namespace)
     }
 
     /// Ends a pull request as if it had expired, which makes every client send a new one.

@@ -207,8 +207,13 @@ impl Task {
         }
         lanes.retain(|_, lane| lane.in_flight > 0 || !lane.queue.is_empty());
         self.lanes = lanes;
-        for request in requests {
-            let unsent = match self.target(&request).await {
+        for mut request in requests {
+            let target = self.target(&request).await;
+            if !request.refresh_pull() {
+                request.expire();
+                continue;
+            }
+            let unsent = match target {
                 Some(cluster) => self.send_request(&cluster, request),
                 None => Some(request),
             };

@@ -73,6 +73,14 @@ impl Task {
         if frame.kind != EnvelopeKind::Response {
             return operation.fail(&serde_json::from_str(frame.note).unwrap_or_else(ApiError::bad_request));
         }
+        if operation.route.call.kind == Kind::Pull && !frame.note.is_empty() {
+            // The stream has failed over, and the note names the new writer.
+            if let Some(tunnel) = self.tunnels.get(cluster) {
+                Envelope::new(EnvelopeKind::Cancel, operation.id).send(&tunnel.requests.0);
+            }
+            operation.reroute(frame.note);
+            return self.delayed.push(operation);
+        }
         if operation.is_publish() {
             self.forwarder.is_stuck.store(false, Relaxed);
             if frame.message.payload.is_empty() {
