@@ -99,6 +99,8 @@ class Buffer(Generic[D]):
         self._repeated: set[Place] = set()
         # Acks that may have been late: the attempt, and until when redeliveries are dropped.
         self._late: dict[Place, tuple[int, float]] = {}
+        # The acks that are queued or in flight. They are resent until a session confirms them.
+        self._unconfirmed: set[Place] = set()
         # The acks that the current session has recently confirmed, in two generations with the newer one first.
         self._confirmed: tuple[set[Place], set[Place]] = set(), set()
         self._may_have_redeliveries = False
@@ -133,6 +135,9 @@ class Buffer(Generic[D]):
             for position, message in enumerate(self._waiting):
                 if now >= message.stale_at:
                     return None
+                if self._may_have_redeliveries and self._is_duplicate(message):
+                    # `confirmed` removes it, which avoids a scan of the buffer for each ack.
+                    continue
                 if self.gate:
                     if not self.gate.admits(message.ordering_key, worker):
                         continue
@@ -283,6 +288,11 @@ class Buffer(Generic[D]):
                     self.gate.blocked.add(message.ordering_key)
         return sorted(at for at in done if at != message.at)
 
+    def acknowledged(self, places: Iterable[Place]) -> None:
+        """Records queued acks. Even if an ack is on time, the server may redeliver its message before applying it."""
+        with self._lock:
+            self._unconfirmed.update(places)
+
     def confirmed(self, places: Iterable[Place]) -> bool:
         """Records durable acks, and drops prefetched redeliveries of their messages. Returns whether there were any.
 
@@ -291,13 +301,15 @@ class Buffer(Generic[D]):
         with self._lock:
             if len(self._confirmed[0]) >= _CONFIRMED_MIN:
                 self._confirmed = set(), self._confirmed[0]
-            self._confirmed[0].update(places)
+            durable = set(places)
+            self._confirmed[0].update(durable)
+            self._unconfirmed -= durable
             if self._may_have_redeliveries:
                 self._may_have_redeliveries = any(message.attempt > 1 for message in self._waiting)
             return self._may_have_redeliveries and bool(self._remove(self._is_duplicate))
 
     def _is_duplicate(self, message: Delivered) -> bool:
-        return message.attempt > 1 and (message.at in self._confirmed[0] or message.at in self._confirmed[1])
+        return message.attempt > 1 and any(message.at in acks for acks in (self._unconfirmed, *self._confirmed))
 
     def _remember(self, done: dict[Place, int]) -> None:
         if not done:
@@ -316,6 +328,7 @@ class Buffer(Generic[D]):
         with self._lock:
             self._held.clear()
             self._late.clear()
+            self._unconfirmed.clear()
             self._repeated.clear()
             self.gate = None
 
@@ -323,6 +336,7 @@ class Buffer(Generic[D]):
         """Forgets the messages that a region failover has lost, because the new writer reuses their sequences."""
         with self._lock:
             self._held = {at: held for at, held in self._held.items() if is_common(common_below, at)}
+            self._unconfirmed = {at for at in self._unconfirmed if is_common(common_below, at)}
             self._remember(dict.fromkeys(self._repeated.difference(self._held), 0))
             self._repeated.intersection_update(self._held)
             # A first attempt shows that the new writer never knew of the delivery, and has ignored its ack.

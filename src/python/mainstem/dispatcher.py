@@ -289,6 +289,8 @@ class Dispatcher(Feed[D]):
             self._batcher.add(verdict)
             return
         ticket = self._outbox.add((verdict,))
+        if verdict.kind == wire.ACK_KIND_DONE:
+            self.buffer.acknowledged((*verdict.earlier, verdict.message.at))
         if self.buffer.gate:
             if verdict.kind == wire.ACK_KIND_RETURN:
                 self._naks[verdict.message.ordering_key] = ticket

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -39,7 +40,8 @@ class Fault(Enum):
 class Fake:
     """One sharded stream, with one consumer on its first shard."""
 
-    def __init__(self, shards: int = 1, *, exclusive: bool = False) -> None:
+    def __init__(self, shards: int = 1, *, exclusive: bool = False, ack_wait: float = ACK_WAIT) -> None:
+        self.ack_wait = ack_wait
         self.exclusive = exclusive
         self.delivered: dict[int, float] = {}
         self.faults: deque[Fault] = deque()
@@ -49,6 +51,8 @@ class Fake:
         self.acknowledged: set[int] = set()
         self.attempts: dict[int, int] = defaultdict(int)
         self.credit = 0
+        self.withholds_acks = False
+        """Acks are neither applied nor confirmed until a frame of acks arrives while this is false."""
         self.address = ""
 
     async def start(self) -> None:
@@ -161,8 +165,8 @@ class Fake:
 
         def deliver() -> None:
             for sequence, message in enumerate(self.stored[0], 1):
-                since = time.monotonic() - self.delivered.get(sequence, 0)
-                if self.credit and since > ACK_WAIT and sequence not in self.acknowledged:
+                since = time.monotonic() - self.delivered.get(sequence, -math.inf)
+                if self.credit and since > self.ack_wait and sequence not in self.acknowledged:
                     self.delivered[sequence] = time.monotonic()
                     self.credit -= 1
                     self.attempts[sequence] += 1
@@ -173,20 +177,24 @@ class Fake:
                     out.put_nowait(answer(batch=frame))
 
         async def take() -> None:
+            withheld: list[consumer_pb2.Ack] = []
             async for request in requests:
                 if request.HasField("open"):
                     self.credit = request.open.credit.messages
-                    spec = consumer_pb2.ConsumerSpec(ack_wait_us=int(ACK_WAIT * 1e6))
+                    spec = consumer_pb2.ConsumerSpec(ack_wait_us=int(self.ack_wait * 1e6))
                     if self.exclusive:
                         spec.sharing = consumer_pb2.CONSUMER_SHARING_EXCLUSIVE
                     opened = consumer_pb2.ConsumeOpened(stream_id="s", consumer=consumer_pb2.Consumer(spec=spec))
                     out.put_nowait(answer(opened=opened))
                 elif request.HasField("credit"):
                     self.credit += request.credit.messages
+                elif self.withholds_acks:
+                    withheld += request.acks.acks
                 else:
                     fault = self._next_fault()
                     if fault is not Fault.BREAK:
-                        self._acks(request.acks.acks)
+                        self._acks([*withheld, *request.acks.acks])
+                        withheld.clear()
                     if fault in (Fault.BREAK, Fault.STORE_AND_BREAK):
                         out.put_nowait(None)
                         return
@@ -200,7 +208,7 @@ class Fake:
 
         async def repeat() -> None:
             while True:
-                await asyncio.sleep(ACK_WAIT / 4)
+                await asyncio.sleep(self.ack_wait / 4)
                 deliver()
 
         taking, repeating = asyncio.ensure_future(take()), asyncio.ensure_future(repeat())

@@ -67,6 +67,33 @@ def test_acks_survive_lost_connections(seed: int) -> None:
     asyncio.run(with_fake(Fake(exclusive=seed % 2 == 0), work))
 
 
+@pytest.mark.parametrize("is_prefetched", [False, True])
+def test_a_redelivery_is_dropped_while_its_ack_is_unconfirmed(is_prefetched: bool) -> None:
+    """The ack is on time by the client's deadline, but the server's ack wait expires before the ack is applied."""
+
+    async def work(fake: Fake) -> None:
+        fake.stored[0] = [Message("a", "1")]
+        fake.withholds_acks = True
+        async with aio.Client(fake.address, learn=False) as client, client.consumer("s", "c") as consumer:
+            first = await anext(consumer)
+            fake.delivered.clear()
+            fake.stored[0].append(Message("a", "2"))
+            if is_prefetched:
+                # Any frame makes the mock server deliver.
+                await first.in_progress()
+                consumer._feed._arrived.clear()
+                await consumer._feed._arrived.wait()
+            await first.ack()
+            second = await anext(consumer)
+            fake.withholds_acks = False
+            await second.ack(confirm=True)
+        assert second.sequence == 2
+        assert fake.attempts == {1: 2, 2: 1}
+        assert fake.acknowledged == {1, 2}
+
+    asyncio.run(with_fake(Fake(ack_wait=600), work))
+
+
 def test_each_kind_of_ack_is_sent() -> None:
     async def work(fake: Fake) -> None:
         fake.stored[0] = [Message("a", "1"), Message("a", "2")]
