@@ -463,7 +463,8 @@ class Connection(Live):
     ) -> A:
         """Makes a call, retrying when that is safe. Every address is tried at least once.
 
-        - `wait`: seconds to add to the timeout.
+        - `wait`: the seconds for which a long poll waits, in total over all attempts. This time counts towards neither
+          the timeout nor `retry_for`.
         - `again`: called with the seconds since the first attempt, before retrying an unknown outcome.
         - `newer`: describes the part of the request that requires cluster version 2.
         - `earlier`: the monotonic and wall-clock time of an earlier request that may have had the same effect.
@@ -471,6 +472,7 @@ class Connection(Live):
         started, wall = earlier or (time.monotonic(), time.time())
         backoff, tried, may_have = Backoff(), 0, earlier is not None
         first: MainstemError | None = None
+        wait_until, retry_until = time.monotonic() + wait, started + self.config.retry_for
 
         def repeated(_: float = 0.0) -> None:
             """Reports the time since the first attempt, including for retries in a linked cluster."""
@@ -486,16 +488,19 @@ class Connection(Live):
             is_last = tried >= len(self.servers)
             # The only server gets the full timeout, because it may be briefly paused.
             attempt = self._unary if len(self.servers) == 1 else self._unary_with_probe
+            attempted_at = time.monotonic()
             try:
                 # Publishes are frequent, so skip the check once version 2 is known to be active.
                 if newer and not (self._has_version_2 and method.path == rpc.PUBLISH.path):
                     await self._require_version_2(address, newer)
                 try:
+                    wait = rpc.limit_wait(request, wait_until - time.monotonic())
                     answer = await attempt(address, method, request, self.config.timeout + wait)
                 except MainstemError as error:
                     linked = self._redirect_target(error, method.path)
                     if not linked:
                         raise
+                    wait = max(wait_until - time.monotonic(), 0.0)
                     there = linked.call(
                         method, request, repeat=repeat, stream=stream, wait=wait, again=repeated, newer=newer
                     )
@@ -505,13 +510,14 @@ class Connection(Live):
                 if not may_repeat(error, repeat):
                     raise after_all(error, repeat, may_have) from None
                 rpc.prepare_retry(request)
+                retry_until += max(min(time.monotonic(), wait_until) - attempted_at, 0.0)
                 may_have = may_have or error.retry is Retry.MAY_HAVE_HAPPENED
                 # An error from a server is more informative than a later connection failure.
                 if first is None or first.reason in _CONNECTION_FAILURES:
                     first = error
                 if is_last:
                     pause = backoff.next()
-                    if time.monotonic() - started + pause >= self.config.retry_for:
+                    if time.monotonic() + pause >= retry_until:
                         raise after_all(first, repeat, may_have) from None
                     await asyncio.sleep(pause)
             else:

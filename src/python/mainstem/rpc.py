@@ -90,6 +90,14 @@ CONSUME_SESSION = Streaming(
 )
 
 
+def limit_wait(request: Message, remaining: float) -> float:
+    """Sets the wait of a long poll to the remaining seconds, and returns them. Other requests are unchanged."""
+    remaining = max(remaining, 0.0)
+    if isinstance(request, delivery.PullRequest | consumer.ConsumeRequest):
+        request.wait_us = round(remaining * 1e6)
+    return remaining
+
+
 def prepare_retry(request: Message) -> None:
     """Updates a request after a failed attempt."""
     if isinstance(request, delivery.PullRequest):

@@ -15,7 +15,7 @@ import grpc
 from mainstem import rpc
 from mainstem.batch import decode_batch, encode_batch, encode_record
 from mainstem.messages import Message
-from mainstem.v1 import admin_pb2, consumer_pb2, publish_pb2, read_pb2, types_pb2
+from mainstem.v1 import admin_pb2, consumer_pb2, delivery_pb2, publish_pb2, read_pb2, types_pb2
 
 ACK_WAIT = 1.0
 
@@ -53,6 +53,9 @@ class Fake:
         self.credit = 0
         self.withholds_acks = False
         """Acks are neither applied nor confirmed until a frame of acks arrives while this is false."""
+        self.pull_failures: deque[float] = deque()
+        """For each of the next pulls, the seconds after which it fails."""
+        self.pull_waits: list[float] = []
         self.address = ""
 
     async def start(self) -> None:
@@ -61,6 +64,8 @@ class Fake:
             (rpc.SERVER_INFO, self._info),
             (rpc.PUBLISH_SESSION, self._publish),
             (rpc.CONSUME_SESSION, self._consume),
+            (rpc.GET_CONSUMER, self._get_consumer),
+            (rpc.PULL, self._pull),
         ]
         for method, handler in methods:
             kind = (
@@ -152,6 +157,16 @@ class Fake:
         return ack
 
     # ---- consuming
+
+    async def _get_consumer(self, request: Any, context: Any) -> consumer_pb2.GetConsumerResponse:
+        return consumer_pb2.GetConsumerResponse()
+
+    async def _pull(self, request: delivery_pb2.PullRequest, context: Any) -> delivery_pb2.PullResponse:
+        self.pull_waits.append(request.wait_us / 1e6)
+        if self.pull_failures:
+            await asyncio.sleep(self.pull_failures.popleft())
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "failing over")
+        return delivery_pb2.PullResponse()
 
     async def _consume(
         self, requests: AsyncIterator[consumer_pb2.ConsumeSessionRequest], context: Any

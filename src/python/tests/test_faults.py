@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from mainstem import Message, Unsupported, aio
+from mainstem import Message, Unavailable, Unsupported, aio
 
 from .fake import Fake, Fault, with_fake
 
@@ -122,5 +122,21 @@ def test_version_2_requests_are_not_sent_to_an_old_server() -> None:
                 await client.publish_atomic("s", [Message("s", "1")])
             with pytest.raises(Unsupported, match="too old for deny_purge"):
                 await client.create_stream("s", deny_purge=True)
+
+    asyncio.run(with_fake(Fake(), work))
+
+
+def test_idle_long_poll_keeps_its_retry_budget() -> None:
+    async def work(fake: Fake) -> None:
+        async with aio.Client(fake.address, learn=False, retry_for=0.5) as client:
+            consumer = client.consumer("s", "c")
+            fake.pull_failures.append(0.6)
+            assert await consumer.fetch(wait=20) == []
+            first, second = fake.pull_waits
+            assert 0 < second < first - 0.5
+            # Persistent failures still exhaust the budget, long before the wait ends.
+            fake.pull_failures.extend([0.0] * 1_000)
+            with pytest.raises(Unavailable):
+                await asyncio.wait_for(consumer.fetch(wait=20), 10)
 
     asyncio.run(with_fake(Fake(), work))
