@@ -23,6 +23,11 @@ pub(crate) enum DevClusterError {
     HoldsNoRegions { dir: PathBuf },
     #[error("--regions needs at least two different names, as in --regions eu,us")]
     TooFewRegions,
+    #[error(
+        "--regions cannot link new regions when tls.cert (--tls-cert) is set, because `mainstem dev` connects to its \
+         nodes without TLS: omit the TLS settings, or use `mainstem deploy` to configure regions with TLS"
+    )]
+    NewRegionsWithTls,
     #[error("--listen must be ADDRESS:PORT such as 127.0.0.1:7411, got {0}")]
     ListenAddress(String),
     #[error("cannot read {}: {error}; remove the file, or use another directory", path.display())]

@@ -19,7 +19,7 @@ use tokio::process::{Child, Command};
 use self::banner::banner;
 use self::error::{DevClusterError, NotReady};
 use self::regions::Region;
-use super::config::{DevArgs, ServerArgs};
+use super::config::{DevArgs, Effective, ServerArgs};
 use super::run::Exit;
 use super::signals::{self, StopSignals};
 use super::terminal::{print_error, print_line};
@@ -96,6 +96,11 @@ struct Member {
 fn flag_value<'a>(args: &'a ServerArgs, flag: &str) -> Option<&'a str> {
     let found = args.settings.iter().find(|(setting, _)| setting.flag == flag);
     found.map(|(_, text)| text.as_str())
+}
+
+/// Returns whether the nodes' client ports require TLS. The nodes report an invalid configuration themselves.
+fn has_client_tls(args: &ServerArgs) -> bool {
+    Effective::load(args, &|name| std::env::var(name).ok(), &[]).is_ok_and(|loaded| loaded.config.tls.cert.is_some())
 }
 
 /// Runs the cluster in `dir` until a signal arrives or all nodes have exited. `kept` means that the directory is not
@@ -255,7 +260,10 @@ async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
     if kept && let Err(error) = save(&members, dir) {
         return Err((members, error));
     }
-    if let Err(error) = wait_until_healthy(&members, started).await {
+    // The health check uses plaintext, so with TLS it could only time out.
+    if !has_client_tls(&args.server)
+        && let Err(error) = wait_until_healthy(&members, started).await
+    {
         print_error(format_args!(
             "the nodes are running, but the cluster is not healthy yet: {error}"
         ));
@@ -583,6 +591,31 @@ async fn stop(members: Vec<Member>) {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn tls_is_rejected_only_for_new_regions() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = |names: &[&str], section| {
+            let mut args = DevArgs {
+                regions: names.iter().map(|&name| name.to_owned()).collect(),
+                ..DevArgs::default()
+            };
+            let cert = crate::config::table::find(section, "cert").unwrap();
+            args.server.settings.push((cert, "cert.pem".to_owned()));
+            args
+        };
+        let names = ["eu", "us"];
+        regions::check_tls(&args(&[], "tls"), dir.path()).unwrap();
+        regions::check_tls(&args(&names, "gateway"), dir.path()).unwrap();
+        for name in names {
+            let refused = regions::check_tls(&args(&names, "tls"), dir.path());
+            assert!(matches!(refused, Err(DevClusterError::NewRegionsWithTls)));
+            let region = dir.path().join(name);
+            std::fs::create_dir(&region).unwrap();
+            std::fs::write(addresses_file(&region), "[]").unwrap();
+        }
+        regions::check_tls(&args(&names, "tls"), dir.path()).unwrap();
+    }
 
     #[test]
     fn voters_are_odd() {

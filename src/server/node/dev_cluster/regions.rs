@@ -57,6 +57,15 @@ pub(super) fn check(dir: &Path, regions: &[String]) -> Result<(), DevClusterErro
     }
 }
 
+/// Rejects client TLS for new regions, because linking uses plaintext. Regions from an earlier run keep their links.
+pub(super) fn check_tls(args: &DevArgs, dir: &Path) -> Result<(), DevClusterError> {
+    let is_new = |name: &String| !super::addresses_file(&dir.join(name)).exists();
+    if args.regions.iter().any(is_new) && super::has_client_tls(&args.server) {
+        return Err(DevClusterError::NewRegionsWithTls);
+    }
+    Ok(())
+}
+
 /// Starts a single cluster, or one for each region.
 pub(super) async fn start(args: &DevArgs, dir: &Path, kept: bool) -> Started {
     let none = |error| (Vec::new(), error);
@@ -64,6 +73,7 @@ pub(super) async fn start(args: &DevArgs, dir: &Path, kept: bool) -> Started {
     if args.regions.is_empty() {
         return super::start(args, &Region::only(dir), kept).await;
     }
+    check_tls(args, dir).map_err(none)?;
     prepare(dir, &args.regions).map_err(none)?;
     let mut members: Vec<Member> = Vec::new();
     for (name, ports) in args.regions.iter().zip((0..).step_by(usize::from(PORTS_APART))) {
