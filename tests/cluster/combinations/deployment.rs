@@ -202,7 +202,8 @@ impl Region {
 
     async fn link_to(&self, other: &Region, link: Link) {
         let share = match link {
-            Link::Separate => "",
+            // Without shared names, NATS publishes need this right to reach the other region's streams.
+            Link::Separate => ",messages",
             Link::SharedNames => " --share names",
             Link::Protected => " --share names,users",
         };
