@@ -131,11 +131,8 @@ impl Workload {
     pub async fn remove_stream(&mut self) {
         self.app.drop_consumer();
         let remove = format!("stream rm {} --now --yes", self.case.stream());
+        // A policy renames the stream's mirror, so the other region needs no command.
         self.deployment.home.run(&remove).await;
-        if self.case.link == Link::Protected {
-            // A policy never deletes a mirror.
-            self.deployment.other.as_ref().unwrap().run(&remove).await;
-        }
     }
 
     /// A bucket must span several pieces of a backup, so that its values change between the pieces.
