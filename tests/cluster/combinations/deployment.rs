@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use mainstem::client::{ApiKey, Client, ClientConfig, Start, TlsConfig, proto};
 use tempfile::TempDir;
 
-use super::case::{Case, Entry, Event, Link, Security};
+use super::case::{Case, Entry, Event, Link, Protocol, Security};
 use crate::harness::ports::ANY_PORT;
 use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
 
@@ -200,10 +200,11 @@ impl Region {
         self.shards(stream).await[shard as usize].leader_node.unwrap() as usize - 1
     }
 
-    async fn link_to(&self, other: &Region, link: Link) {
-        let share = match link {
+    async fn link_to(&self, other: &Region, case: Case) {
+        let share = match case.link {
             // Without shared names, NATS publishes need this right to reach the other region's streams.
-            Link::Separate => ",messages",
+            Link::Separate if case.protocol == Protocol::Nats && case.entry == Entry::OtherRegion => ",messages",
+            Link::Separate => "",
             Link::SharedNames => " --share names",
             Link::Protected => " --share names,users",
         };
@@ -248,7 +249,7 @@ impl Deployment {
         if case.has_two_regions() {
             regions.push(Region::start("us", 1, case, dir.path().into()).await);
             for (here, there) in [(&regions[0], &regions[1]), (&regions[1], &regions[0])] {
-                here.link_to(there, case.link).await;
+                here.link_to(there, case).await;
                 if case.link != Link::Protected {
                     let user = app_user(&format!("{}/app", there.name), case.stream());
                     here.admin.create_user(user).await.unwrap();
