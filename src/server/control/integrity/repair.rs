@@ -320,11 +320,7 @@ impl Integrity {
         let is_first = !replies.iter().any(|(node, reply)| {
             *node < self.local.facts.node && reply.as_ref().is_ok_and(|peer| peer.blocked_index > 0)
         });
-        let is_still_blocked = group
-            .containment
-            .blocked()
-            .is_some_and(|now| now.since == at.since && now.promised == at.promised);
-        if !has_source || !is_still_blocked || at.since.elapsed() < STEP_DOWN_TIMEOUT {
+        if !has_source || !group.containment.is_stuck_at(&at) || at.since.elapsed() < STEP_DOWN_TIMEOUT {
             return;
         }
         if is_first && running * 2 > voters.len() && at.since.elapsed() >= REPLACE_TIMEOUT {

@@ -60,6 +60,12 @@ pub struct Blocked {
     pub(super) step: Option<ResolutionStep>,
 }
 
+impl Blocked {
+    fn waits_like(&self, seen: &Self) -> bool {
+        (self.index, self.round, self.promised, self.step) == (seen.index, seen.round, seen.promised, None)
+    }
+}
+
 #[derive(Debug)]
 struct Rejection {
     shard: ShardId,
@@ -87,10 +93,16 @@ impl Containment {
         let _ = self.blocked.subscribe().wait_for(Option::is_some).await;
     }
 
+    /// Returns whether the replica has made no progress since `seen`, and is not taking a step.
+    pub fn is_stuck_at(&self, seen: &Blocked) -> bool {
+        self.blocked()
+            .is_some_and(|at| at.since == seen.since && at.waits_like(seen))
+    }
+
     /// Makes the replica take `step`. Returns `false` if its state is no longer `seen`, on which the step was based.
     pub fn take_step(&self, seen: &Blocked, step: ResolutionStep) -> bool {
         self.blocked.send_if_modified(|blocked| match blocked {
-            Some(at) if (at.index, at.round, at.promised, at.step) == (seen.index, seen.round, seen.promised, None) => {
+            Some(at) if at.waits_like(seen) => {
                 at.step = Some(step);
                 true
             }
@@ -361,6 +373,30 @@ impl GroupStateMachine {
 mod tests {
     use super::*;
     use crate::base::RetryClass;
+
+    #[test]
+    fn replica_that_takes_a_step_is_not_stuck() {
+        let seen = Blocked {
+            index: 9,
+            batch: BatchId {
+                shard: ShardId::new(1),
+                base: Sequence::FIRST,
+            },
+            since: Instant::now(),
+            promised: Some(pb::Resolution::default()),
+            round: 0,
+            members: vec![0, 1, 2],
+            is_proposer: false,
+            is_first_attempt: false,
+            step: None,
+        };
+        let containment = Containment::default();
+        containment.blocked.send_replace(Some(seen.clone()));
+        assert!(containment.is_stuck_at(&seen));
+        assert!(containment.take_step(&seen, ResolutionStep::Execute(pb::Resolution::default())));
+        assert!(!containment.is_stuck_at(&seen));
+        assert!(!containment.is_stuck_at(&containment.blocked().unwrap()));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn proposal_that_only_resembles_a_rejected_one_can_be_retried() {
