@@ -206,6 +206,10 @@ async fn drain_and_mirror(w: &mut Workload) -> Vec<u64> {
         let tails: Vec<u64> = shards.iter().map(|shard| shard.tail).collect();
         let messages: u64 = shards.iter().map(|shard| shard.messages).sum();
         ensure!(tails == mirrored && messages == w.model.retained().count() as u64);
+        // Settings reach a mirror later than messages.
+        let spec = us.admin.of_cluster(us.name)?.get_stream(stream).await?.spec.unwrap();
+        let limit = spec.limits.and_then(|limits| limits.max_messages);
+        ensure!(w.model.limit.is_none_or(|expected| limit == Some(expected as u64)));
         Ok(())
     })
     .await;
