@@ -19,7 +19,7 @@ pub struct ApiError {
 pub(super) type ApiResult<T = serde_json::Value> = Result<T, ApiError>;
 
 impl ApiError {
-    pub(super) fn new(code: u16, err_code: u16, description: impl ToString) -> Self {
+    pub(in crate::nats) fn new(code: u16, err_code: u16, description: impl ToString) -> Self {
         Self {
             code,
             err_code,

@@ -57,21 +57,7 @@ pub(super) fn reject_unknown(fields: &Unknown, error: fn(String) -> ApiError) ->
     let Some(name) = fields.keys().next() else {
         return Ok(());
     };
-    let advice = match name.as_str() {
-        "mirror" => "; use `sources`, or `mainstem mirror create` for another region",
-        "republish" => "; use a push consumer",
-        "placement" => "; set the placement with `mainstem stream edit`",
-        "consumer_limits" => "; set the limits on each consumer",
-        "sample_freq" => "; `mainstem consumer info` shows ack latencies",
-        "priority_groups"
-        | "priority_policy"
-        | "priority_timeout"
-        | "allow_msg_counter"
-        | "allow_atomic"
-        | "allow_msg_schedules" => "; the gRPC API has this feature",
-        _ => "",
-    };
-    Err(error(format!("{name} is not supported{advice}")))
+    Err(error(format!("{name} is not supported")))
 }
 
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -108,10 +94,11 @@ pub(super) fn format_time(time_us: u64) -> String {
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time_us.min(TIME_US_MAX))).to_string()
 }
 
+/// Rounds up to microseconds, so that a start time never selects an earlier message.
 pub(super) fn parse_time(field: &str, text: &str) -> ApiResult<u64> {
     let time =
         OffsetDateTime::parse(text, &Rfc3339).map_err(|error| ApiError::bad_request(format!("{field}: {error}")))?;
-    Ok(u64::try_from(time.unix_timestamp_nanos() / 1_000).unwrap_or(0))
+    Ok(u64::try_from((time.unix_timestamp_nanos() + 999) / 1_000).unwrap_or(0))
 }
 
 pub(super) fn now_us() -> u64 {

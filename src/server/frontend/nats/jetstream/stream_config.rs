@@ -68,6 +68,30 @@ pub(super) struct Source {
     unknown: Unknown,
 }
 
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Republish {
+    #[serde(skip_serializing_if = "is_default")]
+    pub src: String,
+    pub dest: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub headers_only: bool,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+/// Defaults and upper bounds for the stream's consumers. A value of 0 sets neither.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ConsumerLimits {
+    #[serde(skip_serializing_if = "is_default")]
+    pub inactive_threshold: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_ack_pending: i64,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
 /// Durations are in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -108,6 +132,15 @@ pub(super) struct StreamConfig {
     pub allow_msg_ttl: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub subject_delete_marker_ttl: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow_atomic: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow_msg_counter: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow_msg_schedules: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub republish: Option<Republish>,
+    pub consumer_limits: ConsumerLimits,
     #[serde(skip_serializing_if = "is_default")]
     pub metadata: Metadata,
     #[serde(flatten)]
@@ -250,6 +283,8 @@ impl StreamConfig {
             deny_purge: spec.deny_purge,
             allow_rollup_hdrs: spec.allow_rollup,
             allow_msg_ttl: spec.allow_ttl,
+            allow_msg_counter: spec.counters,
+            allow_msg_schedules: spec.allow_schedules,
             subject_delete_marker_ttl: to_nanos(spec.delete_marker_ttl_us()),
             metadata: user_metadata(&spec.metadata),
             ..Self::default()
@@ -261,13 +296,9 @@ impl StreamConfig {
         self.unknown
             .retain(|name, value| name != "persist_mode" || value != "default");
         reject_unknown(&self.unknown, ApiError::bad_stream)?;
-        for (name, is_set) in [
-            ("max_consumers", self.max_consumers > 0),
-            ("mirror_direct", self.mirror_direct),
-        ] {
-            if is_set {
-                return Err(ApiError::bad_stream(format!("{name} is not supported")));
-            }
+        reject_unknown(&self.consumer_limits.unknown, ApiError::bad_stream)?;
+        if let Some(republish) = &self.republish {
+            reject_unknown(&republish.unknown, ApiError::bad_stream)?;
         }
         for value in [
             &mut self.max_consumers,
@@ -356,6 +387,8 @@ impl StreamConfig {
             allow_ttl: self.allow_msg_ttl,
             delete_marker_ttl_us: to_micros(self.subject_delete_marker_ttl),
             allow_rollup: self.allow_rollup_hdrs,
+            counters: self.allow_msg_counter,
+            allow_schedules: self.allow_msg_schedules,
             ..base.clone()
         };
         let mut spec = spec::normalise(&spec)
@@ -371,6 +404,8 @@ impl StreamConfig {
 fn nats_name(field: &str) -> &str {
     match field {
         "max_per_subject" => "max_msgs_per_subject",
+        "counters" => "allow_msg_counter",
+        "allow_schedules" => "allow_msg_schedules",
         "replicas" => "num_replicas",
         "transform" => "subject_transform",
         "allow_rollup" => "allow_rollup_hdrs",
