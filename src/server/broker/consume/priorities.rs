@@ -58,6 +58,11 @@ pub(super) struct Priorities {
 }
 
 impl Priorities {
+    /// Returns the ID under which a claimer is ranked: its session, or its request if it has no session.
+    pub fn id_of(claim: &pb::Claim) -> u64 {
+        claim.call.map_or(claim.session, |call| call.request)
+    }
+
     /// Updates a session's priority, thresholds and credit from its latest request.
     pub fn record_call(&mut self, consume: &pb::RelayConsume, now: Instant) {
         for settled in &consume.settled {
@@ -68,7 +73,7 @@ impl Priorities {
         let (Some(claim), Some(standing)) = (&consume.claim, &consume.standing) else {
             return;
         };
-        let state = self.sessions.entry(claim.session).or_insert_with(|| SessionState {
+        let state = self.sessions.entry(Self::id_of(claim)).or_insert_with(|| SessionState {
             since: now,
             last_call: now,
             credit: 0,
