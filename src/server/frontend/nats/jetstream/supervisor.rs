@@ -21,7 +21,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const QUEUED_MAX: usize = 1_024;
 
 /// A message between the nodes themselves.
-pub(super) struct NodeMessage {
+pub(in crate::nats) struct NodeMessage {
     pub reply: String,
     pub payload: Vec<u8>,
 }
@@ -36,7 +36,7 @@ impl Subscriber for NodeQueue {
 }
 
 impl Nats {
-    pub(super) fn subscribe_node(&self, subject: &str) -> (Subscription, mpsc::Receiver<NodeMessage>) {
+    pub(in crate::nats) fn subscribe_node(&self, subject: &str) -> (Subscription, mpsc::Receiver<NodeMessage>) {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         let interest = Interest {
             namespace: NODE_NAMESPACE.to_owned(),
