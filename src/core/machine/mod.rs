@@ -6,6 +6,7 @@
 //! A machine must not be used after it has failed to apply a log entry, because its in-memory state may be ahead of the
 //! stored state. The Raft group stops, and the machine is reloaded from storage.
 
+pub mod advisories;
 pub mod consumer;
 mod filter_index;
 pub mod group;

@@ -6,10 +6,12 @@
 //! rather than stored, so it cannot disagree with them.
 
 mod ack_times;
+mod advisories;
 mod calls;
 mod checkpoint;
 mod claim;
 mod deferred;
+mod edit;
 mod keys;
 mod lost;
 mod reasons;
@@ -122,6 +124,8 @@ pub struct Finished {
     pub acknowledged: Vec<Range<u64>>,
     /// Messages that do not match the consumer's filters.
     pub passed: Vec<Range<u64>>,
+    /// Messages that were terminated or have reached `max_deliver`.
+    pub advisories: Vec<pb::DeliveryAdvisory>,
     /// The number of messages that the consumer skipped without delivering them, because they were deleted or did not
     /// match its filters.
     undeliverable: u64,
@@ -591,6 +595,7 @@ impl ConsumerState {
         if self.next > next {
             self.advanced = self.time;
         }
+        self.advise_dead(None, &mut done);
         if self.runs.take_dead_changed() {
             self.reasons.retain(|sequence| self.runs.is_dead(sequence));
             self.refresh_dead_letters();

@@ -101,6 +101,8 @@ pub struct Runs {
     /// The numbers of the stored records that must be rewritten. Each covers [`CHUNK`] sequences.
     changed: BTreeSet<u64>,
     dead_changed: bool,
+    /// The ranges that the current log entry has made dead letters, with their delivery counts.
+    newly_dead: Vec<(Range<u64>, u32)>,
 }
 
 impl Runs {
@@ -314,6 +316,10 @@ impl Runs {
         std::mem::take(&mut self.dead_changed)
     }
 
+    pub fn take_newly_dead(&mut self) -> Vec<(Range<u64>, u32)> {
+        std::mem::take(&mut self.newly_dead)
+    }
+
     fn count(&mut self, run: &Run) -> &mut u64 {
         self.dead_changed |= run.state == RunState::Dead;
         match run.state {
@@ -405,6 +411,9 @@ impl Runs {
                 ..run
             };
             put.extend(change(from..to, inner).map(|changed| {
+                if changed.state == RunState::Dead && run.state != RunState::Dead {
+                    self.newly_dead.push((from..to, changed.attempt));
+                }
                 (
                     from,
                     Run {

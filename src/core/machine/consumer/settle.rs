@@ -50,7 +50,15 @@ impl ConsumerState {
         let mut count = 0;
         let (time, max_deliver) = (self.time, self.deliveries_max());
         let tracks_losses = self.tracks_losses();
-        let mut last_attempt = None;
+        // A client's dead letter request never names the session or call that holds the message. A settlement that does
+        // comes from the node that serves a filtered consumer, and reports that the message has no attempts left.
+        let is_exhausted = settled.session != 0 || settled.of_calls;
+        let is_dead_letter_request = kind == SettledKind::Dead && !is_exhausted;
+        if is_dead_letter_request {
+            // The entry's earlier dead letters were not terminated.
+            self.advise_dead(None, done);
+        }
+        let (mut last_attempt, mut terminated) = (None, Vec::new());
         let spec = spec_of(&self.consumer);
         let level = self.level;
         let is_acknowledged = spec.ack() != AckPolicy::None;
@@ -79,6 +87,9 @@ impl ConsumerState {
                     };
                     if is_acknowledged && let Some(took) = took {
                         done.times.add(took, run.count);
+                    }
+                    if settled.terminated {
+                        terminated.push((range.clone(), run.attempt));
                     }
                     done.acknowledged.push(range);
                     None
@@ -128,10 +139,6 @@ impl ConsumerState {
                 }
                 SettledKind::Dead if !is_dead => {
                     self.reasons.add(range, &settled.reason);
-                    // A client's dead letter request never names the session or call that holds the message. A
-                    // settlement that does comes from the node that serves a filtered consumer, and reports that the
-                    // message has no attempts left.
-                    let is_exhausted = settled.session != 0 || settled.of_calls;
                     Some(Run {
                         state: RunState::Dead,
                         unconfirmed: tracks_losses && is_exhausted,
@@ -160,6 +167,11 @@ impl ConsumerState {
             last_attempt = if is_held { Some(run.attempt) } else { last_attempt };
             changed
         });
+        if is_dead_letter_request {
+            self.advise_dead(Some(&settled.reason), done);
+        } else if settled.terminated {
+            self.advise(terminated, Some(&settled.reason), done);
+        }
         if let Some(attempt) = last_attempt
             && !matches!(kind, SettledKind::Unused | SettledKind::InProgress)
         {
