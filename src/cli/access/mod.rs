@@ -5,6 +5,7 @@ mod grant;
 mod key;
 mod mode;
 mod new_key;
+mod password;
 mod quota;
 mod report;
 mod role;

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use crate::client::model::access::password::is_password_id;
 use crate::client::proto::credential::Kind;
 use crate::client::proto::{AccessMode, Action, Credential, Grant, Role, User, UserQuota};
 use crate::output::printable;
@@ -78,6 +79,7 @@ pub(super) fn kind(credential: &Credential) -> &'static str {
     match credential.kind {
         Some(Kind::CertificateName(_)) => "certificate",
         Some(Kind::Nkey(_)) => "nkey",
+        Some(Kind::KeySha256(_)) if is_password_id(&credential.id) => "password",
         Some(Kind::KeySha256(_)) | None => "key",
     }
 }

@@ -1,15 +1,17 @@
 //! `mainstem user`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::grant::{GrantFlags, warn_about_unmatched};
 use super::new_key::{NewKey, NewKeyFlags, credential};
+use super::password;
 use super::show::{self, GrantJson, QuotaJson, UserJson, mode_name};
 use super::{Change, check_propagation, count_limit, mention_if_not_closed, size_limit, unconfirmed_nodes};
 use crate::api_key;
+use crate::client::model::access::password::is_password_id;
 use crate::client::model::access::{ANONYMOUS, split_user_name};
 use crate::client::proto::credential::Kind;
 use crate::client::proto::{CreateUserResponse, Credential, UpdateUserRequest, User, UserQuota, WhoAmIResponse};
@@ -92,6 +94,10 @@ struct CreateArgs {
     /// Accept NATS clients with this public nkey; implies --no-key unless --key-out is given
     #[arg(long, value_name = "KEY")]
     nkey: Vec<String>,
+    /// Accept NATS clients with the password or bcrypt hash in this file; `-` reads standard input or prompts; implies
+    /// --no-key unless --key-out is given
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
     /// Namespace of the user's NATS connections, which corresponds to a NATS account
     #[arg(long, value_name = "NAME")]
     nats_namespace: Option<String>,
@@ -132,6 +138,16 @@ struct EditArgs {
     /// Stop accepting NATS clients with this public nkey
     #[arg(long, value_name = "KEY")]
     remove_nkey: Vec<String>,
+    /// Replace the password for NATS clients with the password or bcrypt hash in this file; `-` reads standard input or
+    /// prompts
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Keep accepting the earlier passwords, until `mainstem key revoke` removes them
+    #[arg(long, requires = "password_file")]
+    keep_password: bool,
+    /// Stop accepting NATS clients with a password
+    #[arg(long, conflicts_with = "password_file")]
+    remove_password: bool,
     /// Namespace of the user's NATS connections, which corresponds to a NATS account
     #[arg(long, value_name = "NAME")]
     nats_namespace: Option<String>,
@@ -245,7 +261,7 @@ impl CreateArgs {
             let message = format!("user {} cannot have a key in this cluster", self.name);
             return Err(Failure::usage(message).hint("omit --key-out"));
         }
-        let has_no_other = self.certificate.is_empty() && self.nkey.is_empty();
+        let has_no_other = self.certificate.is_empty() && self.nkey.is_empty() && self.password_file.is_none();
         let wants_key = can_have_key && !self.no_key && (has_no_other || self.key.key_out.is_some());
         if !wants_key && has_no_other && (self.key.expires.is_some() || self.key.description.is_some()) {
             return Err(Failure::usage(
@@ -283,6 +299,7 @@ impl CreateArgs {
             // --expires is relative, so a repeated command would never describe the same user.
             template.expires_us = Some(expires_us);
         }
+        let password = password::credential(name, self.password_file.as_deref(), &template)?;
         let user = |key: Option<&ApiKey>| {
             let certificates = self.certificate.iter().map(|name| certificate(name, &template));
             let key = key.map(|key| credential(key, &template));
@@ -293,6 +310,7 @@ impl CreateArgs {
                 credentials: key
                     .into_iter()
                     .chain(certificates)
+                    .chain(password.clone())
                     .chain(self.nkey.iter().map(|key| nkey(key, &template)))
                     .collect(),
                 nats_namespace: self.nats_namespace.clone().unwrap_or_default(),
@@ -342,12 +360,18 @@ impl CreateArgs {
 impl EditArgs {
     async fn run(self, client: &Client) -> Result<(), Failure> {
         let changes_quota = self.max_sessions.is_some() || self.publish_rate.is_some() || self.read_rate.is_some();
+        let password = password::credential(&self.name, self.password_file.as_deref(), &Credential::default())?;
+        let removes_passwords = self.remove_password || (password.is_some() && !self.keep_password);
         let restricts = self.disable
+            || removes_passwords
             || !self.remove_role.is_empty()
             || !self.remove_certificate.is_empty()
             || !self.remove_nkey.is_empty();
-        let allows =
-            self.enable || !self.add_role.is_empty() || !self.add_certificate.is_empty() || !self.add_nkey.is_empty();
+        let allows = password.is_some()
+            || self.enable
+            || !self.add_role.is_empty()
+            || !self.add_certificate.is_empty()
+            || !self.add_nkey.is_empty();
         if !(changes_quota || restricts || allows || self.nats_namespace.is_some()) {
             return Err(Failure::usage("no setting to change was given")
                 .hint("`--help` lists the settings; `mainstem grant` and `mainstem revoke` change the grants"));
@@ -363,6 +387,12 @@ impl EditArgs {
                 Failure::new(Exit::NotFound, message).hint("`mainstem key ls USER` lists the certificates")
             })
         };
+        let ids = user.credentials.iter().map(|held| held.id.clone());
+        let old_passwords: Vec<_> = ids.filter(|id| removes_passwords && is_password_id(id)).collect();
+        if self.remove_password && old_passwords.is_empty() {
+            let message = format!("user {} has no password [CREDENTIAL_NOT_FOUND]", user.name);
+            return Err(Failure::new(Exit::NotFound, message));
+        }
         let quota = user.quota.unwrap_or_default();
         let request = UpdateUserRequest {
             name: self.name.clone(),
@@ -371,12 +401,13 @@ impl EditArgs {
             add_credentials: (self.add_certificate.iter())
                 .map(|name| certificate(name, &Credential::default()))
                 .chain(self.add_nkey.iter().map(|key| nkey(key, &Credential::default())))
+                .chain(password)
                 .collect(),
             remove_credentials: self
                 .remove_certificate
                 .iter()
                 .map(id_of)
-                .chain(self.remove_nkey.into_iter().map(Ok))
+                .chain(self.remove_nkey.into_iter().chain(old_passwords).map(Ok))
                 .collect::<Result<_, _>>()?,
             nats_namespace: self.nats_namespace,
             quota: changes_quota.then(|| UserQuota {

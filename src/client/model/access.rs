@@ -1,5 +1,8 @@
 //! API keys, the names of users and roles, and the name patterns of grants.
 
+#[doc(hidden)]
+pub mod password;
+
 use std::fmt;
 
 use base64::Engine;

@@ -275,6 +275,12 @@ impl MetaMachine {
                 active,
             });
         }
+        if access::adds_password(op) && active < access::PASSWORD_VERSION {
+            return Err(MetaRejection::UpgradeNeeded {
+                needed: access::PASSWORD_VERSION,
+                active,
+            });
+        }
         self.check_protection(op)
     }
 

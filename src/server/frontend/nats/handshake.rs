@@ -60,7 +60,7 @@ enum HandshakeError {
     TooManyConnections,
     #[error("{AUTHORIZATION_VIOLATION}")]
     Unauthorized,
-    #[error("{AUTHORIZATION_VIOLATION}: JWTs are not supported; use an API key or an nkey")]
+    #[error("{AUTHORIZATION_VIOLATION}: JWTs are not supported; use a password, an API key or an nkey")]
     Jwt,
     /// The connection is closed without an error, so that the client tries another node.
     #[error("closed")]
@@ -185,6 +185,12 @@ impl Nats {
                 .service
                 .authenticate_nkey(nkey, nonce.as_bytes(), &signature, peer.ip())
                 .await?);
+        }
+        if let (None, Some(user), Some(password)) =
+            (given(&connect.auth_token), given(&connect.user), given(&connect.pass))
+            && let Some(context) = self.service.authenticate_password(user, password, peer.ip()).await?
+        {
+            return Ok(context);
         }
         let secret = [&connect.auth_token, &connect.pass, &connect.user]
             .into_iter()

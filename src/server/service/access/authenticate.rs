@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::context::Identity;
 use super::credentials::Authorization;
 use super::failures::CredentialError;
+use super::passwords::PasswordVerifier;
 use super::rights::{key_hash, not_ready};
 use super::session_token::{SESSION_LIFETIME, SessionToken};
 use super::{Credentials, Denials, Gate, Permission, RequestContext};
@@ -147,6 +148,53 @@ impl Service {
         let context = RequestContext::new(gate.clone(), user.into(), Identity::Nkey(nkey.to_owned()), Some(peer));
         context.rights_in(access).map_err(reject)?;
         Ok(context)
+    }
+
+    /// Identifies a NATS client by its password. Returns `None` if the password is an API key, or if no user of that name
+    /// has a password.
+    pub async fn authenticate_password(
+        &self,
+        name: &str,
+        password: &str,
+        peer: std::net::IpAddr,
+    ) -> Result<Option<RequestContext>, ServiceError> {
+        if ApiKey::parse(password).is_ok() {
+            return Ok(None);
+        }
+        let gate = &self.gate;
+        let reject = |error: CredentialError| {
+            gate.denials.record_failure(Some(peer), &error);
+            ServiceError::from(error)
+        };
+        let access = || gate.control.current_access().ok_or_else(not_ready);
+        let mut known = access()?;
+        if known.mode() == AccessMode::Closed && known.passwords(name).is_empty() {
+            gate.catch_up.run(&gate.control).await;
+            known = access()?;
+        }
+        let candidates = known.passwords(name);
+        if candidates.is_empty() {
+            return Ok(None);
+        }
+        let verifier = gate.passwords.get_or_init(PasswordVerifier::new);
+        for (user, credential) in candidates {
+            let Some(Kind::KeySha256(hash)) = &credential.kind else {
+                continue;
+            };
+            let Some(is_correct) = verifier.verify(password, hash, peer).await else {
+                return Err(reject(CredentialError::Throttled));
+            };
+            if is_correct {
+                let identity = Identity::Password {
+                    id: credential.id.clone(),
+                    hash: hash.clone(),
+                };
+                let context = RequestContext::new(gate.clone(), user.name().to_owned().into(), identity, Some(peer));
+                context.rights_in(access()?).map_err(reject)?;
+                return Ok(Some(context));
+            }
+        }
+        Err(reject(CredentialError::WrongPassword(name.to_owned())))
     }
 
     /// Returns a token with which a browser can act as the caller for [`SESSION_LIFETIME`], on any node. Returns `None`

@@ -19,7 +19,7 @@ use crate::control::view::AccessView;
 use crate::machine::meta::{Account, Route};
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::wire::internal as pb;
-use crate::wire::v1::{AccessMode, Action};
+use crate::wire::v1::{AccessMode, Action, credential::Kind};
 
 /// Maximum time between two checks of a credential that expires. The node's clock can jump, so a single timer is not
 /// enough.
@@ -45,6 +45,10 @@ pub(super) enum Identity {
     },
     /// The public key is the ID of the credential.
     Nkey(String),
+    Password {
+        id: String,
+        hash: bytes::Bytes,
+    },
     /// A client of a linked cluster, which that cluster has authenticated.
     Remote {
         is_anonymous: bool,
@@ -147,7 +151,10 @@ impl RequestContext {
     /// Returns the ID of the caller's credential, or an empty string if it has none.
     pub fn credential_id(&self) -> &str {
         match &self.0.identity {
-            Identity::Key { id, .. } | Identity::Certificate { id, .. } | Identity::Nkey(id) => id,
+            Identity::Key { id, .. }
+            | Identity::Certificate { id, .. }
+            | Identity::Nkey(id)
+            | Identity::Password { id, .. } => id,
             Identity::System | Identity::Link | Identity::Anonymous | Identity::Remote { .. } => "",
         }
     }
@@ -220,9 +227,11 @@ impl RequestContext {
         let route = match &self.0.identity {
             Identity::System | Identity::Link => return None,
             Identity::Remote { via, .. } => via.as_deref().map_or(Route::FromHome, Route::Via),
-            Identity::Anonymous | Identity::Key { .. } | Identity::Certificate { .. } | Identity::Nkey(_) => {
-                Route::Direct
-            }
+            Identity::Anonymous
+            | Identity::Key { .. }
+            | Identity::Certificate { .. }
+            | Identity::Nkey(_)
+            | Identity::Password { .. } => Route::Direct,
         };
         access.account(self.user(), route)
     }
@@ -415,6 +424,14 @@ impl RequestContext {
             Identity::Nkey(id) => match access.any_credential(id) {
                 Some((user, nkey)) if user.name() == name => (nkey.expires_us, None),
                 Some(_) | None => return Err(CredentialError::UnknownNkey),
+            },
+            Identity::Password { id, hash } => match access.any_credential(id) {
+                Some((user, held))
+                    if user.name() == name && matches!(&held.kind, Some(Kind::KeySha256(own)) if own == hash) =>
+                {
+                    (held.expires_us, None)
+                }
+                Some(_) | None => return Err(CredentialError::WrongPassword(name.to_owned())),
             },
             Identity::Certificate { name: certified, .. } => match access.any_certificate(certified) {
                 Some((user, certificate)) if user.name() == name => (certificate.expires_us, None),

@@ -45,6 +45,10 @@ pub(super) enum CredentialError {
     InvalidSession,
     #[error("the nkey is not registered, or its signature is invalid")]
     UnknownNkey,
+    #[error("the password of user {0:?} is wrong, or was revoked")]
+    WrongPassword(String),
+    #[error("too many logins are waiting for a password check")]
+    Throttled,
     #[error("the certificate name {0:?} is no longer registered")]
     UnknownCertificate(String),
     #[error("the names {0:?} and {1:?} of the client certificate are registered for different users")]
@@ -65,9 +69,11 @@ impl CredentialError {
             Self::Malformed(_) | Self::NotAKey => "malformed",
             Self::UnknownKey(_)
             | Self::UnknownNkey
+            | Self::WrongPassword(_)
             | Self::InvalidSession
             | Self::UnknownCertificate(_)
             | Self::NotShared { .. } => "unknown",
+            Self::Throttled => "throttled",
             Self::Ambiguous(..) => "ambiguous",
             Self::Expired { .. } => "expired",
             Self::Disabled(_) => "disabled",
@@ -79,6 +85,8 @@ impl From<CredentialError> for ServiceError {
     fn from(error: CredentialError) -> Self {
         let reason = if matches!(error, CredentialError::Missing | CredentialError::MissingRemote { .. }) {
             reason::AUTHENTICATION_REQUIRED
+        } else if matches!(error, CredentialError::Throttled) {
+            reason::NOT_READY
         } else {
             reason::BAD_CREDENTIAL
         };

@@ -12,6 +12,7 @@ mod denials;
 mod explain;
 mod failures;
 mod lockout;
+mod passwords;
 mod permission;
 mod quota;
 mod rights;
@@ -45,6 +46,7 @@ pub(super) struct Gate {
     pub denials: Arc<Denials>,
     usage: UsageTable,
     catch_up: CatchUp,
+    passwords: OnceLock<passwords::PasswordVerifier>,
     is_subscribed: OnceLock<core_subjects::IsSubscribed>,
 }
 
@@ -57,6 +59,7 @@ impl Gate {
             session_secret,
             usage: UsageTable::default(),
             catch_up: CatchUp::default(),
+            passwords: OnceLock::new(),
             is_subscribed: OnceLock::new(),
         })
     }

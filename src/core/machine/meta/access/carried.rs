@@ -15,6 +15,7 @@ use super::view::{AccessView, UserView, certificate_name, parse_grants};
 use crate::machine::meta::shared_map::SharedMap;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::machine::{LoadError, MetaMachine, MetaRejection};
+use crate::model::access::password::is_password_id;
 use crate::model::access::split_user_name;
 use crate::model::limits::USERS_MAX;
 use crate::wire::access::GrantError;
@@ -146,6 +147,25 @@ impl AccessView {
     pub fn any_certificate(&self, name: &str) -> Option<Login<'_>> {
         self.certificate(name)
             .or_else(|| self.carried_login(name, |held| certificate_name(held) == Some(name)))
+    }
+
+    /// Returns the passwords for a login name: those of the local user, and then those of the carried users that have
+    /// that name here or at home.
+    pub fn passwords(&self, name: &str) -> Vec<Login<'_>> {
+        let names = self.copies.links.keys().map(|cluster| format!("{cluster}/{name}"));
+        let carried = names
+            .chain([name.to_owned()])
+            .filter_map(|name| Some(self.carried(&name)?.0));
+        self.user(name)
+            .into_iter()
+            .chain(carried)
+            .flat_map(|user| &user.record.credentials)
+            .filter(|held| is_password_id(&held.id))
+            .filter_map(|held| {
+                self.any_credential(&held.id)
+                    .filter(|(_, found)| found.kind == held.kind)
+            })
+            .collect()
     }
 
     /// Blocks every carried copy of a revoked credential.

@@ -17,6 +17,7 @@ use prost::Message;
 use super::{MetaMachine, MetaOutcome, MetaRejection, audit};
 use crate::machine::LoadError;
 use crate::machine::port::{MetaKind, ShardSink};
+use crate::model::access::password::is_password_id;
 use crate::model::limits::NAMESPACE_QUOTAS_MAX;
 use crate::wire::access::{Grant, GrantSet, RevokeError};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
@@ -34,6 +35,9 @@ type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// The cluster version that introduced access control. The catalog of an older node cannot apply its commands.
 pub const ACCESS_VERSION: u32 = 3;
+
+/// The cluster version that introduced passwords.
+pub(super) const PASSWORD_VERSION: u32 = 4;
 
 /// The administrator that a closed cluster is created with, and that receives a recovered key.
 pub const ADMIN_USER: &str = "admin";
@@ -113,6 +117,15 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         | Op::Rescued(_) => return Ok(false),
     }
     Ok(true)
+}
+
+/// Returns whether a command requires [`PASSWORD_VERSION`].
+pub(super) fn adds_password(op: &Op) -> bool {
+    let is_password = |added: &v1::Credential| {
+        is_password_id(&added.id) && matches!(added.kind, Some(v1::credential::Kind::KeySha256(_)))
+    };
+    matches!(op, Op::CreateUser(user) if user.credentials.iter().any(is_password))
+        || matches!(op, Op::UpdateUser(update) if update.add_credentials.iter().any(is_password))
 }
 
 /// Returns whether a command can only reduce what callers may do. No full table may block such a command.

@@ -6,6 +6,7 @@
 use prost::Message;
 
 use crate::machine::MetaRejection;
+use crate::model::access::password::{BCRYPT_COSTS, is_bcrypt_hash, is_password_id};
 use crate::model::access::{
     ANONYMOUS, ROLE_ADMIN, SYSTEM_NAMESPACE, check_role_name, check_user_name, contains_key, is_key_id, split_user_name,
 };
@@ -101,6 +102,11 @@ fn credential(credential: &v1::Credential) -> Checked {
     credential_text("the ID of a credential", &credential.id)?;
     match &credential.kind {
         None => Err(bad_user("a credential needs the hash of a key, or a certificate name")),
+        Some(Kind::KeySha256(hash)) if is_password_id(&credential.id) && is_bcrypt_hash(hash) => Ok(()),
+        Some(Kind::KeySha256(_)) if is_password_id(&credential.id) => Err(bad_user(format!(
+            "a password needs a bcrypt hash with a cost of at most {}",
+            BCRYPT_COSTS.end()
+        ))),
         Some(Kind::KeySha256(_)) if !is_key_id(&credential.id) => Err(bad_user(
             "the ID of an API key must be the 6 lower-case letters and digits after `mst_`",
         )),
@@ -121,7 +127,7 @@ fn credential(credential: &v1::Credential) -> Checked {
 
 /// Checks the key of a new or recovered administrator.
 pub(super) fn admin_key(key: &v1::Credential) -> Checked {
-    if !matches!(key.kind, Some(Kind::KeySha256(_))) || key.expires_us.is_some() {
+    if !matches!(key.kind, Some(Kind::KeySha256(_))) || is_password_id(&key.id) || key.expires_us.is_some() {
         return Err(bad_user("the administrator needs an API key that does not expire"));
     }
     credential(key)

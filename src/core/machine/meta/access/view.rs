@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::carried::Copies;
 use crate::machine::meta::shared_map::SharedMap;
+use crate::model::access::password::is_password_id;
 use crate::model::access::{ROLE_ADMIN, split_user_name};
 use crate::wire::access::{Grant, GrantError, built_in_roles, redacted};
 use crate::wire::internal::v1 as pb;
@@ -58,9 +59,12 @@ pub(super) fn is_valid(credential: &v1::Credential, now_us: u64) -> bool {
 /// Returns whether a user can authenticate with this cluster and manage its access rules.
 pub(super) fn can_administer(user: &v1::User, now_us: u64) -> bool {
     let is_local = split_user_name(&user.name).0.is_none();
-    // An nkey works only for NATS clients, which cannot manage access.
-    let is_usable =
-        |credential: &v1::Credential| is_valid(credential, now_us) && !matches!(credential.kind, Some(Kind::Nkey(_)));
+    // Nkeys and passwords work only for NATS clients, which cannot manage access.
+    let is_usable = |credential: &v1::Credential| {
+        is_valid(credential, now_us)
+            && !matches!(credential.kind, Some(Kind::Nkey(_)))
+            && !is_password_id(&credential.id)
+    };
     let has_credential = user.credentials.iter().any(is_usable);
     is_local && !user.disabled && has_admin_role(user) && has_credential
 }

@@ -9,6 +9,7 @@ use super::super::view::list::pager;
 use super::super::view::ui::{self, Icon};
 use super::super::view::{Tone, format};
 use crate::base::reason;
+use crate::model::access::password::is_password_id;
 use crate::service::ServiceError;
 use crate::wire::v1::{self, AccessMode, credential::Kind};
 
@@ -116,6 +117,7 @@ fn user_table(users: &[v1::User], now_us: u64) -> Markup {
                             @match &credential.kind {
                                 Some(Kind::CertificateName(name)) => { "certificate " code { (name) } },
                                 Some(Kind::Nkey(nkey)) => { "nkey " code { (nkey) } },
+                                Some(_) if is_password_id(&credential.id) => { "password " code { (credential.id) } },
                                 Some(Kind::KeySha256(_)) | None => { "key " code { (credential.id) } },
                             }
                             @match credential.expires_us {
