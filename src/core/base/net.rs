@@ -72,6 +72,17 @@ impl BoundedListener {
         self
     }
 
+    /// Counts the connections of this listener towards the limit of `other`.
+    pub fn sharing_limit(self, other: &Self) -> Self {
+        Self {
+            connections_max: other.connections_max,
+            bound: other.bound,
+            slots: other.slots.clone(),
+            overflow: other.overflow.clone(),
+            ..self
+        }
+    }
+
     /// Sets the metrics for open connections and for connections rejected at the limit.
     pub fn metrics(mut self, open: metrics::Gauge, rejected: metrics::Counter) -> Self {
         open.set(0.0);

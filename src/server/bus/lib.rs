@@ -160,12 +160,12 @@ pub struct Bus {
 
 impl Bus {
     /// Creates the bus of the node that `hello` describes. All of its outboxes together hold about `pending_max` bytes
-    /// at most.
-    pub fn new(hello: pb::BusHello, pending_max: usize) -> Arc<Self> {
+    /// at most, and each about `outbox_max`.
+    pub fn new(hello: pb::BusHello, pending_max: usize, outbox_max: usize) -> Arc<Self> {
         Arc::new(Self {
             hello,
             table: RwLock::default(),
-            pending: Arc::new(PendingBytes::new(pending_max)),
+            pending: Arc::new(PendingBytes::new(pending_max, outbox_max)),
             interest_changed: Notify::new(),
             links_changed: watch::Sender::new(()),
         })

@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Publisher;
 
-/// Maximum size of the messages in one outbox.
-const BYTES_MAX: usize = 32 << 20;
+/// The size by which frames that must not be dropped may exceed the limit of an outbox.
+const CONTROL_RESERVE_BYTES: usize = 48 << 20;
 /// The size above which publishers wait for the receiver, and the maximum duration of that wait.
 const CONGESTED_BYTES: usize = 4 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -24,14 +24,16 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// The total size of a node's outboxes.
 pub struct PendingBytes {
     max: usize,
+    outbox_max: usize,
     bytes: AtomicUsize,
     nonempty_outboxes: AtomicUsize,
 }
 
 impl PendingBytes {
-    pub(super) fn new(max: usize) -> Self {
+    pub(super) fn new(max: usize, outbox_max: usize) -> Self {
         Self {
             max,
+            outbox_max,
             bytes: AtomicUsize::new(0),
             nonempty_outboxes: AtomicUsize::new(0),
         }
@@ -80,7 +82,7 @@ impl Outbox {
     /// Appends a frame. Returns `false` if the outbox is full or closed.
     pub fn push(self: &Arc<Self>, publisher: &mut Publisher, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut queue = self.queue.lock();
-        if queue.is_closed || queue.bytes >= BYTES_MAX || !self.total.admits(queue.bytes) {
+        if queue.is_closed || queue.bytes >= self.total.outbox_max || !self.total.admits(queue.bytes) {
             return false;
         }
         self.append(&mut queue, write);
@@ -90,10 +92,10 @@ impl Outbox {
         true
     }
 
-    /// Appends a frame that must not be dropped. Such frames may use twice the usual limit, and then close the outbox.
+    /// Appends a frame that must not be dropped. Such frames may use a reserve above the limit, and then close the outbox.
     pub fn push_control(&self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut queue = self.queue.lock();
-        if queue.bytes >= 2 * BYTES_MAX {
+        if queue.bytes >= self.total.outbox_max + CONTROL_RESERVE_BYTES {
             drop(queue);
             self.abort(&[]);
         } else if !queue.is_closed {

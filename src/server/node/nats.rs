@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::accept::FailureLog;
-use super::config::{ClientAuth, Config};
+use super::config::{Addresses, ClientAuth, Config};
 use super::engine::Context;
 use super::listener::BindError;
 use super::tls::{self, Acceptor, Callers};
@@ -17,7 +17,7 @@ use crate::base::net::BoundedListener;
 use crate::base::tasks::Tasks;
 use crate::bus::Bus;
 use crate::frontend::http::{self, Monitor};
-use crate::frontend::nats::{Nats, Options, TlsUpgrade, Transport};
+use crate::frontend::nats::{Framing, Nats, Options, TlsUpgrade, Transport};
 use crate::service::Service;
 use crate::wire::internal as pb;
 
@@ -29,14 +29,15 @@ const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct NatsListeners {
     pub address: Option<SocketAddr>,
     pub monitor_address: Option<SocketAddr>,
-    /// The client listener and the monitoring listener, until the engine takes them.
-    pub(super) listeners: Mutex<[Option<BoundedListener>; 2]>,
+    pub websocket_address: Option<SocketAddr>,
+    /// The client, monitoring and WebSocket listeners, until the engine takes them.
+    pub(super) listeners: Mutex<[Option<BoundedListener>; 3]>,
     monitor: Monitor,
 }
 
 impl NatsListeners {
     pub(super) async fn bind(config: &Config, monitor: Monitor) -> Result<Arc<Self>, BindError> {
-        let mut listeners = [None, None];
+        let mut listeners: [Option<BoundedListener>; 3] = Default::default();
         if let Some(address) = config.nats.listen {
             let listener = BoundedListener::bind(address, config.nats.connections_max as usize).await;
             let listener = listener.map_err(BindError::of("NATS clients", "--nats-listen", address))?;
@@ -53,20 +54,28 @@ impl NatsListeners {
                 address,
             ))?);
         }
-        let [address, monitor_address] = listeners
+        if let (Some(address), Some(clients)) = (config.nats.websocket, &listeners[0]) {
+            let listener = BoundedListener::bind(address, 0).await;
+            let listener =
+                listener.map_err(BindError::of("NATS over WebSocket", "--nats-websocket-listen", address))?;
+            listeners[2] = Some(listener.sharing_limit(clients));
+        }
+        let [address, monitor_address, websocket_address] = listeners
             .each_ref()
             .map(|listener| listener.as_ref()?.local_addr().ok());
         Ok(Arc::new(Self {
             address,
             monitor_address,
+            websocket_address,
             listeners: Mutex::new(listeners),
             monitor,
         }))
     }
 }
 
-fn advertised(config: &Config, bound: SocketAddr) -> Option<String> {
-    match &config.nats.advertise {
+fn advertised(config: &Config, setting: Option<&Addresses>, bound: Option<SocketAddr>) -> Option<String> {
+    let bound = bound?;
+    match setting {
         Some(addresses) => Some(addresses.first().to_owned()),
         None if bound.ip().is_unspecified() => {
             let client = config.listen.advertise_client.as_ref();
@@ -87,9 +96,19 @@ pub(super) fn new_bus(context: &Context, node_id: u64) -> Arc<Bus> {
         name: config.node.name.clone(),
         server_id: nkeys::KeyPair::new_server().public_key(),
         has_listener: address.is_some(),
-        nats_address: address.and_then(|bound| advertised(config, bound)).unwrap_or_default(),
+        nats_address: advertised(config, config.nats.advertise.as_ref(), address).unwrap_or_default(),
+        websocket_address: advertised(
+            config,
+            config.nats.websocket_advertise.as_ref(),
+            context.nats.websocket_address,
+        )
+        .unwrap_or_default(),
     };
-    Bus::new(hello, config.nats.pending_memory.as_usize())
+    Bus::new(
+        hello,
+        config.nats.pending_memory.as_usize(),
+        config.nats.pending_max.as_usize(),
+    )
 }
 
 fn tls_upgrade(acceptor: Acceptor) -> TlsUpgrade {
@@ -122,6 +141,11 @@ pub(super) fn serve(
     let (config, listeners) = (&context.config.nats, &context.nats);
     let options = Options {
         address: listeners.address,
+        websocket_address: listeners.websocket_address,
+        websocket_origins: config
+            .websocket_origins
+            .clone()
+            .map_or_else(Vec::new, |origins| origins.0),
         payload_max: config.payload_max.as_usize(),
         connections_max: config.connections_max as usize,
         requires_certificate: context.config.tls.client_auth == ClientAuth::Required,
@@ -139,14 +163,25 @@ pub(super) fn serve(
         work.clone(),
         context.draining.clone(),
     );
-    let [clients, monitoring] = std::mem::take(&mut *listeners.listeners.lock());
+    let [clients, monitoring, websocket] = std::mem::take(&mut *listeners.listeners.lock());
     if let Some(listener) = clients {
         tracing::info!(
             address = listeners.address.map(|address| address.to_string()),
             "listening for NATS clients"
         );
-        work.spawn_cancellable("NATS listener", nats.clone().listen(listener, sessions.clone()));
+        work.spawn_cancellable(
+            "NATS listener",
+            nats.clone().listen(listener, Framing::Tcp, sessions.clone()),
+        );
         stop_on_lame_duck_signal(context, work);
+    }
+    if let Some(listener) = websocket {
+        let address = listeners.websocket_address.map(|address| address.to_string());
+        tracing::info!(address, "listening for NATS clients over WebSocket");
+        work.spawn_cancellable(
+            "WebSocket listener",
+            nats.clone().listen(listener, Framing::WebSocket, sessions.clone()),
+        );
     }
     if let Some(listener) = monitoring {
         let routes = nats.monitor_routes(listeners.monitor.clone());

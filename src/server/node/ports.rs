@@ -32,6 +32,8 @@ pub struct Ports {
     pub nats: Option<SocketAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nats_monitor: Option<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nats_websocket: Option<SocketAddr>,
     pub pid: u32,
 }
 

@@ -173,6 +173,7 @@ impl Node {
             prometheus: prometheus.as_ref().map(|(address, _)| *address),
             nats: nats.address,
             nats_monitor: nats.monitor_address,
+            nats_websocket: nats.websocket_address,
             pid: std::process::id(),
         };
         discovery::advertise_local_address(&mut config, &ports)?;

@@ -29,24 +29,27 @@ pub(super) async fn report(reason: &WaitReason, monitor: &Monitor) -> Infallible
 
 /// Runs `join`, and rejects NATS clients while it waits.
 pub(super) async fn reject_nats_during<T>(context: &Context, join: impl Future<Output = T>) -> T {
-    let listener = context.nats.listeners.lock()[0].take();
-    let Some(listener) = listener else {
-        return join.await;
-    };
+    let listeners = std::mem::take(&mut *context.nats.listeners.lock());
+    let [clients, _, websocket] = &listeners;
+    let http_status = "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n";
     let joined = tokio::select! {
         joined = join => joined,
-        never = reject_nats(&listener, &context.wait_reason) => match never {},
+        never = reject_nats(clients.as_ref(), "", &context.wait_reason) => match never {},
+        never = reject_nats(websocket.as_ref(), http_status, &context.wait_reason) => match never {},
     };
-    context.nats.listeners.lock()[0] = Some(listener);
+    *context.nats.listeners.lock() = listeners;
     joined
 }
 
-async fn reject_nats(listener: &BoundedListener, reason: &WaitReason) -> Infallible {
+async fn reject_nats(listener: Option<&BoundedListener>, preamble: &str, reason: &WaitReason) -> Infallible {
+    let Some(listener) = listener else {
+        return std::future::pending().await;
+    };
     reason.next(None).await;
     loop {
         let (mut connection, _) = listener.accept().await;
         // There is no INFO line, so that the client does not send its credentials on a connection without TLS.
-        let error = format!("-ERR '{}'\r\n", reason.get().unwrap_or_default());
+        let error = format!("{preamble}-ERR '{}'\r\n", reason.get().unwrap_or_default());
         let _ = tokio::time::timeout(REJECT_TIMEOUT, connection.write_all(error.as_bytes())).await;
     }
 }

@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, interval_at, sleep, timeout};
 
-use super::Nats;
 use super::access::Access;
 use super::client::{Client, Rejection, error_frame};
 use super::handshake::{AUTHORIZATION_VIOLATION, Established, close};
 use super::jetstream::{Forwarder, Router, Session, Upstream, is_reserved};
 use super::protocol::{self, Operation};
+use super::{Framing, Nats};
 use crate::base::metric_names::NATS_OPEN_CONNECTIONS;
 use crate::base::net::Connection;
 use crate::bus::{Message, Publisher, yield_after};
@@ -29,14 +29,14 @@ const LAME_DUCK_DURATION: Duration = Duration::from_millis(500);
 const READ_BYTES_MIN: usize = 1 << 10;
 const READ_BYTES_MAX: usize = 128 << 10;
 
-pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, peer: SocketAddr, id: u64) {
-    let urls = nats.connect_urls();
+pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, framing: Framing, peer: SocketAddr, id: u64) {
+    let urls = nats.connect_urls(framing);
     let Some(Established {
         mut socket,
         input,
         options,
         context,
-    }) = nats.handshake(socket, peer, id).await
+    }) = Box::pin(nats.handshake(socket, framing, peer, id)).await
     else {
         return;
     };
@@ -92,7 +92,7 @@ async fn watch(nats: &Nats, client: &Client, forwarder: &Arc<Forwarder>, mut url
     let (mut revoked, mut unanswered, mut last_input) = (pin!(client.access.context.revoked()), 0, client.started);
     let send_info = || {
         if client.options.protocol > Some(0) {
-            client.send(&nats.info_frame(client.id, client.peer, None));
+            client.send(&nats.info_frame(client.options.framing, client.id, client.peer, None));
         }
     };
     let mut deliver_subjects = nats.regions.deliver_subjects_changed.subscribe();
@@ -112,7 +112,7 @@ async fn watch(nats: &Nats, client: &Client, forwarder: &Arc<Forwarder>, mut url
                 client.filters().iter().for_each(|filter| forwarder.subscribed(filter));
             }
             Ok(()) = links.changed() => {
-                if std::mem::replace(&mut urls, nats.connect_urls()) != urls {
+                if std::mem::replace(&mut urls, nats.connect_urls(client.options.framing)) != urls {
                     send_info();
                 }
             }

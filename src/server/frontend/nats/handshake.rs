@@ -12,7 +12,8 @@ use tokio::time::timeout;
 
 use super::client::error_frame;
 use super::protocol::{self, Operation, ProtocolError};
-use super::{Nats, VERSION};
+use super::websocket::WebSocket;
+use super::{Framing, Nats, VERSION};
 use crate::base::Principal;
 use crate::base::RetryClass;
 use crate::base::io::PeerStream;
@@ -20,8 +21,8 @@ use crate::base::net::Connection;
 use crate::service::{Credentials, Permission, RequestContext, ServiceError};
 use crate::wire::v1::AccessMode;
 
-/// Time limit for the TLS handshake, and then for `CONNECT`.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for each of the TLS handshake, the WebSocket upgrade and `CONNECT`.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const AUTHORIZATION_VIOLATION: &str = "Authorization Violation";
 
 /// The fields of `CONNECT` that describe a client. Some clients send `null` for those that are unset.
@@ -36,6 +37,8 @@ pub(super) struct ClientOptions {
     pub name: Option<String>,
     pub lang: Option<String>,
     pub version: Option<String>,
+    #[serde(skip)]
+    pub framing: Framing,
 }
 
 #[derive(Default, Deserialize)]
@@ -86,8 +89,12 @@ pub(super) struct Established {
 }
 
 impl Nats {
-    pub(super) fn info_frame(&self, id: u64, peer: SocketAddr, nonce: Option<&str>) -> Vec<u8> {
-        let (node, address) = (self.bus.hello(), self.options.address);
+    pub(super) fn info_frame(&self, framing: Framing, id: u64, peer: SocketAddr, nonce: Option<&str>) -> Vec<u8> {
+        let node = self.bus.hello();
+        let address = match framing {
+            Framing::Tcp => self.options.address,
+            Framing::WebSocket => self.options.websocket_address,
+        };
         let mut info = json!({
             "server_id": node.server_id,
             "server_name": node.name,
@@ -106,7 +113,7 @@ impl Nats {
         });
         // Some clients send their credentials only if they are required, and a watched cluster must see them too.
         let needs_credentials = self.service.access_mode() != AccessMode::Open;
-        let urls = self.connect_urls();
+        let urls = self.connect_urls(framing);
         for (field, is_present, value) in [
             ("auth_required", needs_credentials, json!(true)),
             ("nonce", nonce.is_some(), json!(nonce)),
@@ -123,18 +130,43 @@ impl Nats {
     }
 
     /// Returns `None` if the client has disconnected or was rejected.
-    pub(super) async fn handshake(&self, mut socket: Connection, peer: SocketAddr, id: u64) -> Option<Established> {
+    pub(super) async fn handshake(
+        &self,
+        mut socket: Connection,
+        framing: Framing,
+        peer: SocketAddr,
+        id: u64,
+    ) -> Option<Established> {
         let nonce = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 18]>());
         let is_over_limit = socket.exceeded_limit().is_some();
-        socket.write_all(&self.info_frame(id, peer, Some(&nonce))).await.ok()?;
+        let info = self.info_frame(framing, id, peer, Some(&nonce));
+        if framing == Framing::Tcp {
+            socket.write_all(&info).await.ok()?;
+        }
         let (mut socket, principal) = match &self.options.tls {
             Some(upgrade) => timeout(CONNECT_TIMEOUT, upgrade(socket, peer)).await.ok()??,
             None => (Box::new(socket) as Box<dyn PeerStream>, Principal::Anonymous),
         };
         let mut input = Vec::with_capacity(512);
+        let connect = match framing {
+            Framing::Tcp => timeout(CONNECT_TIMEOUT, read_connect(&mut socket, &mut input)).await,
+            Framing::WebSocket => {
+                let upgrade = async {
+                    let mut websocket = WebSocket::accept(socket, &self.options.websocket_origins).await?;
+                    websocket.write_all(&info).await.ok()?;
+                    websocket.flush().await.ok()?;
+                    Some(websocket)
+                };
+                let mut websocket = timeout(CONNECT_TIMEOUT, upgrade).await.ok()??;
+                let connect = timeout(CONNECT_TIMEOUT, read_connect(&mut websocket, &mut input)).await;
+                websocket.allow_large_messages();
+                socket = Box::new(websocket);
+                connect
+            }
+        };
         let login = async {
-            let connect = timeout(CONNECT_TIMEOUT, read_connect(&mut socket, &mut input)).await;
-            let connect = connect.map_err(|_| HandshakeError::Timeout)??;
+            let mut connect = connect.map_err(|_| HandshakeError::Timeout)??;
+            connect.options.framing = framing;
             if is_over_limit {
                 return Err(HandshakeError::TooManyConnections);
             }
@@ -207,7 +239,7 @@ impl Nats {
 }
 
 /// Reads the first control line. As in NATS, a client that omits `CONNECT` is anonymous and has the default options.
-async fn read_connect(socket: &mut Box<dyn PeerStream>, input: &mut Vec<u8>) -> Result<Connect, HandshakeError> {
+async fn read_connect(socket: &mut impl PeerStream, input: &mut Vec<u8>) -> Result<Connect, HandshakeError> {
     loop {
         match protocol::parse(input, 0) {
             Ok(Some((Operation::Connect(text), _))) => {

@@ -9,6 +9,7 @@ mod headers;
 mod jetstream;
 mod monitor;
 mod protocol;
+mod websocket;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,6 +31,7 @@ use crate::base::tasks::Tasks;
 use crate::bus::{Bus, LinkKind, Traffic};
 use crate::service::nats_links::NatsLinks;
 use crate::service::{Appender, Service, drained};
+use crate::wire::internal::BusHello;
 
 /// The version of nats-server whose features clients may assume.
 const VERSION: &str = "2.11.0";
@@ -39,9 +41,20 @@ pub type Transport = (Box<dyn PeerStream>, Principal);
 /// Performs the TLS handshake, which NATS starts after the server's `INFO`. It reports its own failures.
 pub type TlsUpgrade = Box<dyn Fn(Connection, SocketAddr) -> BoxFuture<'static, Option<Transport>> + Send + Sync>;
 
+/// The listener to which a client has connected.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Framing {
+    #[default]
+    Tcp,
+    WebSocket,
+}
+
 pub struct Options {
     /// The bound address of the listener, if this node has one.
     pub address: Option<SocketAddr>,
+    pub websocket_address: Option<SocketAddr>,
+    /// The origins whose pages may connect over WebSocket.
+    pub websocket_origins: Vec<String>,
     pub payload_max: usize,
     pub connections_max: usize,
     pub tls: Option<TlsUpgrade>,
@@ -125,7 +138,7 @@ impl Nats {
     }
 
     /// Accepts clients until the node drains. Their connections run in `sessions`.
-    pub async fn listen(self: Arc<Self>, listener: BoundedListener, sessions: Tasks) {
+    pub async fn listen(self: Arc<Self>, listener: BoundedListener, framing: Framing, sessions: Tasks) {
         let mut draining = self.draining.clone();
         loop {
             let (socket, peer) = tokio::select! {
@@ -133,16 +146,23 @@ impl Nats {
                 () = drained(&mut draining) => return,
             };
             let id = self.totals.connections.fetch_add(1, Relaxed) + 1;
-            sessions.spawn_cancellable("NATS connection", connection::serve(self.clone(), socket, peer, id));
+            sessions.spawn_cancellable(
+                "NATS connection",
+                connection::serve(self.clone(), socket, framing, peer, id),
+            );
         }
     }
 
     /// Returns the addresses of the reachable NATS listeners in the cluster, or nothing if there is no other.
-    fn connect_urls(&self) -> Vec<String> {
+    fn connect_urls(&self, framing: Framing) -> Vec<String> {
+        let address = |node: &BusHello| match framing {
+            Framing::Tcp => node.nats_address.clone(),
+            Framing::WebSocket => node.websocket_address.clone(),
+        };
         let routes = self.bus.links().into_iter().filter(|link| link.kind == LinkKind::Route);
-        let mut urls: Vec<_> = routes.map(|route| route.peer.nats_address.clone()).collect();
+        let mut urls: Vec<_> = routes.map(|route| address(&route.peer)).collect();
         if !urls.is_empty() && !*self.draining.borrow() {
-            urls.insert(0, self.bus.hello().nats_address.clone());
+            urls.insert(0, address(self.bus.hello()));
         }
         urls.retain(|url| !url.is_empty());
         urls

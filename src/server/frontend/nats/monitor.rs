@@ -133,7 +133,7 @@ async fn varz(State(nats): State<Arc<Nats>>) -> Json<Value> {
         "proto": 1,
         "host": options.address.map(|address| address.ip()),
         "port": options.address.map(|address| address.port()),
-        "connect_urls": nats.connect_urls(),
+        "connect_urls": nats.connect_urls(super::Framing::Tcp),
         "auth_required": nats.service.access_mode() == v1::AccessMode::Closed,
         "tls_required": options.tls.is_some(),
         "max_connections": options.connections_max,

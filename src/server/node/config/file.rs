@@ -92,6 +92,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
             | Kind::Address
             | Kind::Hosts
             | Kind::HostNames
+            | Kind::Origins
             | Kind::Pairs
             | Kind::Remotes
             | Kind::Size
@@ -104,7 +105,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
         }
         (Kind::Ratio, DeValue::Float(number)) => Some(number.as_str().to_owned()),
         (Kind::Switch, DeValue::Boolean(value)) => Some(value.to_string()),
-        (Kind::Hosts | Kind::HostNames | Kind::Pairs, DeValue::Array(items)) => {
+        (Kind::Hosts | Kind::HostNames | Kind::Origins | Kind::Pairs, DeValue::Array(items)) => {
             join(items.iter().map(|item| string(item.get_ref())), ',')
         }
         (Kind::Remotes, DeValue::Array(items)) => join(items.iter().map(|item| string(item.get_ref())), ';'),
@@ -124,6 +125,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
             | Kind::Address
             | Kind::Hosts
             | Kind::HostNames
+            | Kind::Origins
             | Kind::Pairs
             | Kind::Remotes
             | Kind::Size

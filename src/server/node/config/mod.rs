@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use args::{DevArgs, ServerArgs};
 pub use remotes::Remotes;
 use table::{SECTIONS, SETTINGS, Setting};
-pub use value::{Addresses, ByteSize, ClientAuth, Discovery, HostNames, LogFilter, LogFormat, Tags};
+pub use value::{Addresses, ByteSize, ClientAuth, Discovery, HostNames, LogFilter, LogFormat, Origins, Tags};
 
 use crate::raft::RaftTimings;
 
@@ -97,8 +97,13 @@ pub struct NatsSection {
     pub listen: Option<SocketAddr>,
     pub advertise: Option<Addresses>,
     pub monitor: Option<SocketAddr>,
+    pub monitor_details: bool,
+    pub websocket: Option<SocketAddr>,
+    pub websocket_advertise: Option<Addresses>,
+    pub websocket_origins: Option<Origins>,
     pub payload_max: ByteSize,
     pub connections_max: u32,
+    pub pending_max: ByteSize,
     pub pending_memory: ByteSize,
 }
 
@@ -220,8 +225,13 @@ impl Default for Config {
                 listen: None,
                 advertise: None,
                 monitor: None,
+                monitor_details: false,
+                websocket: None,
+                websocket_advertise: None,
+                websocket_origins: None,
                 payload_max: ByteSize::mib(1),
                 connections_max: 10_000,
+                pending_max: ByteSize::mib(64),
                 pending_memory: ByteSize::mib(256),
             },
             tls: TlsSection {

@@ -49,9 +49,17 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
     if config.nats.listen.is_none() && (config.nats.monitor.is_some() || config.nats.advertise.is_some()) {
         errors.push("nats.monitor and nats.advertise need nats.listen: set it with --nats-listen ADDR".into());
     }
+    let nats = &config.nats;
+    if nats.listen.is_none() && nats.websocket.is_some() {
+        errors.push("nats.websocket needs nats.listen: set it with --nats-listen ADDR".into());
+    }
+    if nats.websocket.is_none() && (nats.websocket_advertise.is_some() || nats.websocket_origins.is_some()) {
+        errors.push("nats.websocket_advertise and nats.websocket_origins need --nats-websocket-listen ADDR".into());
+    }
     for (key, address) in [
         ("listen.client", Some(listen.client)),
         ("nats.listen", config.nats.listen),
+        ("nats.websocket", config.nats.websocket),
     ] {
         let Some(address) = address.filter(|address| !listen.insecure && !has_tls && !is_loopback(*address)) else {
             continue;
@@ -85,6 +93,7 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
         ("listen.peer", listen.peer),
         ("gateway.listen", config.gateway.listen),
         ("nats.listen", config.nats.listen),
+        ("nats.websocket", config.nats.websocket),
     ];
     for (index, (key, address)) in all.iter().enumerate() {
         for (other, taken) in &all[..index] {
@@ -108,6 +117,7 @@ fn cluster(config: &Config, errors: &mut Vec<String>) {
         ("listen.advertise_client", &listen.advertise_client),
         ("listen.advertise_peer", &listen.advertise_peer),
         ("nats.advertise", &config.nats.advertise),
+        ("nats.websocket_advertise", &config.nats.websocket_advertise),
     ] {
         if advertised.as_ref().is_some_and(|advertised| advertised.0.len() != 1) {
             errors.push(format!("{key} lists several addresses; allowed: one HOST:PORT"));

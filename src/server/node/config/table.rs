@@ -134,7 +134,7 @@ macro_rules! settings {
     };
 }
 
-use super::value::{Addresses, ByteSize, ClientAuth, Discovery, HostNames, LogFilter, LogFormat, Tags};
+use super::value::{Addresses, ByteSize, ClientAuth, Discovery, HostNames, LogFilter, LogFormat, Origins, Tags};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -239,10 +239,23 @@ settings! {
          wildcard address, its host is taken from listen.advertise_client.";
     nats.monitor: Option<SocketAddr>, "nats-monitor-listen", "MAINSTEM_NATS_MONITOR_LISTEN", None,
         "Address for the HTTP monitoring endpoints of NATS, such as 127.0.0.1:8222.";
-    nats.payload_max: ByteSize, "nats-payload-max", "MAINSTEM_NATS_PAYLOAD_MAX", Some(("1KiB", "4000KiB")),
-        "Maximum size of a NATS message, including its headers.";
+    nats.monitor_details: bool, "nats-monitor-details", "MAINSTEM_NATS_MONITOR_DETAILS", None,
+        "Show the names and states of accounts, streams and consumers on the NATS monitoring port of a closed cluster. \
+         KEDA needs them. The port has no authentication.";
+    nats.websocket: Option<SocketAddr>, "nats-websocket-listen", "MAINSTEM_NATS_WEBSOCKET_LISTEN", None,
+        "Address for NATS clients that connect over WebSocket. If not set, this node accepts none.";
+    nats.websocket_advertise: Option<Addresses>, "nats-websocket-advertise", "MAINSTEM_NATS_WEBSOCKET_ADVERTISE", None,
+        "Like nats.advertise, for WebSocket clients.";
+    nats.websocket_origins: Option<Origins>, "nats-websocket-origins", "MAINSTEM_NATS_WEBSOCKET_ORIGINS", None,
+        "Origins of the web pages that may connect over WebSocket. If not set, every request with an Origin header is \
+         rejected.";
+    nats.payload_max: ByteSize, "nats-payload-max", "MAINSTEM_NATS_PAYLOAD_MAX", Some(("1KiB", "8MiB")),
+        "Maximum size of a NATS message, including its headers. Streams store at most 4 MiB per message.";
     nats.connections_max: u32, "nats-connections-max", "MAINSTEM_NATS_CONNECTIONS_MAX", Some(("1", "1000000")),
-        "Maximum number of NATS client connections.";
+        "Maximum number of NATS client connections, including those over WebSocket.";
+    nats.pending_max: ByteSize, "nats-pending-max", "MAINSTEM_NATS_PENDING_MAX", Some(("16MiB", "64GiB")),
+        "Maximum size of the messages that are waiting for one NATS client or route. At the limit, a client is \
+         disconnected as a slow consumer, and a route drops messages.";
     nats.pending_memory: ByteSize, "nats-pending-memory", "MAINSTEM_NATS_PENDING_MEMORY", Some(("16MiB", "64GiB")),
         "Memory for NATS messages that are waiting to be sent. At the limit, the clients with the largest backlogs are \
          disconnected.";

@@ -21,6 +21,7 @@ pub enum Kind {
     Address,
     Hosts,
     HostNames,
+    Origins,
     Pairs,
     Remotes,
     Size,
@@ -40,6 +41,7 @@ impl Kind {
             Kind::Address => "ADDR",
             Kind::Hosts => "HOST:PORT",
             Kind::HostNames => "HOSTS",
+            Kind::Origins => "ORIGINS",
             Kind::Pairs => "KEY=VALUE",
             Kind::Remotes => "LINKS",
             Kind::Size => "SIZE",
@@ -61,6 +63,9 @@ impl Kind {
             }
             Kind::Hosts => "HOST:PORT, such as node-1.example:7412; a list is comma-separated".into(),
             Kind::HostNames => "comma-separated host names or IP addresses, without a scheme or port".into(),
+            Kind::Origins => {
+                "comma-separated origins without a path, such as `https://app.example:8443`, or `*`".into()
+            }
             Kind::Pairs => "comma-separated KEY=VALUE pairs with unique keys; letters, digits, '_', '-' and '.'".into(),
             Kind::Remotes => "a cluster's name, addresses and rights, such as \"us us1:7414 allow=read,mirror\"; \
                 separate clusters with semicolons, and list each once. Rights: read, publish, admin, mirror, \
@@ -83,6 +88,7 @@ impl Kind {
             | Kind::Address
             | Kind::Hosts
             | Kind::HostNames
+            | Kind::Origins
             | Kind::Pairs
             | Kind::Remotes
             | Kind::Size
@@ -293,6 +299,37 @@ impl SettingValue for HostNames {
         };
         let all: Option<Vec<String>> = text.split(',').map(|one| host(one.trim())).collect();
         all.map(HostNames)
+    }
+
+    fn show(&self) -> Option<String> {
+        Some(self.0.join(","))
+    }
+}
+
+/// A non-empty list of web origins, in the form that browsers send. `*` matches every origin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origins(pub Vec<String>);
+
+impl SettingValue for Origins {
+    const KIND: Kind = Kind::Origins;
+
+    fn parse(text: &str) -> Option<Self> {
+        let origin = |text: &str| {
+            if text == "*" {
+                return Some(text.to_owned());
+            }
+            let (scheme, host) = text.trim_end_matches('/').split_once("://")?;
+            let host = match (scheme, host.rsplit_once(':')) {
+                ("http", Some((host, "80"))) | ("https", Some((host, "443"))) => host,
+                _ => host,
+            };
+            let is_valid = |part: &str| {
+                !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:[]".contains(c))
+            };
+            (is_valid(scheme) && is_valid(host)).then(|| format!("{scheme}://{host}"))
+        };
+        let all: Option<Vec<String>> = text.split(',').map(|one| origin(one.trim())).collect();
+        all.map(Origins)
     }
 
     fn show(&self) -> Option<String> {

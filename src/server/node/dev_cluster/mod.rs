@@ -42,10 +42,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_LINES: usize = 8;
 
 /// Flags that are set per node, and so are not passed through.
-const PER_NODE_FLAGS: [&str; 15] = [
+const PER_NODE_FLAGS: [&str; 17] = [
     "nats-listen",
     "nats-monitor-listen",
     "nats-advertise",
+    "nats-websocket-listen",
+    "nats-websocket-advertise",
     "data-dir",
     "name",
     "zone",
@@ -290,11 +292,12 @@ fn save(members: &[Member], dir: &Path) -> Result<(), DevClusterError> {
 /// Returns the NATS flags of the node at `position` among all nodes. The nodes use consecutive ports.
 fn nats_flags(args: &DevArgs, position: usize) -> impl Iterator<Item = String> {
     let defaults = [
-        ("nats-listen", NATS_ADDRESS),
-        ("nats-monitor-listen", NATS_MONITOR_ADDRESS),
+        ("nats-listen", Some(NATS_ADDRESS)),
+        ("nats-monitor-listen", Some(NATS_MONITOR_ADDRESS)),
+        ("nats-websocket-listen", None),
     ];
     defaults.into_iter().filter_map(move |(flag, default)| {
-        let first = flag_value(&args.server, flag).or(args.nats.then_some(default))?;
+        let first = flag_value(&args.server, flag).or(if args.nats { default } else { None })?;
         Some(match first.parse::<SocketAddr>() {
             Ok(first) if first.port() != 0 => format!(
                 "--{flag}={}",
