@@ -23,7 +23,7 @@ use crate::wire::v1;
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Message {
-    /// The subject: 1 to 255 bytes, with tokens separated by `.` and no wildcards.
+    /// The subject: 1 to 2,048 bytes, with tokens separated by `.` and no wildcards.
     pub subject: String,
     /// The message body.
     pub payload: Bytes,

@@ -1,7 +1,7 @@
 //! Validates keys and bucket names, and rewrites errors about the underlying stream so that they name the bucket and the key.
 
 use crate::error::ClientError;
-use crate::model::limits::SUBJECT_BYTES_MAX;
+use crate::model::limits::{SHORT_SUBJECT_BYTES_MAX, SUBJECT_BYTES_MAX};
 use crate::model::subject::{Filter, SubjectError, validate_subject};
 
 const KEY_SYNTAX: &str =
@@ -18,8 +18,8 @@ pub(super) fn prefix_of(bucket: &str) -> String {
 }
 
 pub(super) fn check_bucket(name: &str, reason: &str) -> Result<(), ClientError> {
-    // Leaves room for the subject filter `$KV.NAME.>`.
-    let max = SUBJECT_BYTES_MAX - prefix_of("").len() - 1;
+    // Leaves room for the subject filter `$KV.NAME.>` in a grant.
+    let max = SHORT_SUBJECT_BYTES_MAX - prefix_of("").len() - 1;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-';
     if (1..=max).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());

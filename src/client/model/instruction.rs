@@ -6,7 +6,7 @@ use super::batch::Headers;
 pub const TTL: &str = "Mainstem-TTL";
 /// The header of a delete marker that the server writes when a subject's last message expires. Its value is the reason.
 pub const MARKER_REASON: &str = "Mainstem-Marker-Reason";
-/// Maximum size of a delete marker written by the server.
+/// Maximum size of a delete marker written by the server, for a subject of up to 255 bytes.
 pub const MARKER_BYTES: u32 = 512;
 /// The [`MARKER_REASON`] for a message that reached its TTL or the stream's age limit.
 pub const EXPIRED: &str = "Expired";

@@ -30,7 +30,9 @@ macro_rules! limits {
 
 limits! {
     // ---- messages and batches
-    SUBJECT_BYTES_MAX: usize = 255, "subject_bytes_max", "Length of a subject. The batch format stores the length in one byte.";
+    SUBJECT_BYTES_MAX: usize = 2_048, "subject_bytes_max", "Length of a subject or filter. Subjects are keys of the subject index.";
+    SHORT_SUBJECT_BYTES_MAX: usize = 255, "short_subject_bytes_max", "Length of a subject in version 1 of the batch \
+        format, of a subject or filter below cluster version 4, and of a filter in a grant.";
     KEY_BYTES_MAX: usize = 1_024, "key_bytes_max", "Length of a partition key. The key is stored with every message.";
     MESSAGE_ID_BYTES_MAX: usize = 255, "message_id_bytes_max", "Length of a message ID. The batch format stores the length in one byte.";
     HEADERS_MAX: usize = 64, "headers_max", "Headers per message. Header lookups are linear.";
@@ -62,11 +64,12 @@ limits! {
     DESCRIPTION_BYTES_MAX: usize = 4_096, "description_bytes_max", "Length of a description. Every node keeps it in memory.";
     METADATA_PAIRS_MAX: usize = 64, "metadata_pairs_max", "Metadata pairs per stream. Every node keeps them in memory.";
     METADATA_BYTES_MAX: usize = 4_096, "metadata_bytes_max", "Total size of a stream's metadata. Every node keeps it in memory.";
-    STREAM_SUBJECTS_MAX: usize = 64, "stream_subjects_max", "Subject filters per stream. Each is checked for overlap with the filters of other streams.";
+    STREAM_SUBJECTS_MAX: usize = 1_024, "stream_subjects_max", "Subject filters per stream. Each is checked for overlap with the filters of other streams.";
     PER_SUBJECT_MAX: u32 = 1_000, "per_subject_max", "Largest `max_per_subject` setting. Every publish looks up that many earlier messages for each subject.";
     FIRST_SEQUENCE_MAX: u64 = 9_007_199_254_740_992, "first_sequence_max", "Largest first sequence of a stream. JSON numbers are exact up to this value, and sequences cannot overflow.";
     SOURCES_MAX: usize = 16, "sources_max", "Sources per stream. Each shard of a source is read by its own task.";
-    READ_FILTERS_MAX: usize = 64, "read_filters_max", "Subject filters per read. Each is matched against every message.";
+    READ_FILTERS_MAX: usize = 1_024, "read_filters_max", "Subject filters per read or consumer. Each is matched against every message.";
+    FILTERS_BYTES_MAX: usize = 32_768, "filters_bytes_max", "Total length of the subject filters of a stream, consumer or read. They are indexed in memory.";
     STREAMS_MAX: usize = 100_000, "streams_max", "Streams per cluster. Every node keeps the catalog in memory.";
     NODES_MAX: usize = 1_024, "nodes_max", "Nodes per cluster. Every node keeps the catalog in memory.";
     NODES_REMEMBERED_MAX: usize = 16_384, "nodes_remembered_max", "Current and removed nodes together. Removed nodes stay in the catalog so that their IDs are never reused.";
@@ -86,7 +89,7 @@ limits! {
         up to 2 MiB and some CPU time.";
     MAX_AGE_MIN_US: u64 = 100_000, "max_age_min_us", "Smallest age limit (100 ms). With a shorter limit, the leader would propose expiry continuously.";
     DUPLICATE_WINDOW_DEFAULT_US: u64 = 120_000_000, "duplicate_window_default_us", "Default deduplication window (2 minutes).";
-    DUPLICATE_WINDOW_MAX_US: u64 = 86_400_000_000, "duplicate_window_max_us", "Longest deduplication window (1 day). The message IDs in the window are kept in memory.";
+    DUPLICATE_WINDOW_MAX_US: u64 = 31_536_000_000_000, "duplicate_window_max_us", "Longest deduplication window (365 days). `duplicate_ids_max` bounds the message IDs in the window.";
     DUPLICATE_IDS_DEFAULT: u32 = 8_000_000, "duplicate_ids_default", "Default number of message IDs that a shard \
         keeps for deduplication. With the default window, it allows 66,666 IDs per second. Each ID uses about 24 \
         bytes of memory.";
@@ -102,11 +105,12 @@ limits! {
     CONSUMERS_MAX: usize = 20_000, "consumers_max", "Consumers per stream. An idle consumer uses about 1 KB of memory on each replica.";
     ACK_PENDING_DEFAULT: u64 = 10_000, "ack_pending_default", "Default limit on a consumer's unacknowledged messages \
         per shard. It is enough for several clients at full speed.";
-    ACK_PENDING_MAX: u64 = 1_000_000, "ack_pending_max", "Largest limit on a consumer's unacknowledged messages per shard. They are tracked in memory.";
+    ACK_PENDING_MAX: u64 = 1_000_000, "ack_pending_max", "A consumer's unacknowledged messages per shard, even if `max_ack_pending` is higher. They are tracked in memory.";
+    ACK_WAIT_MIN_US: u64 = 1_000, "ack_wait_min_us", "Shortest ack wait or backoff step (1 ms), which is the resolution of timers.";
     ACK_WAIT_DEFAULT_US: u64 = 30_000_000, "ack_wait_default_us", "Default ack wait (30 seconds).";
     DEAD_REASON_BYTES_MAX: usize = 256, "dead_reason_bytes_max", "Length of the reason that a client attaches to a dead letter. Longer reasons are truncated.";
     DEAD_REASONS_MAX: usize = 1_000, "dead_reasons_max", "Dead letter reasons that a consumer keeps in memory per shard. Those of the latest messages are kept.";
-    BACKOFF_MAX: usize = 16, "backoff_max", "Steps in a consumer's backoff list, which has one ack wait per delivery attempt.";
+    BACKOFF_MAX: usize = 256, "backoff_max", "Steps in a consumer's backoff list, which has one ack wait per delivery attempt.";
 
     // ---- work per log entry
     TRIM_BATCHES_MAX: usize = 4_096, "trim_batches_max", "Stored batches that one log entry scans to delete messages. The next entry continues the scan.";
@@ -157,7 +161,7 @@ pub const DUPLICATE_IDS_MAX_LEVEL_2: u32 = 1_000_000;
 pub const FRAME_OVERHEAD_BYTES: usize = 64 * 1_024;
 
 const _: () = {
-    assert!(SUBJECT_BYTES_MAX <= u8::MAX as usize);
+    assert!(SHORT_SUBJECT_BYTES_MAX == u8::MAX as usize && SUBJECT_BYTES_MAX <= u16::MAX as usize);
     assert!(MESSAGE_ID_BYTES_MAX <= u8::MAX as usize);
     assert!(HEADER_NAME_BYTES_MAX <= u8::MAX as usize);
     assert!(KEY_BYTES_MAX <= u16::MAX as usize);

@@ -3,7 +3,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::limits::{PARTITION_TOKENS_MAX, SHARDS_MAX, SLOTS, SUBJECT_BYTES_MAX};
+use super::limits::{PARTITION_TOKENS_MAX, SHARDS_MAX, SHORT_SUBJECT_BYTES_MAX, SLOTS, SUBJECT_BYTES_MAX};
 use super::subject::Filter;
 
 /// One of the 4,096 hash slots that messages are mapped to. Each slot belongs to one shard.
@@ -60,7 +60,7 @@ impl TokenPositions {
         }
         let mut last = 0;
         for &position in &positions {
-            if position <= last || position > SUBJECT_BYTES_MAX as u32 {
+            if position <= last || position > SHORT_SUBJECT_BYTES_MAX as u32 {
                 return Err(PartitionError::TokenPosition { position });
             }
             last = position;
@@ -113,7 +113,15 @@ impl Partitioning {
 
 fn slot_of_tokens(subject: &str, positions: &TokenPositions) -> Slot {
     // Each token is used at most once, so the result is no longer than the subject plus one dot per position.
-    let mut buffer = [0u8; SUBJECT_BYTES_MAX + PARTITION_TOKENS_MAX + 1];
+    const EXTRA: usize = PARTITION_TOKENS_MAX + 1;
+    if subject.len() <= SHORT_SUBJECT_BYTES_MAX {
+        hash_tokens(subject, positions, &mut [0; SHORT_SUBJECT_BYTES_MAX + EXTRA])
+    } else {
+        hash_tokens(subject, positions, &mut [0; SUBJECT_BYTES_MAX + EXTRA])
+    }
+}
+
+fn hash_tokens(subject: &str, positions: &TokenPositions, buffer: &mut [u8]) -> Slot {
     let mut length = 0;
     let mut tokens = subject.split('.');
     let mut next = 1;
@@ -275,8 +283,8 @@ mod tests {
             Slot::of(vec!["x"; 16].join(".").as_bytes())
         );
         assert_eq!(
-            tokens(&[1]).slot(&"y".repeat(255), None).expect("slot"),
-            Slot::of("y".repeat(255).as_bytes())
+            tokens(&[1]).slot(&"y".repeat(2_048), None).expect("slot"),
+            Slot::of("y".repeat(2_048).as_bytes())
         );
     }
 

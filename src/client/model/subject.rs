@@ -2,16 +2,16 @@
 
 use std::fmt;
 
-use super::limits::SUBJECT_BYTES_MAX;
+use super::limits::{SHORT_SUBJECT_BYTES_MAX, SUBJECT_BYTES_MAX};
 
 /// The reason why a subject or filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubjectError {
     /// The text is empty.
-    #[error("the subject is empty; it must have 1-255 bytes")]
+    #[error("the subject is empty; it must have 1-{SUBJECT_BYTES_MAX} bytes")]
     Empty,
-    /// Longer than 255 bytes.
-    #[error("the subject has {bytes} bytes; at most 255 are allowed")]
+    /// Longer than 2,048 bytes, or longer than 255 bytes below cluster version 4.
+    #[error("the subject has {bytes} bytes; {}", length_rule(*bytes))]
     TooLong { bytes: usize },
     /// The text has consecutive dots, or starts or ends with a dot.
     #[error("the subject has an empty token at byte {at}; tokens separated by '.' must not be empty")]
@@ -31,6 +31,15 @@ pub enum SubjectError {
     /// Not UTF-8.
     #[error("the subject is not UTF-8")]
     NotUtf8,
+}
+
+/// Describes the limit that a subject of this length exceeds.
+fn length_rule(bytes: usize) -> String {
+    if bytes > SUBJECT_BYTES_MAX {
+        format!("at most {SUBJECT_BYTES_MAX} are allowed")
+    } else {
+        format!("more than {SHORT_SUBJECT_BYTES_MAX} need cluster version 4; see `mainstem cluster upgrade`")
+    }
 }
 
 const PLAIN: u8 = 0;
@@ -55,7 +64,7 @@ const CLASS: [u8; 256] = {
     class
 };
 
-/// Validates a message subject: 1–255 bytes, non-empty tokens separated by `.`, and no wildcards, spaces or control
+/// Validates a message subject: 1–2,048 bytes, non-empty tokens separated by `.`, and no wildcards, spaces or control
 /// characters.
 pub fn validate_subject(subject: &str) -> Result<(), SubjectError> {
     let saw_wildcard = check_text(subject)?;
@@ -407,13 +416,13 @@ mod tests {
 
     #[test]
     fn invalid_subjects_report_the_cause() {
-        for good in ["a", "a.b", "orders.eu.17", "héllo.wörld", "$x.-_/", &"x".repeat(255)] {
+        for good in ["a", "a.b", "orders.eu.17", "héllo.wörld", "$x.-_/", &"x".repeat(2_048)] {
             assert_eq!(validate_subject(good), Ok(()), "{good}");
         }
-        let long = "x".repeat(256);
+        let long = "x".repeat(2_049);
         for (bad, error) in [
             ("", SubjectError::Empty),
-            (long.as_str(), SubjectError::TooLong { bytes: 256 }),
+            (long.as_str(), SubjectError::TooLong { bytes: 2_049 }),
             (".a", SubjectError::EmptyToken { at: 0 }),
             ("a..b", SubjectError::EmptyToken { at: 2 }),
             ("a.", SubjectError::EmptyToken { at: 2 }),

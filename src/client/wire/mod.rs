@@ -20,6 +20,8 @@ pub const CLUSTER_ID_HEADER: &str = "mainstem-cluster-id";
 pub const CLUSTER_HEADER: &str = "mainstem-cluster";
 /// The header of a forwarded request that names the cluster it came from.
 pub const PASSED_ON_HEADER: &str = "mainstem-passed-on";
+/// The request header with the newest batch format version that the client can decode. The default is 1.
+pub const BATCH_VERSION_HEADER: &str = "mainstem-batch-version";
 /// Marks the error that a TLS port returns to a plaintext client.
 pub const TLS_REQUIRED_HEADER: &str = "mainstem-tls-required";
 /// The feature reported by servers that can forward requests to linked clusters. Other servers would execute such

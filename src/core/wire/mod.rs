@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod consumer_spec;
+pub mod raised_limits;
 pub mod settled;
 pub mod spec;
 pub mod spec_details;

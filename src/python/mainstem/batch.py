@@ -28,13 +28,17 @@ MESSAGE_BYTES_MAX = 4 << 20
 SLOTS = 4_096
 _BODY_BYTES_MAX = 16 << 20
 _CODECS: tuple[Compression, ...] = ("none", "lz4", "zstd")
-_KEY, _ID, _EVENT_TIME, _HEADERS = 1, 2, 4, 8
+_KEY, _ID, _EVENT_TIME, _HEADERS, _LONG_SUBJECT = 1, 2, 4, 8, 16
+_SHORT_SUBJECT_BYTES_MAX = 255
 
 
 def encode_record(message: Message) -> bytes:
     """Encodes a message as a record, including its length and CRC."""
     subject = message.subject.encode()
-    flags, fields = 0, [bytes((len(subject),)), subject]
+    if len(subject) <= _SHORT_SUBJECT_BYTES_MAX:
+        flags, fields = 0, [bytes((len(subject),)), subject]
+    else:
+        flags, fields = _LONG_SUBJECT, [_U16.pack(len(subject)), subject]
     if message.key is not None:
         flags |= _KEY
         fields += (_U16.pack(len(message.key)), message.key)
@@ -65,7 +69,8 @@ def encode_batch(records: Sequence[bytes], compression: Compression = "none") ->
         packed = _codec(compression).compress(body)
         if len(packed) < size:
             body, codec = packed, _CODECS.index(compression)
-    head = _HEAD.pack(b"MB", 1, codec, len(records), len(body), size, 0)
+    version = 2 if any(record[RECORD_PREFIX_BYTES] & _LONG_SUBJECT for record in records) else 1
+    head = _HEAD.pack(b"MB", version, codec, len(records), len(body), size, 0)
     return head + _U32.pack(crc32(body, crc32(head))) + body
 
 
@@ -79,7 +84,7 @@ def decode_batch(batch: bytes, kind: type[M]) -> list[M]:
 
 def _decode(batch: bytes, kind: type[M]) -> list[M]:
     magic, version, codec, count, stored, size, flags = _HEAD.unpack_from(batch)
-    if magic != b"MB" or version != 1 or codec >= len(_CODECS) or flags:
+    if magic != b"MB" or version not in (1, 2) or codec >= len(_CODECS) or flags:
         raise _damaged("its magic, version, codec or flags are unknown")
     if len(batch) != HEADER_BYTES + stored or size > _BODY_BYTES_MAX:
         raise _damaged("its length differs from the length in its header")
@@ -91,7 +96,7 @@ def _decode(batch: bytes, kind: type[M]) -> list[M]:
         raise _damaged("its decompressed length differs from the length in its header")
     if not 0 < count <= RECORDS_MAX:
         raise _damaged("the number of records is out of range")
-    messages, at = [], 0
+    messages, at, record_flags = [], 0, 0
     for _ in range(count):
         length, checksum = _RECORD.unpack_from(content, at)
         at += RECORD_PREFIX_BYTES
@@ -99,18 +104,25 @@ def _decode(batch: bytes, kind: type[M]) -> list[M]:
         if len(record) != length or crc32(record) != checksum:
             raise _damaged("the checksum of a record does not match")
         messages.append(_decode_record(record, kind))
+        record_flags |= record[0]
         at += length
     if at != size:
         raise _damaged("it has trailing bytes")
+    if version != (2 if record_flags & _LONG_SUBJECT else 1):
+        raise _damaged("its version does not match its records")
     return messages
 
 
 def _decode_record(record: bytes, kind: type[M]) -> M:
-    flags, end = record[0], 2 + record[1]
-    subject = _take(record, 2, end).decode()
+    flags, at, end = record[0], 2, 2 + record[1]
+    if flags & _LONG_SUBJECT:
+        at, end = 3, 3 + _U16.unpack_from(record, 1)[0]
+        if end - at <= _SHORT_SUBJECT_BYTES_MAX:
+            raise _damaged("a short subject has a two-byte length")
+    subject = _take(record, at, end).decode()
     if not flags:
         return kind.trusted(subject, record[end:])
-    if flags > _KEY | _ID | _EVENT_TIME | _HEADERS:
+    if flags > _KEY | _ID | _EVENT_TIME | _HEADERS | _LONG_SUBJECT:
         raise _damaged("a record has unknown flags")
     key = name = event_time = None
     headers = []

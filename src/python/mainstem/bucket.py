@@ -16,7 +16,7 @@ from mainstem.admin import NewStreamSettings
 from mainstem.connection import Connection, Repeat, after_all
 from mainstem.errors import ExpectationFailed, MainstemError, MessageNotFound, Retry, Truncated, closed, invalid
 from mainstem.lock import Lock
-from mainstem.messages import Ack, Bytes, Rollup, Span, StartAt, StoredMessage, time_of
+from mainstem.messages import SUBJECT_BYTES_MAX, Ack, Bytes, Rollup, Span, StartAt, StoredMessage, time_of
 from mainstem.reader import Reader, Sequential
 from mainstem.v1 import admin_pb2, read_pb2
 
@@ -115,8 +115,9 @@ class Bucket:
     def _subject(self, key: str) -> str:
         if not _KEY.fullmatch(key):
             raise invalid(f"{key!r} is not a valid key: use tokens separated by dots, without spaces, '*' or '>'")
-        if len((self._prefix + key).encode(errors="replace")) > 255:
-            raise invalid(f"the key {key!r} is too long: this bucket allows {255 - len(self._prefix)} bytes")
+        if len((self._prefix + key).encode(errors="replace")) > SUBJECT_BYTES_MAX:
+            allowed = SUBJECT_BYTES_MAX - len(self._prefix)
+            raise invalid(f"the key {key!r} is too long: this bucket allows {allowed} bytes")
         return self._prefix + key
 
     def _filter(self, keys: str) -> str:

@@ -590,7 +590,7 @@ class Connection(Live):
             except MainstemError as error:
                 self.move_on(address, error)
                 raise
-            await session.start(channel, method, first, self._metadata(address))
+            await session.start(channel, method, first, (*self._metadata(address), ("mainstem-batch-version", "2")))
             answer = await within(session.receive(), self.config.timeout)
         except BaseException as error:
             if isinstance(error, asyncio.TimeoutError) and not isinstance(error, MainstemError):

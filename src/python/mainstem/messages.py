@@ -29,6 +29,7 @@ T = TypeVar("T")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MICROSECOND = timedelta(microseconds=1)
+SUBJECT_BYTES_MAX = 2_048
 _U64_MAX = (1 << 64) - 1
 _NOT_IN_SUBJECTS = re.compile(r"[\s\x00-\x1f\x7f-\x9f*>]")
 
@@ -134,17 +135,17 @@ def _utf8(text: str, what: str) -> bytes:
         raise invalid(f"the {what} cannot be encoded as UTF-8: {error}", "BAD_MESSAGE") from error
 
 
-def _name(text: str, what: str) -> str:
+def _name(text: str, what: str, bytes_max: int = 255) -> str:
     if not isinstance(text, str):
         raise TypeError(f"the {what} must be str, not {type(text).__name__}")
     size = len(_utf8(text, what))
-    if not 0 < size <= 255:
-        raise invalid(f"the {what} has {size} bytes; it must have 1-255", "BAD_MESSAGE")
+    if not 0 < size <= bytes_max:
+        raise invalid(f"the {what} has {size} bytes; it must have 1-{bytes_max}", "BAD_MESSAGE")
     return text
 
 
 def _subject(text: str) -> str:
-    _name(text, "subject")
+    _name(text, "subject", SUBJECT_BYTES_MAX)
     bad = _NOT_IN_SUBJECTS.search(text)
     if bad:
         why = f"{bad.group()!r} at position {bad.start()}: wildcards, spaces and control characters are not allowed"

@@ -48,7 +48,7 @@ def test_values_and_revisions(client: Client, stream: str) -> None:
     assert stream not in client.buckets()
 
 
-@pytest.mark.parametrize("key", ["", "two words", "a.*", ">", "a..b", "x" * 255])
+@pytest.mark.parametrize("key", ["", "two words", "a.*", ">", "a..b", pytest.param("x" * 2_048, id="long")])
 def test_invalid_keys_are_named(client: Client, key: str) -> None:
     bucket = client.bucket("b")
     for operation in (bucket.get, bucket.delete, bucket.purge, bucket.history, bucket.lock):

@@ -324,7 +324,7 @@ def test_administration(client: Client, stream: str) -> None:
 
 def test_bad_input_is_reported(client: Client, stream: str) -> None:
     client.create_stream(stream)
-    for subject in ("", "a b", "a..b", ".a", "a.", "a.*", ">", "x" * 256, "a\n", "\ud800"):
+    for subject in ("", "a b", "a..b", ".a", "a.", "a.*", ">", "x" * 2_049, "a\n", "\ud800"):
         with pytest.raises(mainstem.InvalidArgument, match="subject"):
             client.publish(subject)
     wrong: list[tuple[type[Exception], str, dict[str, Any]]] = [

@@ -8,7 +8,7 @@ use crate::machine::shard::wildcard_filter;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;
 use crate::model::partition::PartitionError;
 use crate::model::subject::Filter;
-use crate::wire::v1;
+use crate::wire::{raised_limits, v1};
 
 /// Maximum number of wildcard filters in the conditions of one publish. Each filter is compared with every subject in
 /// the same log entry.
@@ -63,6 +63,9 @@ pub fn check_expectation(
     expect: &v1::Expectation,
 ) -> Result<(), PublishError> {
     let expected = || expect.subject.iter().chain(&expect.subjects);
+    expected()
+        .try_for_each(|one| raised_limits::check_length(one.subject.len(), feature_level))
+        .map_err(|error| PublishError::BadMessage(error.to_string()))?;
     let filters: Vec<Filter> = expected().filter_map(|one| wildcard_filter(&one.subject)).collect();
     if filters.is_empty() || expect.subjects.len() > PUBLISH_MESSAGES_MAX {
         return validate::check_expectation(stream, shard, expect);

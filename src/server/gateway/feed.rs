@@ -22,8 +22,9 @@ use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::machine::shard::PurgesSent;
 use crate::model::Sequence;
+use crate::model::limits::ACK_PENDING_MAX;
 use crate::service::{ServiceError, drained};
-use crate::wire::internal as pb;
+use crate::wire::{internal as pb, raised_limits};
 
 /// Interval at which a call that streams an idle shard sends the shard's current range of sequences, so that the
 /// receiving cluster knows that it is caught up.
@@ -173,11 +174,41 @@ pub(super) async fn follow(
     feed.add_ids(&at, &mut first).await?;
     feed.add_consumers(&mut first)?;
     feed.queued = Some(first);
-    let frames = try_unfold(feed, |mut feed| async move {
-        let next = feed.next().await.map_err(Status::from)?;
+    let is_older = request.feature_level < raised_limits::LEVEL;
+    let frames = try_unfold(feed, move |mut feed| async move {
+        let mut next = feed.next().await.map_err(Status::from)?;
+        if is_older && let Some(frame) = &mut next {
+            adapt_to_older_cluster(frame).map_err(Status::from)?;
+        }
         Ok(next.map(|frame| (frame, feed)))
     });
     Ok(frames.boxed())
+}
+
+/// Prepares a frame for a cluster below version 4. Fails if that cluster cannot decode the frame, because its replicas
+/// would stop when they apply it.
+fn adapt_to_older_cluster(frame: &mut pb::FollowFrame) -> Result<(), ServiceError> {
+    let reject = |what: String| {
+        let message = format!("{what} of more than 255 bytes: upgrade the receiving cluster to cluster version 4");
+        Err(ServiceError::new(reason::MIRROR_FAILED, message))
+    };
+    if let Some(batch) = frame
+        .batches
+        .iter()
+        .find(|batch| raised_limits::needs_long_subjects(&batch.batch, frame.has_schedules))
+    {
+        return reject(format!("the batch at sequence {} has a subject", batch.base));
+    }
+    let changes = frame.consumers.iter_mut().flat_map(|update| &mut update.changes);
+    let parts = changes.flat_map(|changes| &mut changes.checkpoints);
+    for spec in parts.filter_map(|part| part.consumer.as_mut()?.spec.as_mut()) {
+        if raised_limits::any_long(&spec.filters) {
+            return reject(format!("consumer {:?} has a filter", spec.name));
+        }
+        // Earlier releases do not apply this bound themselves.
+        spec.max_ack_pending = spec.max_ack_pending.min(ACK_PENDING_MAX as u32);
+    }
+    Ok(())
 }
 
 /// Rejects mirroring of a detached stream, which is a former mirror that was made independent. Clusters do not exchange

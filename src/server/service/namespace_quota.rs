@@ -20,6 +20,7 @@ use crate::control::view::{ShardPlace, StreamView, View};
 use crate::model::ShardId;
 use crate::model::batch::{BatchView, RecordView};
 use crate::model::instruction::{KV_OPERATION, MARKER_BYTES};
+use crate::model::limits::SHORT_SUBJECT_BYTES_MAX;
 use crate::model::rollup::ROLLUP;
 
 /// Minimum interval between samples.
@@ -161,7 +162,8 @@ fn only_deletes(stream: &StreamView, batch: &Bytes) -> bool {
         let replaces = |(name, _): (&str, &[u8])| {
             (name == KV_OPERATION && stream.spec.max_per_subject > 0) || name.eq_ignore_ascii_case(ROLLUP)
         };
-        record.payload.is_empty() && record.size <= MARKER_BYTES && record.headers.into_iter().any(replaces)
+        let size_max = MARKER_BYTES + record.subject.len().saturating_sub(SHORT_SUBJECT_BYTES_MAX) as u32;
+        record.payload.is_empty() && record.size <= size_max && record.headers.into_iter().any(replaces)
     };
     let view = BatchView::trusted(batch.clone());
     view.is_ok_and(|view| view.records().all(|record| record.is_ok_and(is_delete)))

@@ -59,7 +59,10 @@ async fn one_clients_rejections_do_not_affect_the_others() {
             let conditional = PublishMessage::build().expected_last_sequence(1 << 40);
             let acks = [
                 (faulty.publish("s.full", "".into()).await, "per subject"),
-                (faulty.publish(format!("s.{}", "x".repeat(300)), "".into()).await, "255"),
+                (
+                    faulty.publish(format!("s.{}", "x".repeat(3_000)), "".into()).await,
+                    "2048",
+                ),
                 (faulty.send_publish("s.other", conditional).await, "wrong last sequence"),
             ];
             for (ack, cause) in acks {

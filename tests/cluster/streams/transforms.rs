@@ -101,7 +101,7 @@ async fn transformed_subject_determines_the_shard() {
         .await
         .unwrap();
     assert_eq!(stored.subject, "in.3", "a subject that does not match is unchanged");
-    let long = format!("in.{}.a", "x".repeat(246));
+    let long = format!("in.{}.a", "x".repeat(2_039));
     let error = client
         .publish("s", vec![Message::new(long, "x")], None)
         .await

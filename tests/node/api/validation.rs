@@ -135,7 +135,7 @@ async fn invalid_subjects_and_names_are_rejected() {
             ..Default::default()
         }]
     };
-    let long = format!("s.{}", "x".repeat(300));
+    let long = format!("s.{}", "x".repeat(3_000));
     for subject in [
         "", ".", "s.", ".s", "s..a", "s.*", "s.>", "*", ">", "s.a*", "s a", "s.\ta", "s.\u{7f}", "s.\n", &long,
     ] {
@@ -144,7 +144,7 @@ async fn invalid_subjects_and_names_are_rejected() {
             api.publish("s", with(subject)).await,
             "BAD_MESSAGE",
         );
-        // A batch cannot carry a subject over 255 bytes at all.
+        // A batch of version 1 cannot carry a subject over 255 bytes at all.
         if (1..=255).contains(&subject.len()) {
             let mut session = api.session_on("s").await.unwrap();
             let batch = batch::encode(&[Record::new(subject, "x")], Codec::None);
@@ -211,7 +211,7 @@ async fn invalid_subjects_and_names_are_rejected() {
         vec![""],
         vec!["a.>.b"],
         vec!["a.b*"],
-        vec!["q"; 65],
+        vec!["q"; 1_025],
         vec![long.as_str()],
     ] {
         let subjects: Vec<String> = subjects.into_iter().map(Into::into).collect();

@@ -36,8 +36,8 @@ async fn errors_about_settings_have_fields_and_bounds() {
     let call = client.create_stream(stream().subjects(["a..".repeat(1_000)]).build());
     assert_eq!(details(call).await, "", "oversized details are omitted");
 
-    let call = client.create_consumer("s", consumer().ack_wait(Duration::from_millis(5)).into());
-    assert_eq!(details(call).await, "field=ack_wait_us min=100000 value=5000");
+    let call = client.create_consumer("s", consumer().ack_wait(Duration::from_micros(5)).into());
+    assert_eq!(details(call).await, "field=ack_wait_us min=1000 value=5");
     let call = client.create_consumer("s", consumer().max_deliver(3).into());
     assert_eq!(details(call).await, "current_0=0 fields=max_deliver requested_0=3");
     let call = client.edit_consumer("s", consumer().sharing(Sharing::Keyed));

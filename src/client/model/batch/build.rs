@@ -3,11 +3,12 @@
 use bytes::Bytes;
 
 use super::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Codec, FLAG_EVENT_TIME, FLAG_HEADERS, FLAG_KEY, FLAG_MESSAGE_ID, HEADER_BYTES,
-    HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, MESSAGE_ID_BYTES_MAX, RECORD_PREFIX_BYTES,
-    RecordError, seal,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Codec, FLAG_EVENT_TIME, FLAG_HEADERS, FLAG_KEY, FLAG_LONG_SUBJECT,
+    FLAG_MESSAGE_ID, HEADER_BYTES, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX,
+    MESSAGE_ID_BYTES_MAX, RECORD_PREFIX_BYTES, RecordError, VERSION, VERSION_LONG_SUBJECTS, seal,
 };
 use crate::model::TimeUs;
+use crate::model::limits::SHORT_SUBJECT_BYTES_MAX;
 use crate::model::subject::validate_subject;
 
 /// A fast compression level. Higher levels add publish latency for little gain.
@@ -16,7 +17,7 @@ const ZSTD_LEVEL: i32 = 1;
 /// The fields of a message, borrowed for encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordFields<'a> {
-    /// The subject: 1–255 bytes, with tokens separated by dots.
+    /// The subject: 1–2,048 bytes, with tokens separated by dots.
     pub subject: &'a str,
     /// The partition key, 1–1,024 bytes.
     pub key: Option<&'a [u8]>,
@@ -55,7 +56,13 @@ pub fn content_bytes(fields: &RecordFields<'_>) -> usize {
                 .sum::<usize>()
         }
     };
-    1 + 1 + fields.subject.len() + key + id + time + headers + fields.payload.len()
+    1 + subject_field_bytes(fields.subject) + key + id + time + headers + fields.payload.len()
+}
+
+/// Returns the encoded size of a subject, including its length.
+#[doc(hidden)]
+pub fn subject_field_bytes(subject: &str) -> usize {
+    1 + usize::from(subject.len() > SHORT_SUBJECT_BYTES_MAX) + subject.len()
 }
 
 /// Encodes records into a batch. The batch limits apply to the uncompressed size.
@@ -65,6 +72,8 @@ pub struct BatchBuilder {
     encoded: Vec<u8>,
     count: u32,
     bytes_max: usize,
+    /// The union of the records' flags.
+    flags: u8,
 }
 
 impl Default for BatchBuilder {
@@ -85,6 +94,7 @@ impl BatchBuilder {
         Self {
             encoded: vec![0; HEADER_BYTES],
             count: 0,
+            flags: 0,
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
         }
     }
@@ -152,13 +162,18 @@ impl BatchBuilder {
         out.extend_from_slice(&(size as u32).to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         let flag = |on: bool, flag: u8| if on { flag } else { 0 };
-        out.push(
-            flag(fields.key.is_some(), FLAG_KEY)
-                | flag(fields.message_id.is_some(), FLAG_MESSAGE_ID)
-                | flag(fields.event_time.is_some(), FLAG_EVENT_TIME)
-                | flag(!fields.headers.is_empty(), FLAG_HEADERS),
-        );
-        out.push(fields.subject.len() as u8);
+        let is_long = fields.subject.len() > SHORT_SUBJECT_BYTES_MAX;
+        let flags = flag(fields.key.is_some(), FLAG_KEY)
+            | flag(fields.message_id.is_some(), FLAG_MESSAGE_ID)
+            | flag(fields.event_time.is_some(), FLAG_EVENT_TIME)
+            | flag(!fields.headers.is_empty(), FLAG_HEADERS)
+            | flag(is_long, FLAG_LONG_SUBJECT);
+        self.flags |= flags;
+        let [low, high] = (fields.subject.len() as u16).to_le_bytes();
+        out.extend_from_slice(&[flags, low]);
+        if is_long {
+            out.push(high);
+        }
         out.extend_from_slice(fields.subject.as_bytes());
         if let Some(key) = fields.key {
             out.extend_from_slice(&(key.len() as u16).to_le_bytes());
@@ -190,6 +205,7 @@ impl BatchBuilder {
 
     /// Copies an encoded record, including its length and CRC.
     pub(super) fn push_raw(&mut self, raw: &[u8]) {
+        self.flags |= raw[RECORD_PREFIX_BYTES];
         self.encoded.extend_from_slice(raw);
         self.count += 1;
     }
@@ -203,15 +219,21 @@ impl BatchBuilder {
     pub(super) fn push_with_subject(&mut self, raw: &[u8], subject: &str) {
         let content = &raw[RECORD_PREFIX_BYTES..];
         // The flags come first, then the subject with its length.
-        let after = 2 + usize::from(content[1]);
-        self.push_parts(&[
-            &[content[0], subject.len() as u8],
-            subject.as_bytes(),
-            content.get(after..).unwrap_or_default(),
-        ]);
+        let after = match content[0] & FLAG_LONG_SUBJECT {
+            0 => 2 + usize::from(content[1]),
+            _ => 3 + usize::from(u16::from_le_bytes([content[1], content[2]])),
+        };
+        let [low, high] = (subject.len() as u16).to_le_bytes();
+        let start: &[u8] = match high {
+            0 => &[content[0] & !FLAG_LONG_SUBJECT, low],
+            _ => &[content[0] | FLAG_LONG_SUBJECT, low, high],
+        };
+        self.push_parts(&[start, subject.as_bytes(), content.get(after..).unwrap_or_default()]);
     }
 
+    /// Adds a record with this content. The first part starts with the flags.
     fn push_parts(&mut self, parts: &[&[u8]]) {
+        self.flags |= parts[0][0];
         let size: usize = parts.iter().map(|part| part.len()).sum();
         let mut crc = crc32fast::Hasher::new();
         parts.iter().for_each(|part| crc.update(part));
@@ -237,6 +259,10 @@ impl BatchBuilder {
             return None;
         }
         let count = std::mem::take(&mut self.count);
+        let version = match std::mem::take(&mut self.flags) & FLAG_LONG_SUBJECT {
+            0 => VERSION,
+            _ => VERSION_LONG_SUBJECTS,
+        };
         let encoded = std::mem::replace(&mut self.encoded, vec![0; HEADER_BYTES]);
         let body_bytes = encoded.len() - HEADER_BYTES;
         let smaller = match codec {
@@ -245,8 +271,8 @@ impl BatchBuilder {
             Codec::Zstd => compress_zstd(&encoded[HEADER_BYTES..]),
         };
         Some(match smaller {
-            Some(compressed) => seal(compressed, codec, count, body_bytes),
-            None => seal(encoded, Codec::None, count, body_bytes),
+            Some(compressed) => seal(compressed, version, codec, count, body_bytes),
+            None => seal(encoded, version, Codec::None, count, body_bytes),
         })
     }
 }
@@ -279,7 +305,7 @@ pub fn erased_batch(count: u32) -> Option<Bytes> {
     encoded.push((extra % 255) as u8);
     encoded.push((record.len() << 4) as u8);
     encoded.extend_from_slice(record);
-    Some(seal(encoded, Codec::Lz4, count, body_bytes))
+    Some(seal(encoded, VERSION, Codec::Lz4, count, body_bytes))
 }
 
 /// Compresses `body`, reserving space for the header. Returns `None` if compression does not shrink it.

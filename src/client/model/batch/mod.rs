@@ -1,4 +1,4 @@
-//! Encoding, validation and zero-copy reading of batches, as specified in `docs/reference/batch.md` (version 1).
+//! Encoding, validation and zero-copy reading of batches, as specified in `docs/reference/batch.md`.
 //!
 //! This is the hottest code path: every published and delivered message passes through it.
 
@@ -15,7 +15,7 @@ use super::limits::{
 };
 use super::subject::SubjectError;
 
-pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes, erased_batch};
+pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes, erased_batch, subject_field_bytes};
 pub use record::{Headers, RecordBrief, RecordView};
 pub use view::{BatchView, Briefs, Records, encoded_records, select_few};
 
@@ -27,13 +27,23 @@ pub const RECORD_PREFIX_BYTES: usize = 8;
 pub const CONTENT_BYTES_MIN: usize = 3;
 
 const MAGIC: [u8; 2] = *b"MB";
+/// The format version of a batch without long subjects.
 const VERSION: u8 = 1;
+/// The format version of a batch in which at least one record has [`FLAG_LONG_SUBJECT`].
+const VERSION_LONG_SUBJECTS: u8 = 2;
 
 const FLAG_KEY: u8 = 1;
 const FLAG_MESSAGE_ID: u8 = 2;
 const FLAG_EVENT_TIME: u8 = 4;
 const FLAG_HEADERS: u8 = 8;
-const FLAGS_KNOWN: u8 = FLAG_KEY | FLAG_MESSAGE_ID | FLAG_EVENT_TIME | FLAG_HEADERS;
+/// The subject is longer than 255 bytes, so its length takes two bytes.
+const FLAG_LONG_SUBJECT: u8 = 16;
+const FLAGS_VERSION_1: u8 = FLAG_KEY | FLAG_MESSAGE_ID | FLAG_EVENT_TIME | FLAG_HEADERS;
+
+/// Returns whether an encoded batch has a subject of more than 255 bytes, and therefore has format version 2.
+pub fn has_long_subjects(encoded: &[u8]) -> bool {
+    encoded.get(2) == Some(&VERSION_LONG_SUBJECTS)
+}
 
 /// The compression codec of a batch body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -98,7 +108,7 @@ pub enum BatchError {
     #[error("this is not a batch: it begins with {found:02x?} instead of \"MB\"")]
     Magic { found: [u8; 2] },
     /// The format version is not supported.
-    #[error("the batch has format version {found}; this server supports version {VERSION}")]
+    #[error("the batch has format version {found}; expected 1, or 2 if it has a subject of more than 255 bytes")]
     Version { found: u8 },
     /// The codec is not supported.
     #[error("the batch has codec {found}; the supported codecs are 0 (none), 1 (lz4) and 2 (zstd)")]
@@ -145,7 +155,7 @@ pub enum RecordError {
     #[error("its CRC is {found:08x}, but it declares {declared:08x}")]
     Crc { declared: u32, found: u32 },
     /// The record has unsupported flags.
-    #[error("it has flags {found:#x}; the supported flags are 1, 2, 4 and 8")]
+    #[error("it has flags {found:#x}; the supported flags are 1, 2, 4, 8 and, for a long subject in version 2, 16")]
     Flags { found: u8 },
     /// The subject is invalid.
     #[error(transparent)]
@@ -198,7 +208,7 @@ impl BatchHeader {
                 found: [header[0], header[1]],
             });
         }
-        if header[2] != VERSION {
+        if !matches!(header[2], VERSION | VERSION_LONG_SUBJECTS) {
             return Err(BatchError::Version { found: header[2] });
         }
         let codec = Codec::from_code(header[3]).ok_or(BatchError::Codec { found: header[3] })?;
@@ -247,10 +257,10 @@ fn batch_crc(encoded: &[u8]) -> u32 {
 }
 
 /// Fills in the header, for which the first [`HEADER_BYTES`] of `encoded` are reserved.
-fn seal(mut encoded: Vec<u8>, codec: Codec, count: u32, body_bytes: usize) -> Bytes {
+fn seal(mut encoded: Vec<u8>, version: u8, codec: Codec, count: u32, body_bytes: usize) -> Bytes {
     let stored = (encoded.len() - HEADER_BYTES) as u32;
     encoded[..2].copy_from_slice(&MAGIC);
-    encoded[2] = VERSION;
+    encoded[2] = version;
     encoded[3] = codec.code();
     encoded[4..8].copy_from_slice(&count.to_le_bytes());
     encoded[8..12].copy_from_slice(&stored.to_le_bytes());

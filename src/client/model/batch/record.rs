@@ -3,9 +3,11 @@
 use std::str;
 
 use super::{
-    FLAG_EVENT_TIME, FLAG_HEADERS, FLAG_KEY, FLAG_MESSAGE_ID, FLAGS_KNOWN, HEADERS_MAX, KEY_BYTES_MAX, RecordError,
+    FLAG_EVENT_TIME, FLAG_HEADERS, FLAG_KEY, FLAG_LONG_SUBJECT, FLAG_MESSAGE_ID, FLAGS_VERSION_1, HEADERS_MAX,
+    KEY_BYTES_MAX, RecordError,
 };
 use crate::model::TimeUs;
+use crate::model::limits::SHORT_SUBJECT_BYTES_MAX;
 
 /// A record of a batch, borrowed from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,10 +140,17 @@ fn take_header_value<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
 fn decode_start(content: &[u8]) -> Result<(u8, &[u8], &[u8]), RecordError> {
     let mut rest = content;
     let [flags] = *take_array::<1>(&mut rest, "flags")?;
-    if flags & !FLAGS_KNOWN != 0 {
-        return Err(RecordError::Flags { found: flags });
-    }
-    let subject = take_short(&mut rest, "subject")?;
+    let subject = match flags & !FLAGS_VERSION_1 {
+        0 => take_short(&mut rest, "subject")?,
+        FLAG_LONG_SUBJECT => {
+            let length = usize::from(u16::from_le_bytes(*take_array::<2>(&mut rest, "subject")?));
+            if length <= SHORT_SUBJECT_BYTES_MAX {
+                return Err(RecordError::Flags { found: flags });
+            }
+            take(&mut rest, length, "subject")?
+        }
+        _ => return Err(RecordError::Flags { found: flags }),
+    };
     Ok((flags, subject, rest))
 }
 

@@ -6,8 +6,9 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{
-    BATCH_BYTES_MAX, BatchBuilder, BatchError, BatchHeader, CONTENT_BYTES_MIN, Codec, HEADER_BYTES, MESSAGE_BYTES_MAX,
-    RECORD_PREFIX_BYTES, RecordBrief, RecordError, RecordView, batch_crc, record,
+    BATCH_BYTES_MAX, BatchBuilder, BatchError, BatchHeader, CONTENT_BYTES_MIN, Codec, FLAG_LONG_SUBJECT, HEADER_BYTES,
+    MESSAGE_BYTES_MAX, RECORD_PREFIX_BYTES, RecordBrief, RecordError, RecordView, VERSION_LONG_SUBJECTS, batch_crc,
+    has_long_subjects, record,
 };
 use crate::model::subject::validate_subject;
 
@@ -51,6 +52,7 @@ impl BatchView {
 
     fn check_records(&self) -> Result<(), BatchError> {
         let mut last_subject: &[u8] = b"";
+        let (declares_long, mut found_long) = (has_long_subjects(&self.encoded), false);
         for raw in self.raws() {
             let (position, raw) = raw?;
             let fail = |error| BatchError::Record { position, error };
@@ -59,6 +61,12 @@ impl BatchView {
             let found = crc32fast::hash(content);
             if declared != found {
                 return Err(fail(RecordError::Crc { declared, found }));
+            }
+            if content[0] & FLAG_LONG_SUBJECT != 0 {
+                if !declares_long {
+                    return Err(fail(RecordError::Flags { found: content[0] }));
+                }
+                found_long = true;
             }
             let fields = record::decode(content).map_err(fail)?;
             // Consecutive records often share a subject, which then needs to be validated only once.
@@ -75,6 +83,12 @@ impl BatchView {
             {
                 return Err(fail(RecordError::NotUtf8 { field: "message id" }));
             }
+        }
+        // A batch must have the lowest possible version, so that older clients can read as much as possible.
+        if declares_long && !found_long {
+            return Err(BatchError::Version {
+                found: VERSION_LONG_SUBJECTS,
+            });
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::subject::Filter;
 use crate::wire::internal::v1 as pb;
+use crate::wire::raised_limits::check_length;
 
 impl ShardMachine {
     /// Applies a purge. A rejected purge returns `Ok(Err(_))` and changes nothing. The work is bounded, so the outcome
@@ -32,7 +33,7 @@ impl ShardMachine {
         }
         let filter = match purge.filter.as_str() {
             "" => None,
-            text => match Filter::parse(text) {
+            text => match check_length(text.len(), level).and_then(|()| Filter::parse(text)) {
                 Ok(filter) => (!filter.is_all()).then_some(filter),
                 Err(error) => return Ok(Err(error.into())),
             },

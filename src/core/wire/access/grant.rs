@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::model::Filter;
 use crate::model::access::{NameError, NamePattern, contains_key};
-use crate::model::limits::{GRANT_SUBJECTS_MAX, GRANTS_BYTES_MAX, GRANTS_MAX};
+use crate::model::limits::{GRANT_SUBJECTS_MAX, GRANTS_BYTES_MAX, GRANTS_MAX, SHORT_SUBJECT_BYTES_MAX};
 use crate::model::subject::SubjectError;
 use crate::wire::spec::DEFAULT_NAMESPACE;
 use crate::wire::v1::{self, Action};
@@ -82,6 +82,9 @@ pub enum GrantError {
     Subject { position: usize, error: SubjectError },
     #[error("an API key was given in place of a subject filter")]
     SubjectIsKey,
+    /// Grants are shared with linked clusters, which may run an earlier release.
+    #[error("a subject filter of a grant can have at most {SHORT_SUBJECT_BYTES_MAX} bytes; use a wildcard")]
+    SubjectTooLong,
     #[error("a grant can have at most {GRANT_SUBJECTS_MAX} subject filters; use wildcards to combine them")]
     TooManySubjects,
     #[error("`operate` applies to the whole cluster, so it requires namespace `*`, stream `*` and subject `>`")]
@@ -121,6 +124,9 @@ fn parse_subjects(texts: &[String]) -> Result<Vec<Filter>, GrantError> {
     }
     let mut subjects = Vec::new();
     for (text, position) in texts.iter().zip(1..) {
+        if text.len() > SHORT_SUBJECT_BYTES_MAX {
+            return Err(GrantError::SubjectTooLong);
+        }
         let filter = Filter::parse(text).map_err(|error| GrantError::Subject { position, error })?;
         if contains_key(text) {
             return Err(GrantError::SubjectIsKey);

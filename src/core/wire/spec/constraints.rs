@@ -3,12 +3,14 @@
 use super::SpecError;
 use crate::model::Filter;
 use crate::model::transform::Transform;
+use crate::wire::raised_limits::check_total_length;
 use crate::wire::stream_options::Value;
 use crate::wire::v1::partitioning::By;
 use crate::wire::v1::{DiscardPolicy, RetentionPolicy, StreamSpec, SubjectTransform};
 
 /// Checks the settings that require or exclude each other.
 pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
+    check_total_length("subjects", &spec.subjects)?;
     let discard = spec.limits.unwrap_or_default().discard();
     if spec.discard_new_per_subject && (spec.max_per_subject == 0 || discard != DiscardPolicy::New) {
         return Err(SpecError::new(

@@ -8,6 +8,7 @@ use super::SpecError;
 use crate::model::limits::{
     DUPLICATE_IDS_DEFAULT, DUPLICATE_IDS_DEFAULT_LEVEL_2, DUPLICATE_IDS_MAX, DUPLICATE_IDS_MAX_LEVEL_2,
 };
+use crate::wire::raised_limits;
 use crate::wire::v1::StreamSpec;
 
 // The default must equal the maximum, because the catalog assumes that unsetting `duplicate_ids_max` raises the limit.
@@ -35,6 +36,7 @@ pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecErr
             format!("a value above {PER_SUBJECT_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`");
         return Err(SpecError::new("max_per_subject", why));
     }
+    raised_limits::check_stream(&spec, level)?;
     Ok(spec)
 }
 

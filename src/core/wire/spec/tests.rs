@@ -49,7 +49,7 @@ fn validation_errors_name_the_field() {
         ("namespace", spec(|s| s.namespace = "ä".into())),
         ("description", spec(|s| s.description = "x".repeat(5_000))),
         ("subjects", spec(|s| s.subjects = vec!["a..b".into()])),
-        ("subjects", spec(|s| s.subjects = vec!["a".into(); 65])),
+        ("subjects", spec(|s| s.subjects = vec!["a".into(); 1_025])),
         ("shards", spec(|s| s.shards = 1_025)),
         (
             "delete_marker_ttl_us",

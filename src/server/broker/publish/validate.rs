@@ -5,16 +5,17 @@ use bytes::Bytes;
 use super::counters::{check_increment, check_size_with_totals};
 use super::instructions::InstructionsBuilder;
 use super::restriction::Restriction;
-use super::transform::{check_stored_subject, slot_of};
+use super::transform::{check_stored_subject, slot_of, stored_subject};
 use crate::base::abbreviate_list;
 use crate::base::clock::Clock;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
-use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView};
+use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView, has_long_subjects};
 use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::model::partition::Partitioning;
+use crate::model::schedule::{TARGET, value_of};
 use crate::model::subject::{SubjectError, validate_subject};
-use crate::wire::{internal as pb, v1};
+use crate::wire::{internal as pb, raised_limits, v1};
 
 /// Maximum number of subjects listed in an error message.
 const SUBJECTS_NAMED: usize = 5;
@@ -40,7 +41,7 @@ fn map_parse_error(batch: &Bytes, e: BatchError) -> PublishError {
                 max: MESSAGE_BYTES_MAX as u64,
             };
         }
-        // A subject length outside 1-255 violates the batch format itself.
+        // An empty subject violates the batch format itself.
         if matches!(error, RecordError::Subject(subject) if *subject != SubjectError::Empty) {
             return PublishError::BadMessage(e.to_string());
         }
@@ -118,6 +119,27 @@ pub fn validate_batch(
     }
     check_size_with_totals(stream, batch)?;
     wrong.map_or(Ok(instructions.instructions()), Err)
+}
+
+/// Rejects the records of a validated batch that would store a subject which is too long for the feature level.
+pub fn check_subject_lengths(level: u32, stream: &StreamView, batch: &Bytes) -> Result<(), BatchFault> {
+    let has_schedules = stream.spec.allow_schedules;
+    if level >= raised_limits::LEVEL || !(has_long_subjects(batch) || has_schedules || stream.transform.is_some()) {
+        return Ok(());
+    }
+    let view = BatchView::trusted(batch.clone()).map_err(|e| map_parse_error(batch, e))?;
+    let mut wrong: Option<BatchFault> = None;
+    for record in view.records().flatten() {
+        let mut bytes = record.subject.len().max(stored_subject(stream, record.subject)?.len());
+        if has_schedules && let Some(target) = value_of(record.headers, TARGET) {
+            bytes = bytes.max(target.len());
+        }
+        if let Err(error) = raised_limits::check_length(bytes, level) {
+            let fault = wrong.get_or_insert_with(|| PublishError::BadMessage(error.to_string()).into());
+            fault.records.push(record.position);
+        }
+    }
+    wrong.map_or(Ok(()), Err)
 }
 
 /// Checks that the stream accepts a record. `checked` is a subject that has already passed validation.

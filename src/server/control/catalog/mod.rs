@@ -28,6 +28,7 @@ use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::{CallError, PeerMethod};
 use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
+use crate::wire::raised_limits;
 
 /// Maximum time a catalog request waits for a catalog leader to be elected.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -150,6 +151,13 @@ impl Catalog {
                 needed: ACCESS_VERSION,
                 active: view.cluster().map_or(1, |cluster| cluster.cluster_version.max(1)),
             });
+        }
+        // The settings of a mirror or of a restored stream may come from a newer cluster.
+        if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. })
+        | pb::meta_command::Op::UpdateStream(pb::UpdateStream { spec: Some(spec), .. }) = op
+            && let Err(error) = raised_limits::check_stream_filters(spec, view.feature_level())
+        {
+            return Err(MetaRejection::BadSpec { why: error.to_string() });
         }
         // An older catalog leader would create the stream.
         if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. }) = op

@@ -1,6 +1,7 @@
 //! The gRPC frontend. Translates requests into calls to [`Service`], and results into responses and statuses.
 
 mod authenticate;
+mod batch_version;
 mod regions;
 mod timeout;
 
@@ -16,6 +17,7 @@ pub use self::timeout::timeout_of;
 pub use crate::service::grpc_errors::{grpc_code, transport as transport_errors};
 
 use self::authenticate::{Authenticated, context_of};
+use self::batch_version::BatchVersion;
 use super::nats::import;
 use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
@@ -321,7 +323,9 @@ grpc!(ReadService {
         &self,
         request: Request<Streaming<v1::ReadSessionRequest>>,
     ) -> Result<Response<Self::ReadSessionStream>, Status> {
-        Ok(frames(self.0.read.read_session(context_of(&request)?, input(request))?))
+        let version = BatchVersion::of(&request);
+        let session = self.0.read.read_session(context_of(&request)?, input(request))?;
+        Ok(frames(version.enforce(session)))
     }
 );
 
@@ -358,7 +362,9 @@ grpc!(ConsumerService {
         &self,
         request: Request<Streaming<v1::ConsumeSessionRequest>>,
     ) -> Result<Response<Self::ConsumeSessionStream>, Status> {
-        Ok(frames(self.0.delivery.consume_session(context_of(&request)?, input(request))?))
+        let version = BatchVersion::of(&request);
+        let session = self.0.delivery.consume_session(context_of(&request)?, input(request))?;
+        Ok(frames(version.enforce(session)))
     }
 );
 

@@ -129,7 +129,8 @@ impl LinkSet {
     }
 
     /// Starts streaming the messages and deletions of a shard in another cluster.
-    pub async fn open_feed(&self, cluster: &str, request: pb::FollowRequest) -> Result<RemoteFeed, CallError> {
+    pub async fn open_feed(&self, cluster: &str, mut request: pb::FollowRequest) -> Result<RemoteFeed, CallError> {
+        request.feature_level = self.local.broker.view().feature_level();
         self.require(cluster)?.follow(self.local.as_cluster(request)).await
     }
 

@@ -27,7 +27,7 @@ use crate::broker::error::PublishError;
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::{BatchOptions, Ingest, Item, Outcome, ReplyTo, Reservation, work};
 use crate::broker::publish::transform::{slot_of, transform_batch, transform_expectation};
-use crate::broker::publish::validate::check_subject;
+use crate::broker::publish::validate::{check_subject, check_subject_lengths};
 use crate::broker::{Broker, namespace_or_default};
 use crate::control::Control;
 use crate::control::view::StreamView;
@@ -283,6 +283,8 @@ impl PublishHandler {
                 &batch,
                 broker.clock(),
             );
+            let level = broker.view().feature_level();
+            let valid = valid.and_then(|found| check_subject_lengths(level, stream, &batch).map(|()| found));
             let instructions = valid.map_err(|fault| {
                 let record = fault
                     .records

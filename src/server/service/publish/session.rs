@@ -28,7 +28,7 @@ use crate::broker::error::{PublishError, StreamError};
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
 use crate::broker::publish::transform::{transform_batch, transform_expectation};
-use crate::broker::publish::validate::is_larger_than_stream;
+use crate::broker::publish::validate::{check_subject_lengths, is_larger_than_stream};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::batch::BatchHeader;
@@ -376,6 +376,8 @@ impl Session {
         let valid = self
             .rights
             .validate(context, stream, place, &batch.batch, broker.clock());
+        let level = broker.view().feature_level();
+        let valid = valid.and_then(|found| check_subject_lengths(level, stream, &batch.batch).map(|()| found));
         let instructions = valid.map_err(|fault| {
             let mut error = ServiceError::from(fault.error);
             if has_several && let Some(first) = fault.records.first() {

@@ -258,6 +258,8 @@ pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, ServiceError>
         );
         return Err(ServiceError::new(reason::BAD_FILTER, what));
     }
+    crate::wire::raised_limits::check_total_length("filters", filters)
+        .map_err(|e| ServiceError::new(reason::BAD_FILTER, e.to_string()))?;
     let set = FilterSet::parse(filters).map_err(|e| ServiceError::new(reason::BAD_FILTER, e.to_string()))?;
     Ok((!set.is_all()).then_some(set))
 }

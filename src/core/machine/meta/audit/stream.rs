@@ -7,10 +7,12 @@ use crate::machine::port::ShardSink;
 use crate::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::model::GroupId;
 use crate::model::access::{AUDIT_STREAM, SYSTEM_NAMESPACE};
-use crate::model::limits::DUPLICATE_WINDOW_MAX_US;
 use crate::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
 use crate::wire::spec;
 use crate::wire::v1::{Limits, StreamSpec};
+
+/// The deduplication window of the audit stream (1 day).
+const DUPLICATE_WINDOW_US: u64 = 86_400_000_000;
 
 /// The audit stream's replica count in a cluster with enough nodes.
 const REPLICAS: u32 = 3;
@@ -50,7 +52,7 @@ fn initial_spec(replicas: u32) -> Result<StreamSpec, MetaRejection> {
             max_age_us: Some(MAX_AGE_US),
             ..Limits::default()
         }),
-        duplicate_window_us: Some(DUPLICATE_WINDOW_MAX_US),
+        duplicate_window_us: Some(DUPLICATE_WINDOW_US),
         // A dedicated group changes its replica count without a shard move, and shares no apply loop with busy streams.
         dedicated: true,
         deny_delete: true,

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use foldhash::fast::RandomState;
 
 use crate::model::Sequence;
+use crate::model::limits::SHORT_SUBJECT_BYTES_MAX;
 
 /// Maximum number of subjects in a shard's `recent` map. When that map is full, it replaces the `earlier` map, whose
 /// subjects are evicted.
@@ -81,6 +82,10 @@ impl LastMessageCache {
     }
 
     fn put(&mut self, subject: &str, last: MessageLocation) {
+        // The limits count subjects, so long subjects would multiply the memory use.
+        if subject.len() > SHORT_SUBJECT_BYTES_MAX {
+            return;
+        }
         let is_full =
             PROCESS_SUBJECTS.load(Ordering::Relaxed) >= PROCESS_SUBJECTS_MAX && self.recent.len() >= SUBJECTS_MIN;
         if is_full || self.recent.len() >= SUBJECTS_MAX {

@@ -2,7 +2,7 @@
 
 use super::{Delivery, Prefetched, ShardReader, damaged};
 use crate::error::ReadError;
-use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
+use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES, has_long_subjects};
 use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::model::schedule::waits;
 use crate::model::{Sequence, StoredBatch};
@@ -55,7 +55,8 @@ impl ShardReader {
             skip_below: (from > batch.base).then_some(from),
             messages: wanted,
         };
-        if whole {
+        // An older client can read the end of a batch if the long subjects are in the part that it skips.
+        if whole && (from <= batch.base || !has_long_subjects(&batch.batch)) {
             return Ok(Some((delivery, batch.end())));
         }
         let view = BatchView::trusted(batch.batch.clone()).map_err(damaged)?;

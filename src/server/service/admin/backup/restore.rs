@@ -21,7 +21,7 @@ use crate::broker::{Consistency, ShardAccess, namespace_or_default};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, StreamId};
 use crate::raft::Positions;
-use crate::wire::{internal as pb, spec, v1};
+use crate::wire::{internal as pb, raised_limits, spec, v1};
 use crate::{Permission, RequestContext, ServiceError, Subjects, fencing_epoch};
 
 /// The `stream_id` of a request that only checks permissions.
@@ -91,6 +91,29 @@ fn require_consumers(
         .iter()
         .filter_map(|part| part.consumer.as_ref()?.spec.as_ref());
     specs.try_for_each(|spec| context.require_deliver_subject(namespace, spec, None))
+}
+
+/// Rejects data of a newer cluster that some nodes of this cluster may be unable to apply.
+fn check_level(step: &Step, level: u32) -> Result<(), ServiceError> {
+    let reject = |why: String| ServiceError::new(reason::BAD_BACKUP, why);
+    match step {
+        Step::Entry(entry) => {
+            let is_newer =
+                |one: &pb::MirroredBatch| raised_limits::needs_long_subjects(&one.batch, one.instructions.is_some());
+            if level < raised_limits::LEVEL && entry.batches.iter().any(is_newer) {
+                let why = "subjects of more than 255 bytes need cluster version 4; see `mainstem cluster upgrade`";
+                return Err(reject(why.to_owned()));
+            }
+            Ok(())
+        }
+        Step::Consumers(changes) => {
+            let parts = changes.checkpoints.iter();
+            let mut specs = parts.filter_map(|part| part.consumer.as_ref()?.spec.as_ref());
+            specs.try_for_each(|spec| {
+                raised_limits::check_consumer(spec, level).map_err(|e| reject(format!("consumer {:?}: {e}", spec.name)))
+            })
+        }
+    }
 }
 
 async fn dry_run(context: &RequestContext, request: v1::RestoreShardRequest) -> Result<(), ServiceError> {
@@ -281,6 +304,7 @@ impl BackupHandler {
         });
         let (steps, reached_until) = planned.await.map_err(|_| ServiceError::stopping())??;
         for step in &steps {
+            check_level(step, self.broker.view().feature_level())?;
             let Step::Consumers(changes) = step else { continue };
             require_consumers(context, &stream.spec.namespace, changes)?;
         }
