@@ -272,6 +272,9 @@ impl ConsumerArgs {
             ConsumerCommand::Edit(args) => {
                 let (mut spec, mut paths) = args.settings.read(args.which.name);
                 args.fixed.read(&client, &mut spec, &mut paths).await?;
+                args.selection
+                    .read(&client, &args.which.stream, &mut spec, &mut paths)
+                    .await?;
                 if paths.is_empty() {
                     return Err(Failure::usage(
                         "no setting to change was given; see `mainstem consumer edit --help`",

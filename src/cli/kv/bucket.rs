@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::failure;
 use crate::client::proto::{Stream, StreamSpec};
 use crate::client::{BucketSettings, Client, EXPIRE_DELETE_MARKERS, StreamConfig};
+use crate::confirm::confirm;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::units::{self, show_count, show_duration_us, show_size, show_time_us};
@@ -44,7 +45,7 @@ fn value_size(text: &str) -> Result<u32, String> {
 pub(super) struct CreateArgs {
     /// Bucket name
     bucket: String,
-    /// Revisions to keep per key, 1 to 64; cannot be changed later
+    /// Revisions to keep per key, 1 to 64
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     history: u32,
     /// Number of replicas [default: the cluster's `default-replicas`, initially 1]
@@ -80,23 +81,26 @@ pub(super) struct EditArgs {
     /// Maximum size of a value, including its key; 0 for the server's limit
     #[arg(long, value_name = "SIZE", value_parser = value_size)]
     max_value_size: Option<u32>,
-    /// Accepted only to explain that it cannot be changed
-    #[arg(long, hide = true)]
+    /// Revisions to keep per key, 1 to 64; a lower value deletes the older revisions
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     history: Option<u32>,
+    /// Do not ask for confirmation when --history is lowered
+    #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
+    yes: bool,
     /// Accepted only to explain that it cannot be changed
     #[arg(long, hide = true)]
     shards: Option<u32>,
 }
 
-/// Returns a hint on how to copy a bucket into one with a different `--history` or `--shards`.
+/// Returns a hint on how to copy a bucket into one with a different `--shards`.
 fn copy_hint(bucket: &str) -> String {
     format!(
-        "--history and --shards cannot be changed. Create another bucket and copy the values: mainstem kv keys {bucket} | while read \
+        "--shards cannot be changed. Create another bucket and copy the values: mainstem kv keys {bucket} | while read \
          -r key; do mainstem kv get {bucket} \"$key\" | mainstem kv put NEW_BUCKET \"$key\"; done"
     )
 }
 
-/// Returns a bucket's settings as flag names and values. The first two, `--history` and `--shards`, are immutable.
+/// Returns a bucket's settings as flag names and values. The second, `--shards`, is immutable.
 fn flags(spec: &StreamSpec) -> [(&'static str, String); 6] {
     let limits = spec.limits.unwrap_or_default();
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".to_owned());
@@ -152,7 +156,7 @@ impl CreateArgs {
         }
         let differences = differences.join("; ");
         failure.message = format!("bucket {bucket:?} exists with other settings: {differences} [STREAM_DIFFERS]");
-        if existing[..2] == requested[..2] {
+        if existing[1] == requested[1] {
             return Err(failure.hint(format!("`mainstem kv edit {bucket}` changes them")));
         }
         Err(failure.hint(copy_hint(bucket)))
@@ -162,18 +166,22 @@ impl CreateArgs {
 impl EditArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let bucket = &self.bucket;
-        let spec = stream_of(client, bucket).await?.spec.unwrap_or_default();
-        for (flag, is, wanted) in [
-            ("--history", spec.max_per_subject, self.history),
-            ("--shards", spec.shards, self.shards),
-        ] {
-            if wanted.is_some_and(|wanted| wanted != is) {
-                let message = format!("bucket {bucket:?} was created with {flag} {is}");
-                return Err(Failure::usage(message).hint(copy_hint(bucket)));
-            }
+        let stream = stream_of(client, bucket).await?;
+        let spec = stream.spec.clone().unwrap_or_default();
+        if self.shards.is_some_and(|wanted| wanted != spec.shards) {
+            let message = format!("bucket {bucket:?} was created with --shards {}", spec.shards);
+            return Err(Failure::usage(message).hint(copy_hint(bucket)));
         }
         let unchanged = StreamConfig::new(&spec.name);
         let mut config = unchanged.clone();
+        if let Some(history) = self.history.filter(|history| *history != spec.max_per_subject) {
+            let is_raised = (1..history).contains(&spec.max_per_subject);
+            let question = format!(
+                "Keep only the last {history} revisions of each key in bucket {bucket}, and delete the others?"
+            );
+            confirm(self.yes || is_raised, &question)?;
+            config = config.max_per_subject(history);
+        }
         if let Some(replicas) = self.replicas {
             config = config.replicas(replicas);
         }
@@ -194,11 +202,14 @@ impl EditArgs {
                 config = config.metadata(EXPIRE_DELETE_MARKERS, "true");
             }
         }
+        if config == unchanged && self.history.is_some() {
+            return show(bucket, stream, Format::Table);
+        }
         if config == unchanged {
-            let message = "no setting to change was given; use --replicas, --max-age, --marker-ttl or --max-value-size";
+            let message = "no setting to change was given; use --history, --replicas, --max-age, --marker-ttl or --max-value-size";
             return Err(Failure::usage(message));
         }
-        let edited = client.edit_stream(config).await;
+        let edited = client.meaning(&stream).edit_stream(config).await;
         show(bucket, edited.map_err(|error| failure(bucket, error))?, Format::Table)
     }
 }

@@ -55,7 +55,9 @@ impl Edit {
     }
 
     pub(super) fn changes_limits(&self) -> bool {
-        self.paths.iter().any(|path| path.starts_with("limits."))
+        self.paths
+            .iter()
+            .any(|path| path.starts_with("limits.") || path == "max_per_subject")
     }
 
     /// If the edit newly denies purges or deletes, returns the current stream and a description for the prompt.

@@ -13,7 +13,7 @@ pub(super) struct Losses {
     /// The stream at the time of the estimate.
     pub(super) counted: Stream,
     removed: u64,
-    /// Whether `removed` is only an upper bound, because the user may not read the messages' times.
+    /// Whether `removed` is only an upper bound, because the messages' times or subjects were not read.
     is_upper_bound: bool,
     /// Number of messages in the stream before the edit.
     messages: u64,
@@ -49,7 +49,9 @@ impl Losses {
                 },
                 None => 0,
             };
-            gone += excess.unwrap_or(0).max(expired);
+            let replaced = excess_history(&stream, shard, edit.spec.max_per_subject);
+            is_upper_bound |= replaced > 0;
+            gone += excess.unwrap_or(0).max(expired).max(replaced);
         }
         (gone > 0).then(|| Losses {
             stream: edit.spec.name.clone(),
@@ -92,6 +94,16 @@ fn excess_messages(shard: &Shard, limits: &Limits) -> u64 {
     let bytes = shard.bytes.saturating_sub(limits.max_bytes.unwrap_or(u64::MAX));
     let too_large = (u128::from(shard.messages) * u128::from(bytes)).div_ceil(u128::from(shard.bytes.max(1)));
     too_many.max(u64::try_from(too_large).unwrap_or(u64::MAX))
+}
+
+/// Returns an upper bound on the messages that a shard loses if the limit per subject becomes `max`.
+fn excess_history(stream: &Stream, shard: &Shard, max: u32) -> u64 {
+    let before = stream.spec.as_ref().map_or(0, |spec| spec.max_per_subject);
+    if max == 0 || (1..=max).contains(&before) {
+        0
+    } else {
+        shard.messages.saturating_sub(max.into())
+    }
 }
 
 /// Returns how many messages of a shard were stored before `time_us`.

@@ -19,8 +19,6 @@ pub(super) struct ImmutableSettings {
     partition_by: Option<String>,
     #[arg(long, hide = true)]
     retention: Option<String>,
-    #[arg(long, alias = "max-msgs-per-subject", hide = true)]
-    max_per_subject: Option<String>,
     #[arg(long, hide = true)]
     counters: bool,
     #[arg(long, hide = true)]
@@ -34,7 +32,6 @@ impl ImmutableSettings {
     fn other(&self) -> Option<&'static str> {
         let flags = [
             (self.retention.is_some(), "--retention"),
-            (self.max_per_subject.is_some(), "--max-per-subject"),
             (self.counters, "--counters"),
             (self.subject_transform.is_some(), "--subject-transform"),
             (self.first_sequence.is_some(), "--first-sequence"),

@@ -44,6 +44,9 @@ struct Settings {
     /// the server's limit
     #[arg(long, aliases = ["max-msg-size", "max-message-bytes"], value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
     max_message_size: Option<OrNone>,
+    /// Keep only the newest COUNT messages of each subject, 1 to 1,000; `none` or -1 for no limit
+    #[arg(long, alias = "max-msgs-per-subject", value_name = "COUNT", allow_negative_numbers = true, value_parser = maybe_count)]
+    max_per_subject: Option<OrNone>,
     /// Which messages to discard when a limit is reached
     #[arg(long, value_enum)]
     discard: Option<Discard>,
@@ -206,17 +209,6 @@ pub(super) struct CreateArgs {
     /// Retention policy, which applies in addition to the limits; cannot be changed later
     #[arg(long, value_enum, default_value_t = Retention::Limits)]
     retention: Retention,
-    /// Keep only the newest COUNT messages of each subject, 1 to 1,000; cannot be changed later
-    #[arg(
-        long,
-        alias = "max-msgs-per-subject",
-        value_name = "COUNT",
-        default_value_t = 0,
-        hide_default_value = true,
-        allow_negative_numbers = true,
-        value_parser = |text: &str| if text == "-1" { Ok(0) } else { text.parse::<u32>() }
-    )]
-    max_per_subject: u32,
     /// Treat each subject as a counter that messages add to; see `mainstem counter`. Cannot be changed later
     #[arg(long)]
     counters: bool,
@@ -372,6 +364,7 @@ impl Settings {
                 max_message_bytes: message_size.transpose()?,
                 discard: discard.into(),
             }),
+            max_per_subject: narrow(number(self.max_per_subject).unwrap_or(0), "a limit per subject")?,
             deny_delete: self.deny_delete,
             deny_purge: self.deny_purge,
             allow_rollup: self.allow_rollup.unwrap_or_default(),
@@ -416,7 +409,6 @@ impl CreateArgs {
                 Retention::WorkQueue => RetentionPolicy::WorkQueue,
             }
             .into(),
-            max_per_subject: self.max_per_subject,
             counters: self.counters,
             transform: self.subject_transform,
             // Send the default as 0, which is the only value that older servers accept.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::names::{about_bucket, check_bucket, prefix_of, stream_of};
-use crate::Client;
 use crate::error::ClientError;
 use crate::model::instruction::MARKER_BYTES;
 use crate::model::micros;
 use crate::wire::v1;
+use crate::{Client, StreamConfig};
 
 const MARKER_TTL_DEFAULT: Duration = Duration::from_secs(3_600);
 /// The deduplication window of a bucket. It is longer than the time for which the client retries a write.
@@ -120,6 +120,13 @@ impl Client {
         check_bucket(name, "BAD_SPEC")?;
         let created = self.create_stream(settings.stream_spec(name)).await;
         created.map(drop).map_err(|error| about_bucket(name, error))
+    }
+
+    /// Changes how many revisions of each key a bucket keeps; 0 means 1. Lowering it deletes the older revisions.
+    pub async fn set_bucket_history(&self, name: &str, history: u32) -> Result<(), ClientError> {
+        let config = StreamConfig::new(stream_of(name)).max_per_subject(history.max(1));
+        let edited = self.edit_stream(config).await;
+        edited.map(drop).map_err(|error| about_bucket(name, error))
     }
 
     /// Returns the stream that stores a bucket, which reports the bucket's settings and size.

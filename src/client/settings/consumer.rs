@@ -90,7 +90,8 @@ impl ConsumerConfig {
         "start": fn start(spec, start: Start) { spec.start = Some(start.into()); }
         /// Starts with the last message of each subject. Fixed after creation.
         "last_per_subject": fn last_per_subject(spec, enabled: bool) { spec.last_per_subject = enabled; }
-        /// Adds a subject filter; a message is delivered if it matches any. Fixed after creation.
+        /// Adds a subject filter; a message is delivered if it matches any. An edit replaces all filters and keeps the
+        /// position; `>` matches every subject.
         "filters": fn filter(spec, filter: impl Into<String>) { spec.filters.push(filter.into()); }
         /// Sets how messages are acknowledged. Fixed after creation.
         "ack": fn ack(spec, mode: AckMode) {
@@ -118,7 +119,7 @@ impl ConsumerConfig {
                 Sharing::Keyed => v1::ConsumerSharing::Keyed,
             });
         }
-        /// Delivers messages without their payloads. Fixed after creation.
+        /// Delivers messages without their payloads.
         "headers_only": fn headers_only(spec, enabled: bool) { spec.headers_only = enabled; }
         /// Removes the consumer after it has been unused for this long; at least 10 seconds. `None` keeps it.
         "inactive_us": fn inactive_after(spec, time: impl Into<Option<Duration>>) {

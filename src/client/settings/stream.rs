@@ -178,7 +178,8 @@ impl StreamConfig {
         "limits.max_message_bytes": fn max_message_bytes(spec, bytes: impl Into<Option<u32>>) {
             spec.limits.get_or_insert_default().max_message_bytes = bytes.into();
         }
-        /// Keeps only the newest messages of each subject, at most 1,000. Fixed after creation.
+        /// Keeps only the newest messages of each subject, at most 1,000. Zero means no limit. An edit that lowers it
+        /// deletes the older messages.
         "max_per_subject": fn max_per_subject(spec, count: u32) { spec.max_per_subject = count; }
         /// Sets how long message IDs are remembered for deduplication. Zero disables deduplication.
         "duplicate_window_us": fn duplicate_window(spec, window: Duration) {

@@ -45,10 +45,12 @@ pub const UPDATABLE: &[&str] = &[
     "metadata",
     "bytes_per_second",
     "replay",
+    "filters",
+    "headers_only",
 ];
 
 /// Fields that are immutable after a consumer is created.
-const FIXED: &[&str] = &["start", "last_per_subject", "filters", "ack", "sharing", "headers_only"];
+const FIXED: &[&str] = &["start", "last_per_subject", "ack", "sharing"];
 
 /// Validates a spec and fills in its defaults. This is idempotent.
 pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
@@ -312,6 +314,14 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
     Err(SpecError::new(&fixed.join(", "), why))
 }
 
+/// Returns whether `new` may match a subject that `old` does not match.
+pub fn adds_subjects(old: &ConsumerSpec, new: &ConsumerSpec) -> bool {
+    let parse = |text: &String| Filter::parse(text).ok();
+    let known: Vec<Filter> = old.filters.iter().filter_map(parse).collect();
+    let is_added = |filter: Filter| !known.iter().any(|known| known.covers(&filter));
+    !known.is_empty() && (new.filters.is_empty() || new.filters.iter().filter_map(parse).any(is_added))
+}
+
 /// Returns the redelivery delay for a nak that does not specify one. This is the entry of `backoff_us` for this
 /// attempt, or 0 if the consumer has no backoff.
 pub fn retry_delay_us(spec: &super::v1::ConsumerSpec, attempt: u32) -> u64 {
@@ -386,19 +396,20 @@ mod tests {
         let other = ConsumerSpec {
             ack_wait_us: Some(5_000_000),
             filters: vec!["b".into(), "a".into()],
+            ack: AckPolicy::All.into(),
             ..spec()
         };
         let other = normalise(&other).expect("valid");
-        let text = "filters (all there, a,b asked); ack_wait_us (30000000 there, 5000000 asked); filters cannot \
-             be changed";
+        let text = "filters (all there, a,b asked); ack (explicit there, all asked); ack_wait_us (30000000 there, \
+             5000000 asked); ack cannot be changed";
         assert_eq!(difference(&current, &other).as_deref(), Some(text));
 
         // An update may name an immutable setting if it keeps the value.
-        let paths = ["filters".into(), "ack_wait_us".into()];
+        let paths = ["filters".into(), "ack".into(), "ack_wait_us".into()];
         assert_eq!(apply_mask(&other, &other, &paths), Ok(other.clone()));
         let fixed = apply_mask(&current, &other, &paths).expect_err("the spec is invalid");
-        assert_eq!(fixed.field, "filters");
-        assert!(fixed.problem.contains("filters (all there, a,b asked)"), "{fixed}");
+        assert_eq!(fixed.field, "ack");
+        assert!(fixed.problem.contains("ack (explicit there, all asked)"), "{fixed}");
         let unknown = apply_mask(&current, &other, &["filter".into()]).expect_err("the spec is invalid");
         assert!(unknown.problem.contains("no such setting"), "{unknown}");
     }

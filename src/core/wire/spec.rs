@@ -365,10 +365,20 @@ pub fn changes(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
 /// The first cluster version in which an update can change `dedicated`.
 pub const DEDICATED_EDITABLE_FROM: u32 = 4;
 
+/// The first cluster version in which an update can change `max_per_subject`.
+pub const HISTORY_EDITABLE_FROM: u32 = 4;
+
+/// Returns whether the `new` value of `max_per_subject` keeps fewer messages than the `old` one. 0 means no limit.
+pub fn is_history_lowered(old: u32, new: u32) -> bool {
+    new != 0 && (old == 0 || new < old)
+}
+
 /// Like [`difference`], but compares only the fields that are immutable in the given cluster version.
 pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec, version: u32) -> Option<String> {
     differing(current, requested, |path| {
-        is_fixed(path) || (path == "dedicated" && version < DEDICATED_EDITABLE_FROM)
+        is_fixed(path)
+            || (path == "dedicated" && version < DEDICATED_EDITABLE_FROM)
+            || (path == "max_per_subject" && version < HISTORY_EDITABLE_FROM)
     })
 }
 
@@ -382,11 +392,13 @@ pub fn apply_mask<S: AsRef<str>>(
     let mut spec = current.clone();
     let wanted_limits = wanted.limits.unwrap_or_default();
     let mut named = false;
+    let mut names_sources = false;
     // Older clients do not know `discard_new_per_subject`. Changing the discard policy therefore clears that field,
     // unless the update names it too.
     let mut keeps_discard = false;
     for path in paths {
         named = true;
+        names_sources |= path.as_ref() == "sources";
         match (path.as_ref(), stream_options::find(path.as_ref())) {
             ("limits", _) => {
                 spec.limits = Some(wanted_limits);
@@ -417,6 +429,10 @@ pub fn apply_mask<S: AsRef<str>>(
             "update_mask",
             format!("no field is named; {} may be changed", UPDATABLE.join(", ")),
         ));
+    }
+    if !names_sources {
+        // Replacing the metadata must not change how the sources are copied.
+        super::jetstream::inherit(&mut spec, current);
     }
     normalise(&spec)
 }

@@ -82,6 +82,8 @@ class StreamSettings(TypedDict, total=False):
     """Allows messages with a `ttl`."""
     delete_marker_ttl: Span | None
     """The TTL of the delete marker that is stored when the last message on a subject expires."""
+    max_per_subject: int
+    """Keeps only the newest N messages of each subject. 0: no limit. Lowering it deletes the older messages."""
 
 
 class NewStreamSettings(StreamSettings, total=False):
@@ -93,8 +95,6 @@ class NewStreamSettings(StreamSettings, total=False):
     dedicated: bool
     retention: Literal["limits", "interest", "work-queue"]
     """"interest" also deletes a message once every consumer has acknowledged it, and "work-queue" once one has."""
-    max_per_subject: int
-    """Keeps only the newest N messages of each subject."""
     counters: bool
     """Makes each subject a counter. See `Client.increment`."""
     transform: tuple[str, str]
@@ -343,6 +343,9 @@ class ConsumerSettings(TypedDict, total=False):
     paused_until: datetime | None
     """Nothing is delivered before this time."""
     metadata: Mapping[str, str]
+    filters: str | Iterable[str]
+    """A message is delivered if it matches any filter. Default: all messages. An update keeps the position."""
+    headers_only: bool
 
 
 class NewConsumerSettings(ConsumerSettings, total=False):
@@ -350,15 +353,12 @@ class NewConsumerSettings(ConsumerSettings, total=False):
 
     start: StartAt
     """The start position. Default: the beginning of the stream."""
-    filters: str | Iterable[str]
-    """A message is delivered if it matches any filter. Default: all messages."""
     ack: Literal["explicit", "all", "none"]
     """"explicit" requires an ack for each message, "all" makes acks cumulative, and "none" requires no acks."""
     exclusive: bool
     """One session receives all messages in order. By default, the sessions share them."""
     keyed: bool
     """The sessions share the messages, but each subject or key goes to one session at a time, in order."""
-    headers_only: bool
     last_per_subject: bool
     """Starts with the last message on each subject and continues with new ones. Cannot be combined with `start`."""
 

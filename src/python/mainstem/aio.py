@@ -433,6 +433,12 @@ class Client(Live):
         """Lists the names of all buckets."""
         return [stream.name.removeprefix(STREAM_PREFIX) for stream in await self.streams(STREAM_PREFIX)]
 
+    async def set_bucket_history(self, name: str, history: int) -> None:
+        """Changes how many revisions of each key a bucket keeps, 1-64. Lowering it deletes the older revisions."""
+        if not 1 <= history <= 64:
+            raise invalid(f"history must be 1-64, and is {history}")
+        await self.update_stream(stream_of(name), max_per_subject=history)
+
     async def delete_bucket(self, name: str) -> None:
         """Deletes a bucket with all its values."""
         await self.delete_stream(stream_of(name))

@@ -486,6 +486,7 @@ class Client(Live):
 
     bucket = wrapping(aio.Client.bucket, Bucket)
     buckets = blocking(aio.Client.buckets)
+    set_bucket_history = blocking(aio.Client.set_bucket_history)
     delete_bucket = blocking(aio.Client.delete_bucket)
 
     consumer = wrapping(aio.Client.consumer, Consumer)

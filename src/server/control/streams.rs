@@ -377,6 +377,11 @@ impl StreamAdmin {
         self.check_feature_level(&spec)?;
         self.check_added_subjects(&current.spec, &spec)?;
         self.check_dedicated(&current, &spec)?;
+        let is_history_fixed = self.local.view.feature_level() < spec::HISTORY_EDITABLE_FROM;
+        if is_history_fixed && spec.max_per_subject != current.spec.max_per_subject {
+            let why = "max_per_subject: changing it needs cluster version 4; see `mainstem cluster upgrade`";
+            return Err(AdminError::Invalid(why.to_owned()));
+        }
         Ok(pb::UpdateStream {
             namespace: namespace.to_owned(),
             name: requested.name.clone(),

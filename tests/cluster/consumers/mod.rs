@@ -110,8 +110,8 @@ async fn failed_messages_become_dead_letters() {
         said.contains(filters) && said.contains("--ack-wait (1s there, 2s asked)"),
         "{said}"
     );
-    let said = says(&node, "consumer edit jobs workers --filter jobs.1 --ack-wait 2s");
-    assert!(said.contains(filters), "{said}");
+    let said = says(&node, "consumer edit jobs workers --ack all --ack-wait 2s");
+    assert!(said.contains("--ack (explicit there, all asked)"), "{said}");
     publish(&client, 0..70).await;
     // 20 messages match.
     let out = cli(

@@ -2,6 +2,7 @@
 
 mod acks;
 mod cleanup;
+mod edits;
 mod fairness;
 mod filters;
 mod ownership;

@@ -103,6 +103,100 @@ fn each_subject_keeps_its_newest_messages() {
     }
 }
 
+fn update(config: &pb::ShardConfig, revision: u64) -> Op {
+    Op::UpdateShard(pb::UpdateShard {
+        shard_id: SHARD.get(),
+        revision,
+        config: Some(config.clone()),
+    })
+}
+
+/// Edits the limit between publishes, also while an earlier edit is still deleting messages.
+fn run_edits(seed: u64) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut config = pb::ShardConfig {
+        trim_batches_max: Some(2),
+        ..pb::ShardConfig::default()
+    };
+    let (mut replica, mut cold) = (Replica::new(config.clone()), Replica::new(config.clone()));
+    for time_us in 1..100 {
+        let mut before = replica.store.retained(replica.shard().floor());
+        let op = match rng.random_range(0..10) {
+            0 => {
+                config.max_per_subject = rng.random_range(0..5);
+                update(&config, time_us)
+            }
+            1..5 => Op::Expire(pb::Expire {
+                shard_id: SHARD.get(),
+                time_us,
+                ..pb::Expire::default()
+            }),
+            _ => {
+                let records: Vec<Record> = (0..rng.random_range(1..20)).map(|_| record(&mut rng)).collect();
+                before.extend((replica.shard().tail().get()..).zip(records.iter().map(|one| one.subject.clone())));
+                let item = pb::PublishItem {
+                    batch: encode(&records, Codec::None),
+                    ..pb::PublishItem::default()
+                };
+                Op::Publish(pb::Publish {
+                    shard_id: SHARD.get(),
+                    time_us,
+                    items: vec![item],
+                    ..pb::Publish::default()
+                })
+            }
+        };
+        replica.apply_at(4, op.clone());
+        cold.restart();
+        cold.apply_at(4, op);
+        assert_eq!(
+            replica.store.0.borrow().writes,
+            cold.store.0.borrow().writes,
+            "seed {seed}"
+        );
+        let mut kept = before.clone();
+        kept.retain(|(sequence, subject)| {
+            let newer = before.iter().filter(|(at, other)| at > sequence && other == subject);
+            config.max_per_subject == 0 || newer.count() < config.max_per_subject as usize
+        });
+        let retained = replica.store.retained(replica.shard().floor());
+        assert_eq!(replica.shard().messages(), retained.len() as u64, "seed {seed}");
+        if replica.shard().due().messages.is_none() {
+            assert_eq!(retained, kept, "seed {seed}");
+        } else {
+            assert!(kept.iter().all(|message| retained.contains(message)), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn edited_limit_keeps_the_newest_messages() {
+    (0..25).for_each(run_edits);
+}
+
+#[test]
+fn promotion_finishes_a_lowered_limit_in_several_entries() {
+    let mut replica = Replica::new(pb::ShardConfig::default());
+    replica.level = 4;
+    let record = |n| Record {
+        subject: format!("key.{}", n % 3_000),
+        id: None,
+        payload: 1,
+    };
+    replica.publish_all(&(0..6_000).map(record).collect::<Vec<_>>(), 1);
+    let mut config = replica.shard().config().clone();
+    (config.max_per_subject, config.follows) = (1, true);
+    replica.apply(update(&config, 1));
+    assert_eq!(replica.shard().messages(), 6_000, "a mirror waits for its origin");
+    (config.follows, config.epoch_mark) = (false, 7);
+    replica.apply(update(&config, 2));
+    replica.restart();
+    assert!(replica.shard().messages() > 3_000 && replica.shard().has_history());
+    replica.expire(2, &[]);
+    assert_eq!(replica.shard().messages(), 3_000);
+    assert!(!replica.shard().has_history());
+}
+
 #[test]
 fn old_message_does_not_pin_space_of_deleted_ones() {
     let mut replica = Replica::new(pb::ShardConfig {

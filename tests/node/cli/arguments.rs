@@ -202,7 +202,7 @@ async fn errors_about_settings_name_flags_and_durations() {
             "consumer create s x --inactive 1s",
             "--inactive: it is 1s; at least 10s is needed",
         ),
-        ("consumer edit s w --filter s.c", "--filter (s.a_b there, s.c asked)"),
+        ("consumer create s w --filter s.c", "--filter (s.a_b there, s.c asked)"),
     ] {
         let error = String::from_utf8(cli.run(&words(line)).stderr).unwrap();
         assert_contains(&error, expected);

@@ -44,8 +44,12 @@ async fn errors_name_the_key_or_the_bucket() {
         );
     }
     mentions(&node, "kv create my.bucket", &["invalid bucket name \"my.bucket\""]);
-    mentions(&node, "kv create b --history 5", &["--history is 1, not 5", "copy"]);
-    mentions(&node, "kv edit b --history 5", &["--history 1", "copy"]);
+    mentions(
+        &node,
+        "kv create b --history 5",
+        &["--history is 1, not 5", "kv edit b"],
+    );
+    mentions(&node, "kv edit b --shards 5", &["--shards 1", "copy"]);
     mentions(&node, "kv create b --ttl 1h", &["--max-age is none", "kv edit b"]);
     mentions(&node, "kv update b a.b v 7", &["key \"a.b\"", "--revision 1"]);
 }

@@ -138,8 +138,7 @@ mod tests {
     /// The catalog rejects a log entry that changes one of these options, so all versions must agree on them.
     #[test]
     fn released_options_keep_their_mutability() {
-        let fixed = "namespace name partitioning shards durability retention max_per_subject \
-                     first_sequence counters transform";
+        let fixed = "namespace name partitioning shards durability retention first_sequence counters transform";
         for path in fixed.split(' ') {
             assert!(find(path).is_some() && !UPDATABLE.contains(&path), "{path}");
         }

@@ -66,7 +66,7 @@ pub const OPTIONS: &[StreamOption] = &[
     option!(sources, |s| Value::Sources(&s.sources)).since(2).editable().flag("source"),
     option!(retention, |s| Value::Retention(s.retention())).since(2).flag("retention"),
     option!(max_per_subject, |s| number(s.max_per_subject, s.max_per_subject > 0))
-        .since(2).flag("max-per-subject").lines(&[line(InfoFeatures, 1, "max per subject", "{} messages")]),
+        .since(2).editable().flag("max-per-subject").lines(&[line(InfoFeatures, 1, "max per subject", "{} messages")]),
     // Set by `mainstem stream seal`.
     option!(sealed).since(2).editable().lines(&[
         line(InfoFeatures, 5, "sealed", "no message is added or removed; the limits have no effect"),

@@ -6,8 +6,9 @@
 use std::borrow::Cow;
 
 use super::runs::Run;
-use super::{ConsumerState, ConsumerStatus, filters_of};
+use super::{ConsumerState, ConsumerStatus, filters_of, spec_of};
 use crate::model::Sequence;
+use crate::wire::consumer_spec::adds_subjects;
 use crate::wire::internal::v1::{self as pb, SettledKind};
 
 impl ConsumerStatus {
@@ -18,15 +19,23 @@ impl ConsumerStatus {
 }
 
 impl ConsumerState {
+    /// Returns whether `consumer` has other filters than this consumer.
+    pub fn has_other_filters(&self, consumer: &pb::ConsumerRecord) -> bool {
+        self.spec().filters != spec_of(consumer).filters
+    }
+
     /// Replaces the consumer's settings, including its filters. The position and the pending messages are kept.
     pub fn update_filters(&mut self, consumer: pb::ConsumerRecord) {
         self.filters = filters_of(&consumer);
         self.update(consumer);
     }
 
-    /// Makes all finished sequences from `floor` on deliverable again. Pending messages and dead letters keep their
-    /// state. The consumer must not be keyed, because the keys of those sequences are unknown.
-    pub fn revisit(&mut self, floor: Sequence) {
+    /// Makes all finished sequences from `floor` on deliverable again if `edited` adds subjects. Pending messages and
+    /// dead letters keep their state. A keyed consumer cannot do this, because the keys of those sequences are unknown.
+    pub fn revisit(&mut self, edited: &pb::ConsumerRecord, floor: Sequence) {
+        if self.is_keyed() || !adds_subjects(self.spec(), spec_of(edited)) {
+            return;
+        }
         for range in self.finished_in(floor.get()..self.next) {
             if range.end == self.next {
                 self.next = range.start;
@@ -42,7 +51,7 @@ impl ConsumerState {
         let revision = self.consumer.filter_revision;
         let is_stale = |settled: &pb::Settled| settled.revision < revision && settled.kind() == SettledKind::Passed;
         let mut consume = Cow::Borrowed(consume);
-        if consume.filter_revision < revision {
+        if consume.filter_revision != revision {
             let consume = consume.to_mut();
             (consume.unmatched, consume.keys, consume.deferred_keys) = (None, None, None);
         }

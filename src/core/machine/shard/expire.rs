@@ -104,11 +104,14 @@ impl ShardMachine {
             Trimmed::default()
         };
         let before = self.store.messages();
-        let more_timed = self.at_level(level, |shard| {
-            shard
-                .retention
-                .expire_ttls(view, sink, &mut shard.store, expire, &mut work, &mut emptied)
-        })?;
+        self.retention.trim_history(view, sink, &mut self.store, level)?;
+        // The expiry of a subject's newest message must not reveal an excess message.
+        let more_timed = self.retention.is_trimming_history(&self.store)
+            || self.at_level(level, |shard| {
+                shard
+                    .retention
+                    .expire_ttls(view, sink, &mut shard.store, expire, &mut work, &mut emptied)
+            })?;
         self.retention
             .finish_markers(view, sink, &mut self.store, level, &emptied)?;
         let over = self

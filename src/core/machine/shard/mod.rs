@@ -6,6 +6,7 @@
 //! Every field is either stored in the shard's records or derived from them, so a reloaded machine behaves exactly like
 //! the one that wrote the records. Fields marked as caches never affect the writes or the outcome of a log entry.
 
+mod advisories;
 mod budget;
 mod consumers;
 mod dedup;
@@ -26,6 +27,7 @@ mod timers;
 use prost::Message as _;
 
 use crate::machine::LoadError;
+use crate::machine::advisories::AdvisoryQueue;
 use crate::machine::outcome::UpdateOutcome;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::{Epoch, GroupId, Revision, Sequence, ShardId, StreamId, TimeUs};
@@ -69,6 +71,7 @@ pub struct ShardMachine {
     schedules: Schedules,
     mirror: MirrorState,
     consumers: ConsumerTable,
+    advisories: AdvisoryQueue,
     sources: SourcePositions,
     resync: Option<pb::WatchResync>,
     moves: MoveState,
@@ -89,6 +92,7 @@ impl ShardMachine {
             schedules: Schedules::default(),
             mirror: MirrorState::default(),
             consumers: ConsumerTable::default(),
+            advisories: AdvisoryQueue::default(),
             sources: SourcePositions::default(),
             resync: None,
             moves: MoveState::default(),
@@ -134,6 +138,7 @@ impl ShardMachine {
             moves: MoveState::load(&record),
             mirror: MirrorState::load(record.epochs),
             consumers: ConsumerTable::with_removed(record.removed_consumers),
+            advisories: AdvisoryQueue::default(),
             rollups: RollupState::default(),
             config,
         })
@@ -245,6 +250,11 @@ impl ShardMachine {
         self.config.allow_schedules || self.schedules.has_timers()
     }
 
+    /// Returns whether the shard may retain several messages of one subject.
+    pub fn has_history(&self) -> bool {
+        self.config.max_per_subject != 1 || self.store.has_excess()
+    }
+
     /// Applies new settings. Messages that exceed a lowered limit are deleted up to the work limit of one log entry,
     /// and later expiries delete the rest.
     pub fn apply_update(
@@ -261,6 +271,9 @@ impl ShardMachine {
         self.revision = revision;
         self.retention.configure(&self.config, &config);
         self.store.configure(&config);
+        if level >= 4 {
+            self.retention.configure_history(&mut self.store, &self.config, &config);
+        }
         let did_await = self.config.awaits_consumers;
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         let old_epoch = self.mirror.epochs().newest();
@@ -278,6 +291,7 @@ impl ShardMachine {
         // Drop expired message IDs from disk now. If the deduplication window has become longer, a reload would
         // otherwise bring them back.
         self.dedup.forget_ids(sink, &self.config);
+        self.retention.trim_history(view, sink, &mut self.store, level)?;
         let mut work = self.store.budget(level);
         let is_promoted = did_follow && !self.config.follows;
         let is_scheduled = is_promoted

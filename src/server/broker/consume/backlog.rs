@@ -71,7 +71,7 @@ impl Counter {
 /// filters.
 pub(super) fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> Sequence {
     let next = Sequence::new(status.next).max(at.floor);
-    shard.subscriptions.first_candidate(status.consumer.id, next, at.tail)
+    shard.subscriptions.first_candidate(status.filter_id(), next, at.tail)
 }
 
 pub(super) fn length(range: &Range<u64>) -> u64 {

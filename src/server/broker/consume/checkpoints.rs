@@ -122,8 +122,15 @@ impl Consumers {
     pub async fn propose_import(
         &self,
         group: &Group,
-        import: pb::ImportConsumers,
+        mut import: pb::ImportConsumers,
     ) -> Result<PendingImport, ProposeError> {
+        if self.view.feature_level() < 4 {
+            // Older nodes would not store the field, so the replicas would differ.
+            let parts = import.changes.iter_mut().flat_map(|changes| &mut changes.checkpoints);
+            for consumer in parts.filter_map(|part| part.consumer.as_mut()) {
+                consumer.filter_revision = 0;
+            }
+        }
         let op = pb::group_command::Op::ImportConsumers(import);
         let pending = group.submit(self.view.feature_level(), op).await?;
         Ok(PendingImport(group.id, pending))

@@ -298,7 +298,7 @@ impl Dispatcher {
             unacknowledged: status.pending - status.new_messages,
         };
         if self.priorities.has_priorities() {
-            let session = |call: &Call| call.consume.claim.map_or(0, |claim| claim.session);
+            let session = |call: &Call| call.consume.claim.as_ref().map_or(0, Priorities::id_of);
             let calls = waiting.make_contiguous();
             calls.sort_by_key(|call| self.priorities.order(session(call)));
         }
@@ -345,9 +345,11 @@ impl Dispatcher {
                 };
                 claim.max = claim.max.min(allowed.saturating_add(unmatched));
                 if claim.max > 0 && !is_repeated && !status.is_exclusive() {
-                    claim.max = claim
-                        .max
-                        .min(self.priorities.share(claim.session, available, load, Instant::now()));
+                    claim.max =
+                        claim.max.min(
+                            self.priorities
+                                .share(Priorities::id_of(claim), available, load, Instant::now()),
+                        );
                 }
                 claims = claim.max;
             }
@@ -373,7 +375,7 @@ impl Dispatcher {
     fn allowance(&self, claim: &pb::Claim, status: &ConsumerStatus, load: Load) -> u64 {
         let now = Instant::now();
         if !status.is_exclusive() {
-            return self.priorities.allowance(claim.session, load, now);
+            return self.priorities.allowance(Priorities::id_of(claim), load, now);
         }
         // Only the first shard chooses the session that holds an exclusive consumer. The other shards accept that
         // choice through the generation in the claim.
@@ -418,6 +420,7 @@ impl Dispatcher {
             generation: status.holder.1,
             has_ranks: self.priorities.has_priorities(),
             revision: status.consumer.revision,
+            filter_revision: status.consumer.filter_revision,
             ..pb::RelayConsumed::default()
         }
     }
@@ -489,6 +492,7 @@ impl Dispatcher {
             keys,
             unmatched,
             deferred_keys,
+            filter_revision: self.matches.filter_revision,
             silent_sessions: self.silent_sessions(now),
             until: if self.pace.is_replaying() {
                 supply.until.get()
@@ -605,8 +609,10 @@ impl Dispatcher {
             let claimed = if has_claim { claims.next() } else { None }.unwrap_or_default();
             let isolate = has_claim && isolate.next() == Some(true);
             if let Some(claim) = call.consume.claim {
-                self.priorities
-                    .record_claim(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
+                self.priorities.record_claim(
+                    Priorities::id_of(&claim),
+                    claimed.iter().map(|claimed| claimed.count).sum(),
+                );
             }
             // The result of a repeatable claim is final even if it is empty.
             let may_wait = call

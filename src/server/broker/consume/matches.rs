@@ -36,6 +36,8 @@ pub(super) struct Matches {
     /// Reports new messages that match the consumer's filters. `None` if the consumer has no filters.
     subscription: Option<Subscription>,
     counted: Option<Counted>,
+    /// The consumer's `filter_revision` when the dispatcher last checked it.
+    pub filter_revision: u64,
 }
 
 impl Matches {
@@ -50,11 +52,18 @@ impl Matches {
 
 impl Dispatcher {
     /// Returns the first sequence that is not assigned to a session yet and may match the consumer's filters. The first
-    /// call subscribes to matching messages.
+    /// call, and the first call after an edit of the filters, subscribe to matching messages.
     pub(super) fn first_candidate(&mut self, status: &ConsumerStatus, at: &Positions) -> Sequence {
+        if self.matches.filter_revision != status.consumer.filter_revision {
+            self.keys = None;
+            self.matches = Matches {
+                filter_revision: status.consumer.filter_revision,
+                ..Matches::default()
+            };
+        }
         if self.matches.subscription.is_none() && !status.filters().is_empty() {
             let filters = filters_of(&status.consumer);
-            self.matches.subscription = Some(self.shared.subscriptions.subscribe(self.consumer, filters));
+            self.matches.subscription = Some(self.shared.subscriptions.subscribe(status.filter_id(), filters));
         }
         first_unclaimed(&self.shared, status, at)
     }
@@ -86,6 +95,7 @@ impl Dispatcher {
             consumer: self.consumer,
             time_us: self.now().get(),
             unmatched: Some(unmatched),
+            filter_revision: self.matches.filter_revision,
             ..pb::Consume::default()
         });
         let flush = self.group.execute(self.view.feature_level(), op);

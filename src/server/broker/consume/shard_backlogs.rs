@@ -108,7 +108,8 @@ impl ShardBacklogs {
         let has_moved = earlier.status.next != status.next
             || earlier.status.new_messages != status.new_messages
             || earlier.status.returned_unused != status.returned_unused
-            || earlier.status.consumer.reset_revision != status.consumer.reset_revision;
+            || earlier.status.consumer.reset_revision != status.consumer.reset_revision
+            || earlier.status.filters() != status.filters();
         let was_trimmed = at.floor != self.at.floor && at.floor.get() > status.ack_floor;
         let may_be_deleted = was_trimmed || at.last_deletion > self.at.removed_messages();
         if has_moved || (earlier.matches > 0 && may_be_deleted) {

@@ -333,6 +333,7 @@ pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
         ids_purged: at.ids_purged,
         watch_version: at.watch_version,
         has_schedules: at.has_schedules,
+        has_history: at.has_history,
     }
 }
 
@@ -359,6 +360,7 @@ pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         ids_purged: at.ids_purged,
         watch_version: at.watch_version,
         has_schedules: at.has_schedules,
+        has_history: at.has_history,
     };
     Positions {
         last_deletion: at.last_deletion.unwrap_or_else(|| positions.removed_messages()),

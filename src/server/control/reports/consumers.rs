@@ -51,7 +51,7 @@ impl ReportBudget {
 
 fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> Sequence {
     let next = Sequence::new(status.next).max(at.floor);
-    shard.subscriptions.first_candidate(status.consumer.id, next, at.tail)
+    shard.subscriptions.first_candidate(status.filter_id(), next, at.tail)
 }
 
 /// Returns the number of messages that a consumer has not received yet, and whether that number is only an upper bound.

@@ -69,6 +69,8 @@ pub struct Positions {
     pub watch_version: u64,
     /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
+    /// Whether a subject may have several messages. This stays set for a while after the limit was lowered to one.
+    pub has_history: bool,
 }
 
 impl Positions {
@@ -94,6 +96,7 @@ impl Positions {
             ids_purged: 0,
             watch_version: 0,
             has_schedules: false,
+            has_history: false,
         }
     }
 
@@ -120,6 +123,7 @@ impl Positions {
             ids_purged: machine.ids_purged(),
             watch_version: machine.watch_version(),
             has_schedules: machine.has_schedules(),
+            has_history: machine.has_history(),
         };
         Self {
             last_deletion: positions.removed_messages(),

@@ -117,7 +117,8 @@ impl Default for Subscriptions {
 }
 
 impl Subscriptions {
-    /// Tracks the consumer's matches until the returned handle is dropped.
+    /// Tracks the consumer's matches until the returned handle is dropped. `consumer` is its `filter_id`, which changes
+    /// with its filters.
     pub fn subscribe(self: &Arc<Self>, consumer: u64, filters: Vec<Filter>) -> Subscription {
         let state = &mut *self.0.lock();
         let subscriber = state.subscribers.entry(consumer).or_insert_with(|| {

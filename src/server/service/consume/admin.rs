@@ -23,6 +23,8 @@ use pb::relay_consumer_set::Conflict;
 
 /// Maximum number of retries when a create races with a change or deletion of the consumer.
 const CREATE_RETRIES_MAX: usize = 5;
+/// Maximum number of sequences that a consumer of a work queue revisits in a shard. One log entry queues them all.
+const REVISIT_MAX: u64 = 1 << 24;
 
 /// The actions that allow creating a consumer, and those that allow viewing one.
 const CREATE_ACTIONS: &[Action] = &[Action::Consume, Action::Manage];
@@ -79,13 +81,9 @@ impl ConsumerHandler {
                         starts: self.directory.starts_of(&stream, &mut shards, &spec, None).await?,
                         id: rand::random_range(1..=u64::MAX),
                         revision: 1,
-                        reset_revision: 0,
-                        reset_start: None,
-                        created_starts: Vec::new(),
-                        starts_before_epoch: 0,
-                        created_before_epoch: 0,
                         spec: Some(spec.clone()),
                         created_us: self.broker.clock().now_us(),
+                        ..pb::ConsumerRecord::default()
                     };
                     match self.directory.set_consumer(&shards, &consumer).await? {
                         None => break (consumer, false),
@@ -275,6 +273,11 @@ impl ConsumerHandler {
         let spec = consumer_spec::apply_mask(&resolved.spec(), &wanted, &request.paths);
         let spec = spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         context.require_deliver_subject(&wanted.namespace, &spec, resolved.record.spec.as_ref())?;
+        if spec.filters != resolved.filters() || spec.headers_only != resolved.spec().headers_only {
+            context.require_manage(&resolved.stream, &spec.filters)?;
+            self.check_filter_edit(&mut resolved, &spec).await?;
+            resolved.record.filter_revision = now + 1;
+        }
         resolved.record.spec = Some(spec);
         let (target, detail) = (resolved.audit_target(), request.paths.join(", "));
         self.audit.record(context, "consumer.update", target, detail).await?;
@@ -285,6 +288,52 @@ impl ConsumerHandler {
         Ok(v1::UpdateConsumerResponse {
             consumer: Some(self.directory.describe_consumer(&resolved).await),
         })
+    }
+
+    /// Checks that the cluster can change the filters of a consumer. In a work queue, a consumer that gains subjects
+    /// must revisit the messages that it has skipped.
+    async fn check_filter_edit(
+        &self,
+        resolved: &mut ResolvedConsumer,
+        new: &v1::ConsumerSpec,
+    ) -> Result<(), ServiceError> {
+        if self.broker.view().feature_level() < 4 {
+            let why = "changing filters or headers_only needs cluster version 4; see `mainstem cluster upgrade`";
+            return Err(ServiceError::new(reason::BAD_CONSUMER, why));
+        }
+        let is_queue = resolved.stream.spec.retention() == v1::RetentionPolicy::WorkQueue;
+        if !is_queue || !consumer_spec::adds_subjects(&resolved.spec(), new) {
+            return Ok(());
+        }
+        let starts = self
+            .directory
+            .starts_of(&resolved.stream, &mut resolved.shards, new, None)
+            .await?;
+        let shards = self.directory.report_consumer(resolved, false).await.shards;
+        let floors = resolved
+            .shards
+            .iter()
+            .zip(starts)
+            .map(|(access, start)| access.positions().floor.get().max(start));
+        let obstacle = if new.sharing() == ConsumerSharing::Keyed {
+            "it is keyed"
+        } else if new.ack() == v1::AckPolicy::All {
+            "its acks are cumulative"
+        } else if resolved.stream.written_elsewhere().is_some() {
+            "the stream is a mirror"
+        } else if floors
+            .zip(shards)
+            .any(|(floor, shard)| shard.next.saturating_sub(floor) > REVISIT_MAX)
+        {
+            "it is too far ahead of the oldest message"
+        } else {
+            return Ok(());
+        };
+        let why = format!(
+            "filters: the consumer cannot return to the queued messages of the added subjects, because {obstacle}; \
+             delete it and create it again, which loses no message of a work queue"
+        );
+        Err(ServiceError::new(reason::BAD_CONSUMER, why))
     }
 
     pub async fn reset_consumer(

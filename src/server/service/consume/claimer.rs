@@ -72,6 +72,8 @@ pub(super) struct Claimer {
     pub access: ShardAccess,
     reader: ShardReader,
     consumer: u64,
+    /// The consumer's revision from which the reader's filters were taken.
+    revision: u64,
     /// The session ID, or 0 for a unary request.
     session: u64,
     /// The ID and retry count of a unary request. `None` for a session and below feature level 4.
@@ -121,14 +123,15 @@ impl Claimer {
         session: u64,
     ) -> Result<Self, ServiceError> {
         let spec = consumer.spec.clone().unwrap_or_default();
-        let filters = match spec.sharing() {
-            // The shard's leader has already applied the filters when it read the ordering keys.
-            v1::ConsumerSharing::Keyed => None,
-            v1::ConsumerSharing::Unspecified | v1::ConsumerSharing::Shared | v1::ConsumerSharing::Exclusive => {
-                filters_of(&spec.filters)?
-            }
+        // The shard's leader applies the filters of a keyed consumer when it reads the ordering keys. Messages that it
+        // read before an edit must be filtered again.
+        let is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
+        let filters = if is_keyed && consumer.filter_revision == 0 {
+            None
+        } else {
+            filters_of(&spec.filters)?
         };
-        let has_filters = filters.is_some();
+        let has_filters = filters.is_some() && !is_keyed;
         let reader = broker
             .replicas()
             .reader(&access, access.positions().tail, filters)
@@ -138,6 +141,7 @@ impl Claimer {
             access,
             reader,
             consumer: consumer.id,
+            revision: consumer.revision,
             session,
             request: (session == 0 && broker.view().feature_level() >= 4).then(|| (rand::random(), 0)),
             number: 0,
@@ -256,6 +260,7 @@ impl Claimer {
         let claim = pb::Claim {
             session: self.session,
             number: u64::MAX,
+            call: self.standing.as_ref().and(self.call_id(u64::MAX)),
             ..pb::Claim::default()
         };
         self.call(Vec::new(), Some(claim), wait).await?;
@@ -374,9 +379,12 @@ impl Claimer {
             of_calls: self.session == 0,
             call: self.call_id(self.number),
             // Acks and dead letters apply regardless of which session holds the message. They carry the consumer's
-            // revision, so that the leader can ignore them after a reset.
+            // revision, so that the leader can ignore them after a reset. Skipped ranges are invalidated by an edit of
+            // the filters.
             revision: if matches!(kind, SettledKind::Done | SettledKind::Dead) {
                 self.claim_revision
+            } else if kind == SettledKind::Passed {
+                self.revision
             } else {
                 0
             },
@@ -542,6 +550,24 @@ impl Claimer {
             }
             self.claimed.pop_front();
         }
+    }
+
+    /// Skips the assigned messages below `start` without reading them. Returns their ranges, which the caller must
+    /// acknowledge, if `returns_ranges` is set.
+    pub fn skip_below(&mut self, start: Sequence, returns_ranges: bool) -> Vec<u64> {
+        let mut ranges = Vec::new();
+        self.claimed.retain_mut(|run| {
+            if run.first < start {
+                let count = start.since(run.first).min(run.count);
+                ranges.extend([run.first.get(), count]);
+                (run.first, run.count) = (start, run.count - count);
+            }
+            run.count > 0
+        });
+        if !returns_ranges {
+            self.skipped.append(&mut ranges);
+        }
+        ranges
     }
 
     /// Puts messages that were read but not sent at the front of the assigned ranges, so that they are read again.

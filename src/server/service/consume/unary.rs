@@ -110,6 +110,12 @@ pub(super) fn acks_by_shard(
 }
 
 impl ResolvedConsumer {
+    /// Returns whether a shard has reported an edit of the filters since the lookup. The client must then send a new
+    /// request, for which its grants are checked again.
+    fn has_stale_filters(&self, claimer: &Claimer) -> bool {
+        claimer.last_response.filter_revision > self.record.filter_revision
+    }
+
     pub(super) fn claim_error(&self, error: ClaimError) -> ServiceError {
         match error {
             ClaimError::NoConsumer => not_found(&self.stream, &self.spec().name),
@@ -383,7 +389,8 @@ impl DeliveryHandler {
             }
             let left = until.saturating_duration_since(Instant::now());
             let mut draining = self.admission.draining.clone();
-            if !page.deliveries.is_empty() || left.is_zero() || *draining.borrow() {
+            let is_stale = claimers.iter().any(|claimer| resolved.has_stale_filters(claimer));
+            if !page.deliveries.is_empty() || left.is_zero() || is_stale || *draining.borrow() {
                 break;
             }
             drop(memory.take());
@@ -468,9 +475,12 @@ impl DeliveryHandler {
             && (!page.is_recovering || claimer.has_any())
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
-            if claimer.last_response.revision < resolved.record.reset_revision {
-                // The shard has not applied the consumer's reset yet. After the reset, it would redeliver these
-                // messages even if they had been acknowledged.
+            if resolved.has_stale_filters(claimer) {
+                break;
+            }
+            if claimer.last_response.revision < resolved.record.reset_revision.max(resolved.record.filter_revision) {
+                // The shard has not applied the consumer's reset or new filters yet. After a reset, it would redeliver
+                // these messages even if they had been acknowledged.
                 return Err(ClaimError::NoConsumer);
             }
             // One token covers the page, so a reset must not lie between its messages.

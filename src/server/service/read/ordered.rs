@@ -195,7 +195,7 @@ impl ReadHandler {
             // The subject index is the fastest way to find a few subjects, but each lookup costs as much as dozens of
             // sequential reads.
             let at = access.positions();
-            if next_page.is_some() && stream.spec.max_per_subject == 1 && stream.copy.is_none() {
+            if next_page.is_some() && stream.spec.max_per_subject == 1 && stream.copy.is_none() && !at.has_history {
                 return Ok(None);
             }
             if next_page.is_some() && at.bytes <= SCAN_BYTES_MAX && at.messages <= SUBJECTS_MAX as u64 {

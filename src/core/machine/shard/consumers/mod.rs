@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::ShardMachine;
 use super::budget::WorkBudget;
 use crate::machine::LoadError;
+use crate::machine::advisories::{ADVISORY_QUEUE_ID, AdvisoryQueue};
 use crate::machine::consumer::{Consumed, ConsumerState, Finished};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
@@ -27,7 +28,11 @@ impl ShardMachine {
         for records in records.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
             let Some(((id, _), _)) = records.first() else { continue };
             let parts = records.iter().map(|((_, part), record)| (*part, record.as_ref()));
-            self.consumers.insert(ConsumerState::load(*id, parts)?);
+            if *id == ADVISORY_QUEUE_ID {
+                self.advisories = AdvisoryQueue::load(parts)?;
+            } else {
+                self.consumers.insert(ConsumerState::load(*id, parts)?);
+            }
         }
         Ok(self)
     }
@@ -92,8 +97,21 @@ impl ShardMachine {
             // update.
             Some(state) if state.consumer().reset_revision < consumer.reset_revision => {
                 sink.drop_consumer(shard, id);
-                state.reset(consumer, begin);
-                state.add_earlier(set, self.store.floor());
+                self.consumers.update_filters(id, |state| {
+                    state.reset(consumer, begin);
+                    state.add_earlier(set, self.store.floor());
+                });
+                may_free = true;
+            }
+            Some(state) if state.has_other_filters(&consumer) => {
+                self.consumers.update_filters(id, |state| {
+                    // A work queue retains only unprocessed messages. No other consumer may take those that this
+                    // consumer has skipped and now matches.
+                    if self.config.retention() == RetentionPolicy::WorkQueue {
+                        state.revisit(&consumer, self.store.floor());
+                    }
+                    state.update_filters(consumer);
+                });
                 may_free = true;
             }
             Some(state) => state.update(consumer),
@@ -151,16 +169,22 @@ impl ShardMachine {
         let Some(state) = self.consumers.get_mut(consume.consumer) else {
             return Ok(None);
         };
-        let (consumed, done) = state.consume(level, consume, floor, tail);
+        let consume = state.without_stale_matches(consume);
+        let (consumed, done) = state.consume(level, &consume, floor, tail);
         // Consumers also skip scheduled messages, which must not be reported as deleted before delivery. Nothing is
-        // counted if the shard may contain any.
-        if level >= 3 && !has_schedules {
+        // counted if the shard may contain any, or if the consumer may be revisiting messages that it has acknowledged.
+        let revisits = state.consumer().filter_revision > 0 && self.config.retention() == RetentionPolicy::WorkQueue;
+        if level >= 3 && !has_schedules && !revisits {
             state.count_skipped(&done);
         }
         self.write_consumer(sink, consume.consumer);
         let Finished {
-            acknowledged, passed, ..
+            acknowledged,
+            passed,
+            advisories,
+            ..
         } = done;
+        self.advisories.extend(sink, self.store.shard(), advisories);
         let gone = match self.config.retention() {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
             RetentionPolicy::WorkQueue => {

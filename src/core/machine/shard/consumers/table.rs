@@ -35,8 +35,8 @@ fn name_of(consumer: &pb::ConsumerRecord) -> &str {
     consumer.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
-/// The consumers of a shard, indexed by name and by filter. The indexes stay valid across updates because a consumer's
-/// name and filters never change.
+/// The consumers of a shard, indexed by name and by filter. A consumer's name never changes, and its filters change
+/// only through [`update_filters`](Self::update_filters).
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerTable {
     states: BTreeMap<u64, ConsumerState>,
@@ -190,16 +190,26 @@ impl ConsumerTable {
         self.states.insert(id, state);
     }
 
+    /// Calls `change`, which may replace the consumer's filters, and updates the indexes.
+    pub fn update_filters(&mut self, id: u64, change: impl FnOnce(&mut ConsumerState)) {
+        if let Some(mut state) = self.take(id) {
+            change(&mut state);
+            self.insert(state);
+        }
+    }
+
     /// Removes a consumer and returns whether it existed.
     pub fn remove(&mut self, id: u64) -> bool {
-        let Some(state) = self.states.remove(&id) else {
-            return false;
-        };
+        self.take(id).is_some()
+    }
+
+    fn take(&mut self, id: u64) -> Option<ConsumerState> {
+        let state = self.states.remove(&id)?;
         self.by_name.remove(name_of(state.consumer()));
         self.unfiltered.remove(&id);
         for filter in filters_of(state.consumer()) {
             self.by_filter.remove(&filter, id);
         }
-        true
+        Some(state)
     }
 }

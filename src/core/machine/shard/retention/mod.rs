@@ -4,6 +4,7 @@
 //! messages from another writer.
 
 mod cleanup;
+mod history;
 pub(super) mod markers;
 mod ttl;
 
@@ -30,6 +31,7 @@ pub(super) struct Bounds {
     pub discard_new: bool,
     policy: RetentionPolicy,
     max_per_subject: usize,
+    may_delete: bool,
     expires_by_ttl: bool,
     has_delete_markers: bool,
 }
@@ -37,10 +39,11 @@ pub(super) struct Bounds {
 impl Bounds {
     fn of(config: &pb::ShardConfig) -> Self {
         // A mirror deletes only what its origin has deleted, and a sealed stream deletes nothing.
-        let limits = if config.follows || config.sealed {
-            Limits::default()
-        } else {
+        let may_delete = !config.follows && !config.sealed;
+        let limits = if may_delete {
             config.limits.unwrap_or_default()
+        } else {
+            Limits::default()
         };
         let max_bytes = limits.max_bytes.unwrap_or(u64::MAX);
         let message_bytes = limits.max_message_bytes.map_or(u64::MAX, u64::from);
@@ -54,6 +57,7 @@ impl Bounds {
             discard_new: limits.discard == DiscardPolicy::New as i32,
             policy: config.retention(),
             max_per_subject: config.max_per_subject as usize,
+            may_delete,
             expires_by_ttl: config.allow_ttl && !config.sealed,
             has_delete_markers: config.delete_marker_ttl_us != 0,
         }
@@ -155,8 +159,11 @@ impl Retention {
     }
 
     /// Returns whether an expiry command has work to do regardless of the time: enforcing size limits, trimming fully
-    /// deleted batches, or continuing a scan for messages that no consumer needs.
+    /// deleted batches, or continuing a scan for unneeded or excess messages.
     pub fn has_pending_work(&self, store: &MessageStore, epoch_start: Sequence) -> bool {
-        Rule::Limits(self.size_limits(epoch_start)).wants(store) || store.is_unsettled() || self.is_cleaning_up()
+        Rule::Limits(self.size_limits(epoch_start)).wants(store)
+            || store.is_unsettled()
+            || self.is_cleaning_up()
+            || self.is_trimming_history(store)
     }
 }

@@ -38,6 +38,8 @@ pub(crate) struct MessageStore {
     last_time: TimeUs,
     /// Append time of the oldest retained message.
     first_time: Option<TimeUs>,
+    /// The sequences that may hold messages beyond a lowered `max_per_subject`.
+    pub excess: Range<u64>,
     /// Maximum number of stored batches that one log entry may read.
     batches_max: usize,
     /// Cache: the oldest retained batch.
@@ -96,6 +98,7 @@ impl MessageStore {
             last_time: TimeUs::new(record.last_time_us),
             first_time: record.first_time_us.map(TimeUs::new),
             batches_max: batches_max(config),
+            excess: record.excess_from..record.excess_upto,
             head: None,
             last_messages: LastMessageCache::default(),
             written: PendingWrites::default(),
@@ -107,6 +110,8 @@ impl MessageStore {
         record.tail = self.tail.get();
         record.messages = self.messages;
         record.bytes = self.bytes;
+        record.excess_from = self.excess.start;
+        record.excess_upto = self.excess.end;
         record.last_time_us = self.last_time.get();
         record.first_time_us = self.first_time.map(TimeUs::get);
     }

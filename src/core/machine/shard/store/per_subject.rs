@@ -12,6 +12,11 @@ use crate::model::limits::POSTING_OFFSETS_MAX;
 use crate::wire::internal::v1 as pb;
 
 impl MessageStore {
+    /// Returns whether some subjects may still exceed a lowered limit.
+    pub fn has_excess(&self) -> bool {
+        !self.excess.is_empty()
+    }
+
     /// Returns whether the current log entry has deleted the message at `sequence`.
     fn is_deleted_now(&self, sequence: Sequence) -> bool {
         let (base, holes) = match self.written.holes.range(..=sequence).next_back() {
@@ -68,16 +73,18 @@ impl MessageStore {
                 Some(_) | None => {}
             }
             // A subject normally has at most `max` messages. On a former mirror it can have more, because the origin
-            // sends new messages first and reports the resulting deletions later.
+            // sends new messages first and reports the resulting deletions later. After the limit was lowered, the
+            // number is unbounded, so the older messages are left to the scan for excess messages.
             let mut before = self.newest_of_subject(view, subject, max)?;
-            if before.last().is_some_and(|oldest| oldest.sequence < epoch_start) {
+            if !self.has_excess() && before.last().is_some_and(|oldest| oldest.sequence < epoch_start) {
                 before = self.newest_of_subject(view, subject, usize::MAX)?;
             }
             for old in before.into_iter().skip(max - new.len()) {
                 gone.push(single(old.sequence));
                 known.extend(old.located);
-                // The subject index entry has no retained messages left, so drop it to speed up later lookups.
-                if old.is_last {
+                // The subject index entry has no retained messages left, so drop it to speed up later lookups. An
+                // entry from before the limit was lowered may still list excess messages.
+                if old.is_last && old.posting.get() >= self.excess.end {
                     sink.drop_posting(self.shard, subject, old.posting);
                 }
             }

@@ -94,7 +94,7 @@ impl ShardReader {
         let at = self.positions();
         let is_dense = at.tail.since(at.floor) <= at.messages.saturating_mul(SCAN_RATIO_MAX);
         // A mirror can hold a replaced value for a moment after it has received the replacement.
-        let keeps_one = stream.spec.max_per_subject == 1 && stream.copy.is_none();
+        let keeps_one = stream.spec.max_per_subject == 1 && stream.copy.is_none() && !at.has_history;
         let can_scan = keeps_one && is_dense;
         // With a wildcard before the last token, the index may list many subjects for each match.
         let is_prefix = |filter: &Filter| !filter.is_all() && !filter.as_str().contains("*.");

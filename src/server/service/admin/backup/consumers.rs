@@ -48,12 +48,12 @@ impl BackupHandler {
         let mut own = self.consumers_of(access).await?;
         let count = own.len();
         own.retain(|id, own| {
-            wanted
-                .get(id)
-                .is_some_and(|wanted| wanted.reset_revision <= own.reset_revision)
+            wanted.get(id).is_some_and(|wanted| {
+                wanted.reset_revision <= own.reset_revision && wanted.filter_revision == own.filter_revision
+            })
         });
         if own.len() < count {
-            // A standby consumer cannot be reset, so it is removed and created again.
+            // A standby consumer cannot be reset or edited, so it is removed and created again.
             let ids = own.keys().copied().collect();
             let changes = pb::ConsumerChanges {
                 existing: Some(pb::ConsumerIds { ids }),

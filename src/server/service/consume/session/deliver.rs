@@ -198,12 +198,12 @@ impl Session {
         }
     }
 
-    /// Returns `true` if a shard whose consumer record is at `revision` is missing a reset or a pause that the stream's
-    /// first shard has applied.
+    /// Returns `true` if a shard whose consumer record is at `revision` is missing a reset, a pause or new filters that
+    /// the stream's first shard has applied.
     fn is_behind(&self, revision: u64) -> bool {
         let (consumer, clock) = (&self.consumer.record, self.handler.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
-        revision < consumer.reset_revision || (is_paused && revision < consumer.revision)
+        revision < consumer.reset_revision.max(consumer.filter_revision) || (is_paused && revision < consumer.revision)
     }
 
     /// Returns the ordering key of each message, for a keyed consumer.

@@ -1,0 +1,84 @@
+//! Deletes the messages that exceed a lowered `max_per_subject`. In a large shard, this takes several log entries.
+//!
+//! Until then, a subject can have any number of *excess* messages before its newest `max_per_subject`.
+
+use std::collections::HashMap;
+
+use super::Retention;
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::machine::shard::store::MessageStore;
+use crate::machine::shard::timers::push_sequence;
+use crate::model::Sequence;
+use crate::wire::internal::v1 as pb;
+use crate::wire::spec::is_history_lowered;
+
+/// Reading this many messages of one subject from the index is charged like the lookup of another subject.
+const MESSAGES_PER_LOOKUP: usize = 4;
+
+impl Retention {
+    /// Records which messages new settings may turn into excess messages.
+    pub fn configure_history(&self, store: &mut MessageStore, old: &pb::ShardConfig, new: &pb::ShardConfig) {
+        // The origin of a mirror, or of a backup, may not have finished its own scan. A restore has no writer epoch.
+        let inherits_scan = old.follows && !new.follows && (store.has_excess() || new.epoch_mark == 0);
+        if self.bounds.max_per_subject == 0 {
+            store.excess = 0..0;
+        } else if inherits_scan || is_history_lowered(old.max_per_subject, new.max_per_subject) {
+            store.excess = store.floor().get()..store.tail().get();
+        }
+    }
+
+    /// Returns whether the shard is deleting excess messages.
+    pub fn is_trimming_history(&self, store: &MessageStore) -> bool {
+        self.bounds.may_delete && store.has_excess()
+    }
+
+    /// Deletes the oldest excess messages. This has its own work budget, so that a long scan does not delay size limits
+    /// and schedules.
+    pub fn trim_history(
+        &self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        store: &mut MessageStore,
+        level: u32,
+    ) -> Result<(), ViewError> {
+        if !self.is_trimming_history(store) {
+            return Ok(());
+        }
+        let (max, mut work) = (self.bounds.max_per_subject, store.budget(level));
+        let mut at = Sequence::new(store.excess.start).max(store.floor());
+        let end = Sequence::new(store.excess.end);
+        let mut oldest_kept: HashMap<String, Sequence> = HashMap::new();
+        let mut gone = Vec::new();
+        while at < end && store.messages() > 0 && !work.is_spent() {
+            let batch = store.batch_at(view, at)?;
+            work.add(&batch);
+            let mut messages = Vec::new();
+            store.retained(view, &batch, at, end, |sequence, _, subject| {
+                messages.push((sequence, subject.to_owned()));
+            })?;
+            at = batch.end();
+            for (sequence, subject) in messages {
+                let oldest = match oldest_kept.get(&subject).copied() {
+                    Some(oldest) => oldest,
+                    None if work.subjects_left() == 0 => {
+                        at = sequence;
+                        break;
+                    }
+                    None => {
+                        let newest = store.newest_of_subject(view, &subject, max)?;
+                        work.add_subjects(1 + newest.len() / MESSAGES_PER_LOOKUP);
+                        let oldest = newest.get(max - 1).map_or(Sequence::FIRST, |kept| kept.sequence);
+                        oldest_kept.insert(subject, oldest);
+                        oldest
+                    }
+                };
+                if sequence < oldest {
+                    push_sequence(&mut gone, sequence.get());
+                }
+            }
+        }
+        let is_done = at >= end || store.messages() == 0;
+        store.excess = if is_done { 0..0 } else { at.get()..end.get() };
+        store.delete_ranges(view, sink, gone)
+    }
+}
