@@ -8,8 +8,9 @@ use clap::{Args, ValueEnum};
 use super::ConsumerRef;
 use crate::client::Client;
 use crate::client::model::limits::ACK_PENDING_MAX;
-use crate::client::model::micros;
-use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, StartPosition};
+use crate::client::model::{Filter, micros};
+use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, RetentionPolicy, StartPosition};
+use crate::confirm::confirm;
 use crate::failure::Failure;
 use crate::output::FormatArg;
 use crate::units::{self, Begin, Subjects};
@@ -157,14 +158,10 @@ pub(super) struct CreateArgs {
 pub(super) struct ImmutableSettings {
     #[arg(long, alias = "deliver", hide = true, value_parser = from)]
     from: Option<StartArg>,
-    #[arg(long, hide = true, value_parser = units::subjects)]
-    filter: Vec<Subjects>,
     #[arg(long, hide = true, value_enum)]
     ack: Option<Ack>,
     #[arg(long, hide = true, value_enum)]
     sharing: Option<Sharing>,
-    #[arg(long, hide = true)]
-    headers_only: bool,
 }
 
 impl ImmutableSettings {
@@ -176,19 +173,70 @@ impl ImmutableSettings {
     ) -> Result<(), Failure> {
         let mut named = |path: &str, is_given: bool| paths.extend(is_given.then(|| path.to_owned()));
         named("start", self.from.is_some());
-        named("filters", !self.filter.is_empty());
         named("ack", self.ack.is_some());
         named("sharing", self.sharing.is_some());
-        named("headers_only", self.headers_only);
         if let Some(from) = self.from {
             spec.last_per_subject = matches!(from, StartArg::LastPerSubject);
             spec.start = from.start(client).await?;
         }
-        spec.filters = self.filter.concat();
         spec.ack = self.ack.map_or(0, Ack::policy);
         spec.sharing = self.sharing.map_or(0, Sharing::mode);
-        spec.headers_only = self.headers_only;
         Ok(())
+    }
+}
+
+// The flags of `consumer edit` that change which data is delivered.
+#[derive(Debug, Args)]
+pub(super) struct Selection {
+    /// Replace the filters, and keep the position; comma-separated or repeated. `>` matches every subject
+    #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
+    filter: Vec<Subjects>,
+    /// Deliver messages without their payloads
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    headers_only: Option<bool>,
+    /// Do not ask for confirmation when new filters can delete messages from a stream with interest retention
+    #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
+    yes: bool,
+}
+
+impl Selection {
+    pub(super) async fn read(
+        self,
+        client: &Client,
+        stream: &str,
+        spec: &mut ConsumerSpec,
+        paths: &mut Vec<String>,
+    ) -> Result<(), Failure> {
+        if let Some(headers_only) = self.headers_only {
+            spec.headers_only = headers_only;
+            paths.push("headers_only".to_owned());
+        }
+        if self.filter.is_empty() {
+            return Ok(());
+        }
+        spec.filters = self.filter.concat();
+        paths.push("filters".to_owned());
+        if self.yes
+            || client.get_stream(stream).await?.spec.unwrap_or_default().retention() != RetentionPolicy::Interest
+        {
+            return Ok(());
+        }
+        let mut old = client
+            .get_consumer(stream, &spec.name)
+            .await?
+            .spec
+            .unwrap_or_default()
+            .filters;
+        if old.is_empty() {
+            old.push(">".to_owned());
+        }
+        let parse = |text: &String| Filter::parse(text).ok();
+        let is_kept = |old: Filter| spec.filters.iter().filter_map(parse).any(|new| new.covers(&old));
+        let question = format!(
+            "Delete the messages that {} no longer matches, unless another consumer needs them?",
+            spec.name
+        );
+        confirm(old.iter().filter_map(parse).all(is_kept), &question)
     }
 }
 
@@ -198,6 +246,8 @@ pub(super) struct EditArgs {
     pub(super) which: ConsumerRef,
     #[command(flatten)]
     pub(super) settings: Settings,
+    #[command(flatten)]
+    pub(super) selection: Selection,
     #[command(flatten)]
     pub(super) fixed: ImmutableSettings,
     #[command(flatten)]

@@ -67,6 +67,9 @@ fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
     let Some(transform) = &spec.transform else {
         return Ok(());
     };
+    if crate::wire::jetstream::has_rules(spec) {
+        return Ok(());
+    }
     let reject = |why: String| Err(SpecError::new("transform", why));
     let parse = |text: &str| Filter::parse(text).map_err(|error| SpecError::new("transform", error));
     let filter = match transform.filter.as_str() {
@@ -114,6 +117,7 @@ pub fn permanent_setting_error(old: &StreamSpec, new: &StreamSpec) -> Option<Spe
     }
     let retention_fields = [
         ("limits", old.limits != new.limits),
+        ("max_per_subject", old.max_per_subject != new.max_per_subject),
         (
             "duplicate_window_us",
             old.duplicate_window_us != new.duplicate_window_us,

@@ -25,6 +25,7 @@ const PER_SUBJECT_MAX_LEVEL_2: u32 = 64;
 /// are lower, because shards keep the full text of each message ID in memory. So is the maximum of
 /// `max_per_subject`.
 pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecError> {
+    crate::wire::jetstream::check_version(&spec, level)?;
     if level < 3 && *spec.duplicate_ids_max.get_or_insert(DUPLICATE_IDS_DEFAULT_LEVEL_2) > DUPLICATE_IDS_MAX_LEVEL_2 {
         let why = format!(
             "a value above {DUPLICATE_IDS_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`"
