@@ -13,6 +13,8 @@ pub enum TransformError {
          corresponding wildcard in the filter"
     )]
     Wildcard { from: String, to: String },
+    #[error("{0} is not supported; use wildcard(N) or partition(COUNT, N, ...), where N numbers a `*` of the filter")]
+    Function(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +24,43 @@ enum Piece {
     Token(usize),
     /// The token at this zero-based index and all tokens after it.
     Rest(usize),
+    /// A hash, modulo the count, of the tokens at these indexes. Without indexes, the whole subject is hashed.
+    Partition(u32, Vec<usize>),
+}
+
+/// Returns `true` if [`Transform::with_functions`] does not treat the token as a literal or a wildcard.
+pub fn is_function(token: &str) -> bool {
+    token.contains("{{")
+        || token
+            .strip_prefix('$')
+            .is_some_and(|index| index.parse::<u32>().is_ok())
+}
+
+/// Parses a function without spaces. `stars` are the indexes of the filter's `*` tokens.
+fn parse_function(token: &str, stars: &[usize]) -> Option<Piece> {
+    let star = |number: &str| stars.get(number.parse::<usize>().ok()?.checked_sub(1)?).copied();
+    if let Some(number) = token.strip_prefix('$') {
+        return star(number).map(Piece::Token);
+    }
+    let (name, arguments) = token.strip_prefix("{{")?.strip_suffix(")}}")?.split_once('(')?;
+    match name.to_ascii_lowercase().as_str() {
+        "wildcard" => star(arguments).map(Piece::Token),
+        "partition" => {
+            let mut arguments = arguments.split(',');
+            let count = arguments.next()?.parse::<u32>().ok().filter(|count| *count > 0)?;
+            Some(Piece::Partition(count, arguments.map(star).collect::<Option<_>>()?))
+        }
+        _ => None,
+    }
+}
+
+/// Computes the 32-bit FNV-1a hash, with which NATS assigns partitions.
+fn partition_hash(subject: &str, indexes: &[usize]) -> u32 {
+    let tokens = indexes.iter().filter_map(|at| subject.split('.').nth(*at));
+    let bytes = tokens.chain(indexes.is_empty().then_some(subject)).flat_map(str::bytes);
+    bytes.fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    })
 }
 
 /// Rewrites the subjects that match a filter.
@@ -65,6 +104,32 @@ impl Transform {
         Ok(Self { filter, pieces })
     }
 
+    /// Like [`new`](Self::new), but `to` can also contain the NATS functions `$N`, `{{wildcard(N)}}` and
+    /// `{{partition(COUNT, N, ...)}}`.
+    pub fn with_functions(from: &str, to: &str) -> Result<Self, TransformError> {
+        let tokens = to.split('.').map(|token| {
+            if is_function(token) {
+                token.replace(' ', "")
+            } else {
+                token.to_owned()
+            }
+        });
+        let mut transform = Self::new(from, &tokens.collect::<Vec<_>>().join("."))?;
+        let stars: Vec<usize> = from
+            .split('.')
+            .enumerate()
+            .filter_map(|(at, token)| (token == "*").then_some(at))
+            .collect();
+        for piece in &mut transform.pieces {
+            if let Piece::Literal(token) = &*piece
+                && is_function(token)
+            {
+                *piece = parse_function(token, &stars).ok_or_else(|| TransformError::Function(token.to_string()))?;
+            }
+        }
+        Ok(transform)
+    }
+
     /// Writes the transformed subject to `new`. Returns `false` if `subject` does not match the filter, and an error if
     /// the result is too long.
     pub fn apply(&self, subject: &str, new: &mut String) -> Result<bool, SubjectError> {
@@ -83,6 +148,9 @@ impl Transform {
             match piece {
                 Piece::Literal(text) => new.push_str(text),
                 Piece::Token(at) => new.push_str(subject.split('.').nth(*at).unwrap_or_default()),
+                Piece::Partition(count, indexes) => {
+                    new.push_str(&(partition_hash(subject, indexes) % count).to_string())
+                }
                 Piece::Rest(at) => new.push_str(subject.splitn(at + 1, '.').nth(*at).unwrap_or_default()),
             }
         }
@@ -126,6 +194,13 @@ mod tests {
     #[test]
     fn overlong_results_are_rejected() {
         let transform = Transform::new("", "eu.>").expect("valid");
-        assert!(transform.apply(&"x".repeat(254), &mut String::new()).is_err());
+        assert!(
+            transform
+                .apply(
+                    &"x".repeat(crate::model::limits::SUBJECT_BYTES_MAX - 1),
+                    &mut String::new()
+                )
+                .is_err()
+        );
     }
 }

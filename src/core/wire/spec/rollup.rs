@@ -1,9 +1,12 @@
 //! Validates `allow_rollup` against a stream's other settings.
 
 use super::SpecError;
+use crate::wire::jetstream;
 use crate::wire::v1::StreamSpec;
 
 pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
+    jetstream::check(spec)?;
+    let is_native = !jetstream::has_rules(spec);
     let conflicts = [
         (
             by_key,
@@ -15,7 +18,7 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
             "cannot be combined with deny_purge, which protects messages from deletion on request",
         ),
         (
-            spec.discard_new_per_subject,
+            is_native && spec.discard_new_per_subject,
             "cannot be combined with discard_new_per_subject: a rollup would replace the messages that it preserves",
         ),
         (
@@ -24,7 +27,7 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
              use max_per_subject",
         ),
         (
-            !spec.sources.is_empty(),
+            is_native && !spec.sources.is_empty(),
             "cannot be combined with sources: a rollup from one source would delete the messages of the others. Use \
              max_per_subject, or a stream without sources",
         ),

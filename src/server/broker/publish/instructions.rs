@@ -132,6 +132,27 @@ pub fn for_accepted_batch(stream: &StreamView, batch: &Bytes, has_schedules: boo
     for_stored_batch(stream, batch, (stream.spec.allow_ttl, has_schedules))
 }
 
+/// Parses the TTL and rollup headers of a batch from a source. Only a mirror applies a rollup of all messages, which
+/// would otherwise delete the messages of other sources.
+pub fn for_sourced_batch(stream: &StreamView, batch: &Bytes) -> Option<pb::Instructions> {
+    // The source's pending scheduled messages are never copied.
+    let instructions = for_accepted_batch(stream, batch, false);
+    if !stream.spec.allow_rollup {
+        return instructions;
+    }
+    let (mut instructions, mut rollups) = (instructions.unwrap_or_default(), Rollups::default());
+    let view = BatchView::trusted(batch.clone()).ok()?;
+    for record in view.records().map_while(Result::ok) {
+        // An invalid header had no effect in the source either.
+        let _ = rollups.add(stream, &record);
+    }
+    rollups.fill(&mut instructions);
+    if !crate::wire::jetstream::is_mirror(&stream.spec) {
+        instructions.replace_all.clear();
+    }
+    Some(instructions)
+}
+
 /// Like [`for_accepted_batch`], but `has_ttls` decides whether TTLs are parsed, whatever the stream allows.
 pub fn for_stored_batch(
     stream: &StreamView,

@@ -126,7 +126,7 @@ impl StreamView {
             transform: spec
                 .transform
                 .as_ref()
-                .map(|transform| Transform::new(&transform.filter, &transform.subject))
+                .map(|transform| crate::wire::jetstream::transform(&spec, &transform.filter, &transform.subject))
                 .transpose()
                 .map_err(InvalidRecord::field)?,
             map: ShardMap::try_from(record.map.as_ref().ok_or(InvalidRecord::NoShardMap)?)

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::selection::Selection;
 use crate::broker::message_bytes_max;
 use crate::control::view::StreamView;
 use crate::machine::PublishRejection;
@@ -9,7 +10,6 @@ use crate::model::batch::{BuildError, RecordFields, RecordView};
 use crate::model::partition::PartitionError;
 use crate::model::schedule::waits;
 use crate::model::subject::SubjectError;
-use crate::model::transform::Transform;
 use crate::model::{BatchBuilder, BatchError, BatchView, Codec};
 use crate::wire::internal::MirroredBatch;
 
@@ -17,6 +17,8 @@ use crate::wire::internal::MirroredBatch;
 const VIA_HEADER: &str = "mainstem-via";
 /// Header that preserves the message ID that the source stream used for deduplication.
 const MESSAGE_ID_HEADER: &str = "mainstem-message-id";
+/// Header with which JetStream names the source and the sequence of a copied message.
+const SOURCE_HEADER: &str = "Nats-Stream-Source";
 /// Maximum size of a batch for a destination shard, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -31,6 +33,8 @@ pub(crate) struct SourceBatch {
     /// The range of source sequences that the batch covers.
     pub from: u64,
     pub upto: u64,
+    /// For a mirror, the append time of the messages, whose sequences are then consecutive.
+    pub time_us: Option<u64>,
 }
 
 /// A source message that the destination stream cannot store.
@@ -59,7 +63,9 @@ pub(crate) struct Distributor<'a> {
     stream: &'a StreamView,
     /// Id of the source stream.
     source: String,
-    transform: &'a Transform,
+    selection: &'a Selection<'a>,
+    /// For a mirror, the append time of the batch that is being built.
+    time_us: Option<u64>,
     /// The next source sequence that each destination shard expects.
     next: &'a [u64],
     /// For each destination shard: the batch that is being built, the first source sequence that it covers, and the
@@ -70,11 +76,12 @@ pub(crate) struct Distributor<'a> {
 }
 
 impl<'a> Distributor<'a> {
-    pub(crate) fn new(stream: &'a StreamView, source: String, transform: &'a Transform, next: &'a [u64]) -> Self {
+    pub(crate) fn new(stream: &'a StreamView, source: String, selection: &'a Selection<'a>, next: &'a [u64]) -> Self {
         Self {
             stream,
             source,
-            transform,
+            selection,
+            time_us: None,
             next,
             batches: next
                 .iter()
@@ -88,6 +95,10 @@ impl<'a> Distributor<'a> {
     /// Routes the messages of a source batch. Skips messages below `floor`, the source shard's first retained sequence.
     /// Fails if the batch cannot be decoded.
     pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64) -> Result<(), BatchError> {
+        if batch.append_time_us < self.selection.start_time_us {
+            return Ok(());
+        }
+        let floor = floor.max(self.selection.start_sequence);
         let view = BatchView::trusted(batch.batch.clone())?;
         let mut rejected = batch.rejected.iter().copied().peekable();
         let mut next = batch.base;
@@ -102,22 +113,21 @@ impl<'a> Distributor<'a> {
             if is_deleted || sequence < floor {
                 continue;
             }
-            if let Err(why) = self.route(sequence, &record) {
+            if let Err(why) = self.route(sequence, batch.append_time_us, &record) {
                 self.skipped.push(Skipped { sequence, why });
             }
         }
         Ok(())
     }
 
-    fn route(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), SkipReason> {
+    fn route(&mut self, sequence: u64, time_us: u64, record: &RecordView<'_>) -> Result<(), SkipReason> {
         if waits(record.headers) {
             // Skip a pending scheduled message. It is copied later, when the source delivers it.
             return Ok(());
         }
-        let mut subject = String::new();
-        if !self.transform.apply(record.subject, &mut subject)? {
+        let Some(subject) = self.selection.subject(self.stream, record.subject)? else {
             return Ok(());
-        }
+        };
         let own_id = self.stream.id.to_string();
         let before = record
             .headers
@@ -133,18 +143,25 @@ impl<'a> Distributor<'a> {
             return Ok(());
         }
         let via = format!("{before} {}", self.source);
-        let mut headers: Vec<_> = record
-            .headers
-            .into_iter()
-            .filter(|(name, _)| *name != VIA_HEADER)
-            .collect();
-        headers.push((VIA_HEADER, via.trim_start().as_bytes()));
-        headers.extend(record.message_id.map(|id| (MESSAGE_ID_HEADER, id.as_bytes())));
+        let provenance;
+        let is_mirror = self.selection.is_mirror;
+        let mut headers: Vec<_> = record.headers.into_iter().collect();
+        if !is_mirror {
+            headers.retain(|(name, _)| *name != VIA_HEADER);
+            headers.push((VIA_HEADER, via.trim_start().as_bytes()));
+            headers.extend(record.message_id.map(|id| (MESSAGE_ID_HEADER, id.as_bytes())));
+        }
+        if self.selection.is_jetstream_source {
+            provenance = self.selection.provenance(sequence, record.subject);
+            headers.retain(|(name, _)| *name != SOURCE_HEADER);
+            headers.push((SOURCE_HEADER, provenance.as_bytes()));
+        }
         let fields = RecordFields {
             subject: &subject,
             key: record.key,
             // Do not deduplicate by message ID, because different sources may use the same ID for different messages.
-            message_id: None,
+            // A mirror stores the IDs without checking them.
+            message_id: if is_mirror { record.message_id } else { None },
             event_time: record.event_time,
             headers: &headers,
             payload: record.payload,
@@ -154,28 +171,34 @@ impl<'a> Distributor<'a> {
         if size > max {
             return Err(SkipReason::TooLarge { size, max });
         }
-        let (builder, from, sequences) = &mut self.batches[shard];
-        match builder.push(&fields) {
-            Ok(_) => {
-                sequences.push(sequence);
-                Ok(())
+        if is_mirror {
+            let last = self.batches[shard].2.last();
+            if last.is_some_and(|last| last + 1 != sequence || self.time_us != Some(time_us)) {
+                self.close_batch(shard, sequence);
             }
-            Err(error @ BuildError::Record(_)) => Err(error.into()),
-            Err(BuildError::Full { .. }) => {
-                let batch = builder.build(Codec::None).unwrap_or_default();
-                let (first, upto) = (*from, sequence);
-                *from = sequence;
-                let again = builder.push(&fields);
-                self.full.push(SourceBatch {
-                    shard,
-                    batch,
-                    sequences: std::mem::replace(sequences, vec![sequence]),
-                    from: first,
-                    upto,
-                });
-                again.map(drop).map_err(SkipReason::from)
-            }
+            self.time_us = Some(time_us);
         }
+        let mut pushed = self.batches[shard].0.push(&fields);
+        if matches!(pushed, Err(BuildError::Full { .. })) {
+            self.close_batch(shard, sequence);
+            pushed = self.batches[shard].0.push(&fields);
+        }
+        pushed?;
+        self.batches[shard].2.push(sequence);
+        Ok(())
+    }
+
+    /// Ends a shard's current batch before the source sequence `upto`.
+    fn close_batch(&mut self, shard: usize, upto: u64) {
+        let (builder, from, sequences) = &mut self.batches[shard];
+        self.full.push(SourceBatch {
+            shard,
+            batch: builder.build(Codec::None).unwrap_or_default(),
+            sequences: std::mem::take(sequences),
+            from: std::mem::replace(from, upto),
+            upto,
+            time_us: self.time_us,
+        });
     }
 
     /// Returns the batches to store and the skipped messages. The caller must have added all source messages below the
@@ -184,20 +207,13 @@ impl<'a> Distributor<'a> {
     /// A destination shard without new messages gets an empty batch if its stored position in the source lags by more
     /// than `idle_max` messages. The empty batch only advances that position, which matters only when a new leader
     /// resumes reading the source.
-    pub(crate) fn finish(self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
-        let mut all = self.full;
-        for (shard, (mut builder, from, sequences)) in self.batches.into_iter().enumerate() {
-            let batch = builder.build(Codec::None).unwrap_or_default();
-            if upto > from && (!batch.is_empty() || upto - from > idle_max) {
-                all.push(SourceBatch {
-                    shard,
-                    batch,
-                    sequences,
-                    from,
-                    upto,
-                });
+    pub(crate) fn finish(mut self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
+        for shard in 0..self.batches.len() {
+            let (builder, from, _) = &self.batches[shard];
+            if upto > *from && (!builder.is_empty() || upto - from > idle_max) {
+                self.close_batch(shard, upto);
             }
         }
-        (all, self.skipped)
+        (self.full, self.skipped)
     }
 }

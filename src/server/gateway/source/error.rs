@@ -18,6 +18,8 @@ pub(super) enum SourceError {
     Removed,
     #[error("cannot distinguish the source's writer epochs")]
     AmbiguousEpochs,
+    #[error("the mirror already has this sequence of its source, which was probably recreated; recreate the mirror")]
+    Diverged,
     #[error("the stream has changed")]
     StreamChanged,
     #[error("this node's publish buffer is full")]

@@ -6,6 +6,7 @@
 
 pub(super) mod distributor;
 mod error;
+mod selection;
 mod store;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use self::error::SourceError;
+use self::selection::Selection;
 use self::store::{positions, store};
 use super::leadership::Leadership;
 use super::link::LinkSet;
@@ -31,9 +33,8 @@ use crate::broker::ShardAccess;
 use crate::broker::mirror::ChunkReader;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
-use crate::model::transform::Transform;
 use crate::model::{Revision, Sequence, StreamId};
-use crate::wire::{internal as pb, v1};
+use crate::wire::{internal as pb, jetstream, v1};
 use distributor::{Distributor, Skipped};
 
 /// Maximum time that a read of a local source waits for new messages.
@@ -204,7 +205,13 @@ impl Sources {
             {
                 continue;
             }
-            for (place, source) in stream.spec.sources.iter().enumerate() {
+            // One task applies all filters of a mirror.
+            let tasks = if jetstream::is_mirror(&stream.spec) {
+                1
+            } else {
+                usize::MAX
+            };
+            for (place, source) in stream.spec.sources.iter().take(tasks).enumerate() {
                 let key = SourceKey {
                     stream: stream.id,
                     revision: stream.revision,
@@ -380,13 +387,16 @@ impl Sources {
         epoch: Epoch,
     ) -> Result<Epochs, SourceError> {
         let (stream, source) = (&*task.stream, &task.source);
-        let transform = Transform::new(&source.filter, &source.subject)?;
+        let selection = Selection::new(&stream.spec, source)?;
         let Epoch {
             epoch,
             position_key: mark,
             mut next,
         } = epoch;
         let mut at = next.iter().copied().min().unwrap_or_default().max(epoch.start);
+        at = at.max(selection.start_sequence);
+        // A start position is stored immediately, because its key names the source as only this cluster does.
+        let has_start = selection.start_sequence > 0 || selection.start_time_us > 0;
         let mut feed = self.open_source(task, id, shard, at).await?;
         loop {
             let part = feed.next().await?;
@@ -402,17 +412,17 @@ impl Sources {
                 task.log_gap(shard, &next, at..floor);
                 at = floor;
             }
-            let mut distributor = Distributor::new(stream, id.to_owned(), &transform, &next);
+            let mut distributor = Distributor::new(stream, id.to_owned(), &selection, &next);
             for batch in part.batches.iter().take_while(is_of_epoch) {
                 distributor.add(batch, part.floor)?;
-                at = batch.base + u64::from(batch.record_count) - batch.rejected.len() as u64;
+                at = at.max(batch.base + u64::from(batch.record_count) - batch.rejected.len() as u64);
             }
             // A batch beyond the epoch's end also shows that the epoch is over, because the epoch's last messages may
             // have been deleted.
             let is_over = end.is_some_and(|end| at >= end || part.batches.iter().any(|batch| batch.base >= end));
             let (upto, idle_max) = match end {
                 Some(end) if is_over => (end, 0),
-                Some(_) | None if has_gap => (at, 0),
+                Some(_) | None if has_gap || (has_start && next.contains(&0)) => (at, 0),
                 Some(_) | None => (at, MAX_IDLE_LAG),
             };
             let (gathered, mut skipped) = distributor.finish(upto, idle_max);

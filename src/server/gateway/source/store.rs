@@ -9,37 +9,68 @@ use super::distributor::{SkipReason, Skipped, SourceBatch};
 use super::error::SourceError;
 use crate::base::RetryClass;
 use crate::broker::publish::ingest::{BatchOptions, Item, ReplyTo};
-use crate::broker::publish::instructions::for_accepted_batch;
+use crate::broker::publish::instructions::for_sourced_batch;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
-use crate::wire::internal::{Instructions, SourceFamily, SourceStamp};
+use crate::wire::internal::{Instructions, OriginalPosition, SourceFamily, SourceStamp};
 
 /// A source sequence that no destination shard ever expects. It is used to query a shard's position in the source: the
 /// shard rejects a write at this sequence, and reports the sequence that it does expect.
 const PROBE_POSITION: u64 = u64::MAX;
 
-/// Submits batches to their shards and waits for all outcomes.
+/// A destination shard, a batch, its range in the source, and the position that it keeps in a mirror.
+type Write = (usize, Bytes, SourceStamp, Option<OriginalPosition>);
+
+/// Submits batches and waits for all outcomes. Repeats the batches of a mirror while its shard skips a long gap.
+async fn submit_all(
+    broker: &Broker,
+    stream: &StreamView,
+    accesses: &[ShardAccess],
+    items: &[Write],
+) -> Result<Vec<Result<ItemOutcome, SourceError>>, SourceError> {
+    let mut outcomes = Vec::new();
+    while outcomes.len() < items.len() {
+        let rest = &items[outcomes.len()..];
+        let results = submit(broker, stream, accesses, rest.to_vec(), None).await?;
+        for (result, (_, _, stamp, original)) in results.into_iter().zip(rest) {
+            if let (Some(_), Ok(ItemOutcome::Rejected(rejection))) = (original, &result) {
+                if *rejection == PublishRejection::BadBatch {
+                    return Err(SourceError::Diverged);
+                }
+                if matches!(rejection, PublishRejection::SourceAt { next } if *next == stamp.from) {
+                    break;
+                }
+            }
+            outcomes.push(result);
+        }
+    }
+    Ok(outcomes)
+}
+
+/// Submits batches to their shards once, and waits for all outcomes.
 async fn submit(
     broker: &Broker,
     stream: &StreamView,
     accesses: &[ShardAccess],
-    items: Vec<(usize, Bytes, SourceStamp)>,
+    items: Vec<Write>,
     family: Option<&SourceFamily>,
 ) -> Result<Vec<Result<ItemOutcome, SourceError>>, SourceError> {
     let (channel, mut answers) = mpsc::channel(items.len().max(1));
     let count = items.len();
-    for (tag, (shard, batch, stamp)) in items.into_iter().enumerate() {
+    for (tag, (shard, batch, stamp, original)) in items.into_iter().enumerate() {
         let permit = broker.publish_memory().try_acquire(batch.len());
-        // The source's pending scheduled messages are never copied.
-        let instructions = match family {
-            None => for_accepted_batch(stream, &batch, false),
+        let mut instructions = match family {
+            None => for_sourced_batch(stream, &batch),
             Some(family) => Some(Instructions {
                 source_family: Some(family.clone()),
                 ..Instructions::default()
             }),
         };
+        if original.is_some() {
+            instructions.get_or_insert_default().original = original;
+        }
         let access = accesses.get(shard).ok_or(SourceError::StreamChanged)?;
         broker.publishes().admit(access.place.group)?;
         let item = Item {
@@ -87,7 +118,9 @@ pub(super) async fn positions(
         from: PROBE_POSITION,
         upto: PROBE_POSITION,
     };
-    let asked = (0..accesses.len()).map(|shard| (shard, Bytes::new(), stamp)).collect();
+    let asked = (0..accesses.len())
+        .map(|shard| (shard, Bytes::new(), stamp, None))
+        .collect();
     let answers = submit(broker, stream, accesses, asked, Some(family)).await?;
     let next = answers.into_iter().map(|answer| match answer? {
         ItemOutcome::Rejected(PublishRejection::SourceAt { next }) => Ok(next),
@@ -112,9 +145,15 @@ pub(super) async fn store(
             from: part.from,
             upto: part.upto,
         };
-        (part.shard, part.batch.clone(), stamp)
+        let original = part
+            .sequences
+            .first()
+            .zip(part.time_us)
+            .map(|(&sequence, time_us)| OriginalPosition { sequence, time_us });
+        (part.shard, part.batch.clone(), stamp, original)
     };
-    let outcomes = submit(broker, stream, accesses, gathered.iter().map(item).collect(), None).await?;
+    let items: Vec<Write> = gathered.iter().map(item).collect();
+    let outcomes = submit_all(broker, stream, accesses, &items).await?;
     let mut skipped = Vec::new();
     for (outcome, part) in outcomes.into_iter().zip(gathered) {
         // If a shard rejects a batch temporarily, it also rejects later batches as out of order. Fail, so that reading
@@ -151,9 +190,13 @@ async fn store_individually(
             sequence + 1
         };
         let stamp = SourceStamp { source, from, upto };
+        let original = part.time_us.map(|time_us| OriginalPosition {
+            sequence: *sequence,
+            time_us,
+        });
         for batch in [single, Bytes::new()] {
             let is_message = !batch.is_empty();
-            let stored = submit(broker, stream, accesses, vec![(part.shard, batch, stamp)], None).await?;
+            let stored = submit_all(broker, stream, accesses, &[(part.shard, batch, stamp, original)]).await?;
             match stored.into_iter().next().ok_or(SourceError::NoResponse)?? {
                 ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => break,
                 ItemOutcome::Rejected(rejection) if is_message && rejection.retry() == RetryClass::CannotWork => {

@@ -11,5 +11,6 @@ mod region;
 pub(super) mod remotes;
 pub(super) mod replication;
 mod stream_access;
+mod stream_state;
 pub(super) mod streams;
 pub(super) mod upgrade;

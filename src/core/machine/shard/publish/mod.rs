@@ -3,6 +3,7 @@
 mod capacity;
 mod counters;
 mod expectations;
+mod original;
 pub(crate) mod producers;
 pub(crate) mod rollup;
 pub(crate) mod sources;
@@ -120,6 +121,7 @@ impl ShardMachine {
             };
             return Ok(vec![ItemOutcome::Rejected(rejection); publish.items.len()]);
         }
+        self.jump_to_original(view, sink, level, publish)?;
         self.in_entry(view, (level, term), |shard, entry, scratch| {
             shard.publish(entry, sink, publish, scratch)
         })
@@ -239,6 +241,8 @@ impl ShardMachine {
                     whole_duplicate: false,
                     totals: Vec::new(),
                 })
+            } else if let Some(rejection) = self.fill_gap(entry, sink, item) {
+                ItemOutcome::Rejected(rejection)
             } else {
                 self.store_item(entry, sink, item, scratch)?
             };
@@ -379,7 +383,7 @@ impl ShardMachine {
         } else {
             self.retention.bounds().message_bytes_max
         };
-        let with_ids = self.config.duplicate_window_us > 0;
+        let with_ids = self.config.duplicate_window_us > 0 && original::position(self.store.level(), item).is_none();
         let mut next = self.store.tail();
         for brief in view.briefs() {
             let brief = brief.map_err(|_| PublishRejection::BadBatch)?;
@@ -567,7 +571,7 @@ impl ShardMachine {
         }
         let batch = StoredBatch {
             base: first,
-            append_time: self.clock,
+            append_time: self.append_time(entry.level, item),
             term: entry.term,
             record_count: found.view.len(),
             rejected: found.duplicates.iter().map(|duplicate| duplicate.position).collect(),

@@ -1,0 +1,71 @@
+//! Which messages of a source are copied, and under which subjects.
+
+use crate::control::view::StreamView;
+use crate::model::subject::SubjectError;
+use crate::model::transform::{Transform, TransformError};
+use crate::wire::jetstream::{self, Start};
+use crate::wire::v1;
+
+pub(crate) struct Selection<'a> {
+    source: &'a v1::StreamSource,
+    /// The first matching transform applies. Only a mirror has several, because it must copy in the source's order.
+    transforms: Vec<Transform>,
+    pub start_sequence: u64,
+    pub start_time_us: u64,
+    pub is_mirror: bool,
+    /// The source follows JetStream's rules, and is not a mirror.
+    pub is_jetstream_source: bool,
+}
+
+impl<'a> Selection<'a> {
+    pub(super) fn new(spec: &v1::StreamSpec, source: &'a v1::StreamSource) -> Result<Self, TransformError> {
+        let is_mirror = jetstream::is_mirror(spec);
+        let sources = if is_mirror {
+            &spec.sources[..]
+        } else {
+            std::slice::from_ref(source)
+        };
+        let transforms = sources
+            .iter()
+            .map(|source| jetstream::transform(spec, &source.filter, &source.subject));
+        Ok(Self {
+            source,
+            transforms: transforms.collect::<Result<_, _>>()?,
+            start_sequence: Start::Sequence.get(spec, source).max(Start::Resume.get(spec, source)),
+            start_time_us: Start::Time.get(spec, source),
+            is_mirror,
+            is_jetstream_source: jetstream::has_rules(spec) && !is_mirror,
+        })
+    }
+
+    /// Returns the subject of a message's copy in `stream`, or `None` if no filter matches.
+    pub(super) fn subject(&self, stream: &StreamView, original: &str) -> Result<Option<String>, SubjectError> {
+        let (mut subject, mut stored) = (String::new(), String::new());
+        for transform in &self.transforms {
+            if !transform.apply(original, &mut subject)? {
+                continue;
+            }
+            if self.is_jetstream_source
+                && let Some(own) = &stream.transform
+                && own.apply(&subject, &mut stored)?
+            {
+                return Ok(Some(stored));
+            }
+            return Ok(Some(subject));
+        }
+        Ok(None)
+    }
+
+    /// Returns the value of the header `Nats-Stream-Source`.
+    pub(super) fn provenance(&self, sequence: u64, original: &str) -> String {
+        let v1::StreamSource {
+            cluster,
+            stream,
+            filter,
+            subject,
+        } = self.source;
+        let [filter, subject] = [filter, subject].map(|text| if text.is_empty() { ">" } else { text.as_str() });
+        let separator = if cluster.is_empty() { "" } else { ":" };
+        format!("{stream}{separator}{cluster} {sequence} {filter} {subject} {original}")
+    }
+}
