@@ -104,7 +104,7 @@ async def test_both_protocols_share_buckets(node: Server, stream: str) -> None:
             await bucket.get("colour")
 
 
-@pytest.mark.parametrize("field", ["mirror", "republish", "placement", "future_option"])
+@pytest.mark.parametrize("field", ["template_owner", "future_option"])
 @run
 async def test_unsupported_settings_are_rejected_by_name(node: Server, stream: str, field: str) -> None:
     async with await nats.connect(node.nats) as nc:

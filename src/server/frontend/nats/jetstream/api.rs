@@ -176,13 +176,31 @@ impl Account<'_> {
             ["CONSUMER", "PAUSE", stream, name] => ("consumer_pause", self.pause_consumer(stream, name, body).await),
             ["CONSUMER", "NAMES", stream] => ("consumer_names", self.list_consumers(stream, body, true).await),
             ["CONSUMER", "LIST", stream] => ("consumer_list", self.list_consumers(stream, body, false).await),
-            _ => (
-                "system",
-                Err(ApiError::bad_request(format!(
-                    "$JS.API.{} is not supported",
-                    tokens.join(".")
-                ))),
+            ["STREAM", "LEADER", "STEPDOWN", stream] => {
+                ("stream_leader_stepdown", self.step_down_stream(stream, body).await)
+            }
+            ["CONSUMER", "LEADER", "STEPDOWN", stream, name] => (
+                "consumer_leader_stepdown",
+                self.step_down_consumer(stream, name, body).await,
             ),
+            ["META", "LEADER", "STEPDOWN"] => ("meta_leader_stepdown", self.step_down_meta(body).await),
+            _ => unsupported(tokens),
         }
     }
+}
+
+/// Rejects a request, and names the equivalent command if there is one.
+fn unsupported(tokens: &[&str]) -> (&'static str, ApiResult) {
+    let (kind, advice) = match tokens {
+        ["STREAM", "SNAPSHOT", _] => ("stream_snapshot", "; use `mainstem backup run`"),
+        ["STREAM", "RESTORE", _] => (
+            "stream_restore",
+            "; use `mainstem backup restore` or `mainstem import nats`",
+        ),
+        ["STREAM", "PEER", "REMOVE", _] => ("stream_remove_peer", "; use `mainstem shard move`"),
+        ["SERVER", "REMOVE"] => ("meta_server_remove", "; use `mainstem node remove`"),
+        _ => ("system", ""),
+    };
+    let description = format!("$JS.API.{} is not supported{advice}", tokens.join("."));
+    (kind, Err(ApiError::bad_request(description)))
 }

@@ -40,6 +40,11 @@ impl ApiError {
         Self::new(500, 10012, description)
     }
 
+    /// Rejects a pedantic request.
+    pub(super) fn adjusted(field: &str) -> Self {
+        Self::new(400, 10157, format!("pedantic mode: the server would change {field}"))
+    }
+
     pub(super) fn no_stream() -> Self {
         Self::new(404, 10059, "stream not found")
     }

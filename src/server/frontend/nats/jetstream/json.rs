@@ -34,7 +34,14 @@ fn strip_zeros(value: &mut Value) -> bool {
             items.is_empty()
         }
         Value::Object(fields) => {
-            fields.retain(|name, field| (name == "metadata" && field.is_object()) || !strip_zeros(field));
+            let needs_time = fields
+                .get("deliver_policy")
+                .is_some_and(|policy| policy == "by_start_time");
+            fields.retain(|name, field| {
+                (name == "metadata" && field.is_object())
+                    || (needs_time && name == "opt_start_time" && *field == ZERO_TIME)
+                    || !strip_zeros(field)
+            });
             fields.is_empty()
         }
     }
@@ -110,6 +117,14 @@ pub(super) fn user_metadata(metadata: &Metadata) -> Metadata {
     let mut metadata = metadata.clone();
     metadata.retain(|key, _| key != OVERRIDES_KEY && !key.starts_with("_nats.") && !key.starts_with("mainstem."));
     metadata
+}
+
+/// Adds the server's version, and the API level that the settings need, to the configuration in a response.
+pub(super) fn add_server_metadata(config: &mut Value, required_level: u32) {
+    let metadata = &mut config["metadata"];
+    metadata["_nats.ver"] = json!(crate::nats::VERSION);
+    metadata["_nats.level"] = json!(super::API_LEVEL.to_string());
+    metadata["_nats.req.level"] = json!(required_level.to_string());
 }
 
 fn fingerprint(value: &Value) -> u32 {

@@ -1,14 +1,24 @@
 //! Maps JetStream's stream configuration to and from a [`v1::StreamSpec`].
 
+mod checks;
+mod placement;
+mod sources;
+
 use serde::{Deserialize, Serialize};
 
+use self::placement::Placement;
+use self::sources::{MIRROR_CODES, SOURCE_CODES};
+pub(super) use self::sources::{Source, Transform};
 use super::error::{ApiError, ApiResult};
 use super::json::{
-    Metadata, Unknown, apply_overrides, from_limit, is_default, limit, reject_unknown, saturate, save_overrides,
-    to_micros, to_nanos, user_metadata,
+    Metadata, Unknown, apply_overrides, from_limit, is_default, limit, saturate, save_overrides, to_micros, to_nanos,
+    user_metadata,
 };
 use crate::model::instruction::EXPIRE_DELETE_MARKERS;
 use crate::model::limits::{DUPLICATE_WINDOW_DEFAULT_US, MESSAGE_BYTES_MAX};
+use crate::model::subject::Filter;
+use crate::nats::headers::JSON_TOTALS_KEY;
+use crate::wire::jetstream::{self, MIRROR_KEY, Start};
 use crate::wire::{spec, v1};
 
 /// The native size limit also counts the subject, so it is set this much higher. The frontend checks the exact limit.
@@ -47,25 +57,13 @@ pub(super) enum Compression {
     S2,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Transform {
-    pub src: String,
-    pub dest: String,
-    #[serde(flatten)]
-    unknown: Unknown,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Source {
-    pub name: String,
-    #[serde(skip_serializing_if = "is_default")]
-    pub filter_subject: String,
-    #[serde(skip_serializing_if = "is_default")]
-    pub subject_transforms: Vec<Transform>,
-    #[serde(flatten)]
-    unknown: Unknown,
+/// Has no effect, because every write is synced before it is acknowledged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum PersistMode {
+    #[default]
+    Default,
+    Async,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -142,106 +140,59 @@ pub(super) struct StreamConfig {
     pub republish: Option<Republish>,
     pub consumer_limits: ConsumerLimits,
     #[serde(skip_serializing_if = "is_default")]
+    pub allow_batched: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub mirror: Option<Source>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub placement: Option<Placement>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub persist_mode: PersistMode,
+    /// Rejects the request instead of adjusting its settings.
+    #[serde(skip_serializing)]
+    pub pedantic: bool,
+    #[serde(skip_serializing_if = "is_default")]
     pub metadata: Metadata,
     #[serde(flatten)]
     unknown: Unknown,
 }
 
-impl Transform {
-    fn derive(filter: &str, subject: &str) -> Self {
-        let mut wildcards = 0;
-        let tokens = subject.split('.').map(|token| {
-            wildcards += u32::from(token == "*");
-            if token == "*" {
-                format!("{{{{wildcard({wildcards})}}}}")
-            } else {
-                token.to_owned()
-            }
-        });
-        Self {
-            src: filter.to_owned(),
-            dest: tokens.collect::<Vec<_>>().join("."),
-            unknown: Unknown::new(),
-        }
-    }
-
-    fn to_native(&self) -> ApiResult<v1::SubjectTransform> {
-        reject_unknown(&self.unknown, ApiError::bad_stream)?;
-        let (mut tokens, mut next) = (Vec::new(), 1);
-        for token in self.dest.split('.') {
-            let function = token.replace(' ', "").to_lowercase();
-            if function == format!("{{{{wildcard({next})}}}}") || function == format!("${next}") {
-                next += 1;
-                tokens.push("*");
-            } else if token.contains("{{")
-                || token
-                    .strip_prefix('$')
-                    .is_some_and(|index| index.parse::<u32>().is_ok())
-            {
-                return Err(ApiError::bad_stream(format!(
-                    "subject_transform: {token} is not supported; use each wildcard once, in its original order"
-                )));
-            } else {
-                tokens.push(token);
-            }
-        }
-        Ok(v1::SubjectTransform {
-            filter: self.src.clone(),
-            subject: tokens.join("."),
-        })
-    }
-}
-
-impl Source {
-    fn derive(source: &v1::StreamSource) -> Self {
-        let mut derived = Self {
-            name: source.stream.clone(),
-            ..Self::default()
-        };
-        if source.subject.is_empty() {
-            derived.filter_subject.clone_from(&source.filter);
-        } else {
-            derived
-                .subject_transforms
-                .push(Transform::derive(&source.filter, &source.subject));
-        }
-        derived
-    }
-
-    fn to_native(&self) -> ApiResult<Vec<v1::StreamSource>> {
-        reject_unknown(&self.unknown, |text| ApiError::bad_stream(format!("sources: {text}")))?;
-        let source = |filter, subject| v1::StreamSource {
-            cluster: String::new(),
-            stream: self.name.clone(),
-            filter,
-            subject,
-        };
-        if self.subject_transforms.is_empty() {
-            return Ok(vec![source(self.filter_subject.clone(), String::new())]);
-        }
-        if !self.filter_subject.is_empty() {
-            return Err(ApiError::bad_stream(
-                "sources: filter_subject cannot be combined with subject_transforms",
-            ));
-        }
-        self.subject_transforms
-            .iter()
-            .map(|transform| {
-                transform
-                    .to_native()
-                    .map(|native| source(native.filter, native.subject))
-            })
-            .collect()
-    }
-}
-
 impl StreamConfig {
     /// Returns the configuration that NATS clients see.
     pub fn of(spec: &v1::StreamSpec) -> Self {
-        apply_overrides(Self::derive(spec), &spec.metadata)
+        let mut config = apply_overrides(Self::derive(spec), &spec.metadata);
+        // A native edit of the placement cancels the override.
+        config
+            .placement
+            .take_if(|placement| !placement.to_native().is_ok_and(|native| native == spec.placement));
+        config
+    }
+
+    /// Returns the mirror or the sources.
+    pub fn origins(&self) -> impl Iterator<Item = &Source> {
+        self.mirror.iter().chain(&self.sources)
+    }
+
+    pub fn has_origins(&self) -> bool {
+        self.origins().next().is_some()
+    }
+
+    /// Returns the lowest API level of a server that supports these settings.
+    pub fn required_level(&self) -> u32 {
+        if self.allow_batched {
+            4
+        } else if self.allow_atomic
+            || self.allow_msg_counter
+            || self.allow_msg_schedules
+            || self.persist_mode == PersistMode::Async
+        {
+            2
+        } else {
+            self.allow_msg_ttl.into()
+        }
     }
 
     fn derive(spec: &v1::StreamSpec) -> Self {
+        let is_mirror = jetstream::is_mirror(spec);
         let limits = spec.limits.unwrap_or_default();
         Self {
             name: spec.name.clone(),
@@ -269,9 +220,10 @@ impl StreamConfig {
             sources: spec
                 .sources
                 .iter()
-                .filter(|source| source.cluster.is_empty())
-                .map(Source::derive)
+                .filter(|source| !is_mirror && (source.cluster.is_empty() || jetstream::has_rules(spec)))
+                .map(|source| Source::derive(spec, std::slice::from_ref(source)))
                 .collect(),
+            mirror: is_mirror.then(|| Source::derive(spec, &spec.sources)),
             subject_transform: spec
                 .transform
                 .as_ref()
@@ -293,13 +245,7 @@ impl StreamConfig {
 
     /// Rejects unsupported settings, and fills in the defaults of nats-server.
     fn normalise(&mut self) -> ApiResult<()> {
-        self.unknown
-            .retain(|name, value| name != "persist_mode" || value != "default");
-        reject_unknown(&self.unknown, ApiError::bad_stream)?;
-        reject_unknown(&self.consumer_limits.unknown, ApiError::bad_stream)?;
-        if let Some(republish) = &self.republish {
-            reject_unknown(&republish.unknown, ApiError::bad_stream)?;
-        }
+        self.check()?;
         for value in [
             &mut self.max_consumers,
             &mut self.max_msgs,
@@ -309,16 +255,52 @@ impl StreamConfig {
         ] {
             *value = from_limit(limit(*value));
         }
-        if self.subjects.is_empty() && self.sources.is_empty() {
+        if self.subjects.is_empty() && !self.has_origins() {
             self.subjects.push(self.name.clone());
         }
         let window_max = if self.max_age > 0 { self.max_age } else { u64::MAX };
-        if self.duplicate_window == 0 {
+        if self.duplicate_window == 0 && self.mirror.is_none() {
             self.duplicate_window = to_nanos(DUPLICATE_WINDOW_DEFAULT_US).min(window_max);
         }
         self.allow_msg_ttl |= self.subject_delete_marker_ttl > 0;
         self.num_replicas = self.num_replicas.max(1);
         self.metadata = user_metadata(&self.metadata);
+        self.normalise_republish()
+    }
+
+    /// Sets the sources and the transform of `spec`, whose other settings are complete. `old` is the previous configuration.
+    fn set_origins(&self, spec: &mut v1::StreamSpec, old: &Self) -> ApiResult<()> {
+        // Keep the sources in other clusters that NATS clients do not see.
+        spec.sources
+            .retain(|native| !native.cluster.is_empty() && !old.origins().any(|source| source.includes(native)));
+        let replaced = [MIRROR_KEY, Start::Sequence.prefix(), Start::Time.prefix()];
+        spec.metadata
+            .retain(|key, _| !replaced.iter().any(|prefix| key.starts_with(prefix)));
+        for source in &self.sources {
+            source.add_to(spec, &SOURCE_CODES)?;
+        }
+        if let Some(mirror) = &self.mirror {
+            mirror.add_to(spec, &MIRROR_CODES)?;
+            spec.metadata.insert(MIRROR_KEY.to_owned(), "true".to_owned());
+        }
+        let transform = self.subject_transform.as_ref();
+        spec.transform = transform
+            .map(|transform| transform.to_native(spec, (10155, 10156)))
+            .transpose()?;
+        let results = spec
+            .transform
+            .as_ref()
+            .and_then(|transform| Filter::parse(&transform.subject).ok());
+        let leaves_subjects = results.is_some_and(|results| {
+            !spec
+                .subjects
+                .iter()
+                .any(|subject| Filter::parse(subject).is_ok_and(|subject| subject.covers(&results)))
+        });
+        let has_rollup_conflict = spec.allow_rollup && (self.has_origins() || spec.discard_new_per_subject);
+        if self.mirror.is_some() || leaves_subjects || has_rollup_conflict {
+            jetstream::enable_rules(spec);
+        }
         Ok(())
     }
 
@@ -326,30 +308,31 @@ impl StreamConfig {
     pub fn into_spec(mut self, base: &v1::StreamSpec) -> ApiResult<v1::StreamSpec> {
         let replicas = self.num_replicas;
         self.normalise()?;
-        let mut sources: Vec<_> = base
-            .sources
-            .iter()
-            .filter(|source| !source.cluster.is_empty())
-            .cloned()
-            .collect();
-        for source in &self.sources {
-            sources.extend(source.to_native()?);
+        let old = Self::of(base);
+        if self.allow_msg_schedules && !self.deny_purge {
+            self.allow_rollup_hdrs |= base.allow_rollup || !base.allow_schedules;
         }
+        // Clients that predate these settings omit them from updates.
+        self.allow_msg_counter |= base.counters;
+        self.allow_msg_schedules |= base.allow_schedules;
         let mut metadata = base.metadata.clone();
         metadata.retain(|key, _| key.starts_with("mainstem."));
         metadata.extend(self.metadata.clone());
+        if self.allow_msg_counter && !base.counters {
+            metadata.insert(JSON_TOTALS_KEY.to_owned(), "true".to_owned());
+        }
         if self.subject_delete_marker_ttl > 0 {
             // In NATS, this TTL does not apply to the delete markers that clients write.
             metadata
                 .entry(EXPIRE_DELETE_MARKERS.to_owned())
                 .or_insert("false".to_owned());
         }
-        let max_message_bytes = if self.max_msg_size == Self::of(base).max_msg_size {
+        let max_message_bytes = if self.max_msg_size == old.max_msg_size {
             base.limits.unwrap_or_default().max_message_bytes
         } else {
             limit(self.max_msg_size).map(|size| saturate((size + MESSAGE_SIZE_MARGIN).min(MESSAGE_BYTES_MAX as u64)))
         };
-        let spec = v1::StreamSpec {
+        let mut spec = v1::StreamSpec {
             name: self.name.clone(),
             description: self.description.clone(),
             // A native stream needs a subject. NATS clients cannot store messages under this prefix.
@@ -371,7 +354,11 @@ impl StreamConfig {
             }),
             duplicate_window_us: to_micros(self.duplicate_window),
             metadata,
-            sources,
+            placement: match (&self.placement, &old.placement) {
+                (Some(placement), _) => placement.to_native()?,
+                (None, Some(_)) => None,
+                (None, None) => base.placement.clone(),
+            },
             retention: match self.retention {
                 Retention::Limits => v1::RetentionPolicy::Limits.into(),
                 Retention::Interest => v1::RetentionPolicy::Interest.into(),
@@ -383,7 +370,6 @@ impl StreamConfig {
             deny_purge: self.deny_purge,
             discard_new_per_subject: self.discard_new_per_subject,
             first_sequence: self.first_seq,
-            transform: self.subject_transform.as_ref().map(Transform::to_native).transpose()?,
             allow_ttl: self.allow_msg_ttl,
             delete_marker_ttl_us: to_micros(self.subject_delete_marker_ttl),
             allow_rollup: self.allow_rollup_hdrs,
@@ -391,6 +377,7 @@ impl StreamConfig {
             allow_schedules: self.allow_msg_schedules,
             ..base.clone()
         };
+        self.set_origins(&mut spec, &old)?;
         let mut spec = spec::normalise(&spec)
             .map_err(|error| ApiError::bad_stream(format!("{}: {}", nats_name(&error.field), error.problem)))?;
         save_overrides(&self, &Self::derive(&spec), &mut spec.metadata);

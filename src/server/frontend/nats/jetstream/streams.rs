@@ -1,5 +1,8 @@
 //! The stream requests of the JetStream API.
 
+mod leaders;
+mod origins;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,7 +15,7 @@ use tokio::time::timeout;
 
 use super::api::{Account, ListRequest};
 use super::error::{ApiError, ApiResult};
-use super::json::{Unknown, ZERO_TIME, format_time, now_us, parse, reject_unknown, to_nanos};
+use super::json::{Unknown, ZERO_TIME, add_server_metadata, format_time, now_us, parse, reject_unknown, to_nanos};
 use super::stream_config::StreamConfig;
 use crate::base::reason;
 use crate::model::subject::texts_overlap;
@@ -89,7 +92,7 @@ impl Account<'_> {
         if self.access.link.is_some()
             && let Ok(current) = self.stream(name).await
         {
-            let mut spec = parse_config(name, body)?.into_spec(&current.spec)?;
+            let mut spec = self.resolve_config(parse_config(name, body)?, current.spec.clone(), Some(&current.spec))?;
             if spec.replicas == 0 {
                 spec.replicas = current.spec.replicas;
             }
@@ -110,8 +113,10 @@ impl Account<'_> {
             namespace: self.namespace(),
             ..v1::StreamSpec::default()
         };
+        let current = self.service().stream_for_name(&self.access.namespace, name);
+        let current = current.as_ref().map(|current| &current.spec);
         let request = v1::CreateStreamRequest {
-            spec: Some(parse_config(name, body)?.into_spec(&base)?),
+            spec: Some(self.resolve_config(parse_config(name, body)?, base, current)?),
             ..Default::default()
         };
         let created = self.service().streams.create_stream(self.context(), request).await?;
@@ -128,10 +133,18 @@ impl Account<'_> {
         let config = parse_config(name, body)?;
         self.service().catch_up().await?;
         let current = self.stream(name).await?;
-        let (old, new) = (&current.spec, config.into_spec(&current.spec)?);
+        let old = &current.spec;
+        if config.mirror.is_some() && config.mirror != StreamConfig::of(old).mirror {
+            return Err(ApiError::new(
+                400,
+                10055,
+                "mirror can be removed, but not added or changed",
+            ));
+        }
+        let new = self.resolve_config(config, old.clone(), Some(old))?;
         for (field, is_changed) in [
             ("retention", old.retention != new.retention),
-            ("max_msgs_per_subject", old.max_per_subject != new.max_per_subject),
+            ("allow_msg_counter", old.counters != new.counters),
             ("first_seq", old.first_sequence != new.first_sequence),
             ("subject_transform", old.transform != new.transform),
         ] {
@@ -167,13 +180,15 @@ impl Account<'_> {
     pub(super) async fn stream_info(&self, name: &str, body: &[u8]) -> ApiResult {
         let request: InfoRequest = parse(body)?;
         reject_unknown(&request.unknown, ApiError::bad_request)?;
-        let stream = self
-            .service()
-            .describe_streams(&[self.stream(name).await?])
-            .await
-            .pop()
-            .unwrap_or_default();
+        let view = self.stream(name).await?;
+        let (stream, elected_us) = self.service().describe_with_election(&view).await;
         let mut info = self.describe_available(&stream).await?;
+        if let Some(elected_us) = elected_us
+            && view.spec.replicas > 1
+        {
+            info["cluster"]["leader_since"] = json!(format_time(elected_us));
+        }
+        self.describe_alternates(&view.spec, &mut info);
         let messages: u64 = stream.shards.iter().map(|shard| shard.messages).sum();
         let may_read = self.context().allows(Permission::on(
             v1::Action::Read,
@@ -295,7 +310,11 @@ impl Account<'_> {
         let consumers = timeout(LEADER_TIMEOUT, optional.consumer_names(name))
             .await
             .map_err(|_| unavailable())??;
-        Ok(self.describe_stream(stream, consumers.len()))
+        let mut info = self.describe_stream(stream, consumers.len());
+        if let Some(spec) = &stream.spec {
+            optional.describe_origins(spec, &mut info).await;
+        }
+        Ok(info)
     }
 
     /// Describes a stream after a change. The change has succeeded even if the state is unknown.
@@ -313,8 +332,9 @@ impl Account<'_> {
         let sum = |field: fn(&v1::Shard) -> u64| stream.shards.iter().map(field).sum::<u64>();
         let time = |time_us: Option<u64>| time_us.map_or(ZERO_TIME.to_owned(), format_time);
 
+        let config = StreamConfig::of(&spec);
         let mut info = json!({
-            "config": StreamConfig::of(&spec),
+            "config": config,
             "created": format_time(stream.created_us),
             "ts": format_time(now_us()),
             "state": {
@@ -328,6 +348,7 @@ impl Account<'_> {
             },
             "cluster": self.describe_replicas(&first),
         });
+        add_server_metadata(&mut info["config"], config.required_level());
         if !stream.written_in.is_empty() && self.service().stream_for_name(&spec.namespace, &spec.name).is_none() {
             info["cluster"]["name"] = json!(stream.written_in);
         }
@@ -452,7 +473,11 @@ impl Account<'_> {
                 "storage_max_stream_bytes": -1,
                 "max_bytes_required": false,
             },
-            "api": { "level": 1, "total": totals.api_requests.load(Relaxed), "errors": totals.api_errors.load(Relaxed) },
+            "api": {
+                "level": super::API_LEVEL,
+                "total": totals.api_requests.load(Relaxed),
+                "errors": totals.api_errors.load(Relaxed),
+            },
         })
     }
 

@@ -8,13 +8,13 @@ use tokio::time::Instant;
 
 use super::call::{Call, Kind};
 use super::forwarder::{Charge, Forwarder};
-use crate::base::metric_names::NATS_REJECTED_PUBLISHES_TOTAL;
 use crate::bus::{Envelope, EnvelopeKind, Message};
 use crate::nats::client::Rejection;
 use crate::nats::headers::HeaderBlock;
 use crate::nats::jetstream::api::check_size;
 use crate::nats::jetstream::delivery::Pull;
 use crate::nats::jetstream::error::ApiError;
+use crate::nats::jetstream::publish::record_rejection;
 
 /// Approximate memory of an operation besides its content.
 const OVERHEAD_BYTES: usize = 256;
@@ -156,7 +156,7 @@ impl Operation {
         let status = |code: u16| account.respond(&self.reply, HeaderBlock::status(&format!("{code} {error}")), &[]);
         let mut response = json!({ "error": error });
         if self.is_publish() {
-            metrics::counter!(NATS_REJECTED_PUBLISHES_TOTAL).increment(1);
+            record_rejection(&account.access.namespace, &call.stream, &self.reply, error);
             if self.is_denied_locally && error.code == 403 {
                 forwarder
                     .client
