@@ -6,29 +6,21 @@ use super::v1::start_position::At;
 use super::v1::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, StartPosition};
 use crate::model::Filter;
 use crate::model::limits::{
-    ACK_PENDING_DEFAULT, ACK_PENDING_MAX, ACK_WAIT_DEFAULT_US, BACKOFF_MAX, DESCRIPTION_BYTES_MAX, LABEL_BYTES_MAX,
-    READ_FILTERS_MAX,
+    ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US, ACK_WAIT_MIN_US, BACKOFF_MAX, DESCRIPTION_BYTES_MAX, READ_FILTERS_MAX,
 };
 
-/// Minimum ack wait. A shorter one would redeliver messages that are still in flight.
-const ACK_WAIT_MIN_US: u64 = 100_000;
 /// Minimum inactivity timeout of a consumer. It must not be shorter, because active clients contact the server only
 /// every few seconds.
 pub const INACTIVE_MIN_US: u64 = 10_000_000;
 
 fn bounded(spec: &ConsumerSpec) -> Vec<Bounded> {
     vec![
-        ("ack_wait_us", spec.ack_wait_us, ACK_WAIT_MIN_US..=u64::MAX),
         (
             "backoff_us",
             spec.backoff_us.iter().min().copied(),
             ACK_WAIT_MIN_US..=u64::MAX,
         ),
-        (
-            "max_ack_pending",
-            Some(spec.max_ack_pending.into()),
-            0..=ACK_PENDING_MAX,
-        ),
+        ("ack_wait_us", spec.ack_wait_us, ACK_WAIT_MIN_US..=u64::MAX),
         ("inactive_us", spec.inactive_us, INACTIVE_MIN_US..=u64::MAX),
     ]
 }
@@ -55,15 +47,11 @@ const FIXED: &[&str] = &["start", "last_per_subject", "ack", "sharing"];
 /// Validates a spec and fills in its defaults. This is idempotent.
 pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
     check_name(&spec.name)?;
-    let too_long = spec.name.len() > LABEL_BYTES_MAX;
-    if too_long || spec.description.len() > DESCRIPTION_BYTES_MAX {
-        let (field, max) = if too_long {
-            ("name", LABEL_BYTES_MAX)
-        } else {
-            ("description", DESCRIPTION_BYTES_MAX)
-        };
-        return Err(SpecError::new(field, format!("at most {max} bytes are allowed")));
+    if spec.description.len() > DESCRIPTION_BYTES_MAX {
+        let why = format!("at most {DESCRIPTION_BYTES_MAX} bytes are allowed");
+        return Err(SpecError::new("description", why));
     }
+    super::raised_limits::check_total_length("filters", &spec.filters)?;
     if spec.filters.len() > READ_FILTERS_MAX {
         let why = format!(
             "there are {}; at most {READ_FILTERS_MAX} are allowed",
@@ -361,7 +349,7 @@ mod tests {
     fn validation_error_names_the_field() {
         let field = |spec: ConsumerSpec| normalise(&spec).expect_err("the spec is invalid").field;
         assert_eq!(field(ConsumerSpec::default()), "name");
-        let name = "x".repeat(65);
+        let name = "x".repeat(256);
         assert_eq!(field(ConsumerSpec { name, ..spec() }), "name");
         let ack_wait_us = Some(5);
         assert_eq!(field(ConsumerSpec { ack_wait_us, ..spec() }), "ack_wait_us");

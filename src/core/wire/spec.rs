@@ -217,11 +217,10 @@ fn normalise_partitioning(wire: Option<&Partitioning>) -> Result<Partitioning, S
 
 fn normalise_subjects(name: &str, subjects: &[String]) -> Result<Vec<String>, SpecError> {
     if subjects.is_empty() {
-        // A stream name can be as long as the longest allowed subject. In that case `NAME.>` would be too long and is
-        // omitted.
+        // `NAME.>` is omitted if it exceeds 255 bytes, so that the default is the same in every cluster version.
         let below = format!("{name}.>");
         let mut subjects = vec![name.to_string()];
-        subjects.extend(Filter::parse(&below).is_ok().then_some(below));
+        subjects.extend((below.len() <= crate::model::limits::SHORT_SUBJECT_BYTES_MAX).then_some(below));
         return Ok(subjects);
     }
     if subjects.len() > STREAM_SUBJECTS_MAX {

@@ -108,6 +108,7 @@ fn update(config: &pb::ShardConfig, revision: u64) -> Op {
         shard_id: SHARD.get(),
         revision,
         config: Some(config.clone()),
+        ..pb::UpdateShard::default()
     })
 }
 

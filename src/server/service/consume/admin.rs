@@ -57,6 +57,8 @@ impl ConsumerHandler {
         self.resolver.require_version_2("a consumer")?;
         let spec =
             consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
+        crate::wire::raised_limits::check_consumer(&spec, self.broker.view().feature_level())
+            .map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         let (stream, mut shards, found) = self
             .directory
             .query_first_shard((&spec.namespace, &spec.stream), query_by_name(&spec.name))
@@ -272,6 +274,8 @@ impl ConsumerHandler {
         }
         let spec = consumer_spec::apply_mask(&resolved.spec(), &wanted, &request.paths);
         let spec = spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
+        crate::wire::raised_limits::check_consumer(&spec, self.broker.view().feature_level())
+            .map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         context.require_deliver_subject(&wanted.namespace, &spec, resolved.record.spec.as_ref())?;
         if spec.filters != resolved.filters() || spec.headers_only != resolved.spec().headers_only {
             context.require_manage(&resolved.stream, &spec.filters)?;
