@@ -9,7 +9,7 @@ use super::validate::check_subject;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
 use crate::model::Slot;
-use crate::model::batch::BatchView;
+use crate::model::batch::{BatchView, subject_field_bytes};
 use crate::wire::{jetstream, v1};
 
 /// Returns the subject under which the stream stores a message published to `subject`.
@@ -35,7 +35,7 @@ pub(crate) fn check_stored_subject(stream: &StreamView, subject: &str) -> Result
             if !jetstream::has_rules(&stream.spec) {
                 check_subject(stream, &new)?;
             }
-            Ok(new.len() as i64 - subject.len() as i64)
+            Ok(subject_field_bytes(&new) as i64 - subject_field_bytes(subject) as i64)
         }
     }
 }

@@ -139,7 +139,7 @@ impl StreamHandler {
             let existing = current.as_ref().map_or(&[][..], |current| &current.spec.sources);
             self.require_spec(context, &changed, existing)?;
         }
-        Ok(())
+        self.check_republish_update(context, wanted, paths).await
     }
 
     /// Checks that the caller may manage all subjects of a stream that it deletes.

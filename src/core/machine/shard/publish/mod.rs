@@ -371,6 +371,10 @@ impl ShardMachine {
         scratch: &mut Scratch,
         fresh_before: usize,
     ) -> Result<ScannedItem, PublishRejection> {
+        // Earlier releases cannot decode such a batch, which the transform of a source can produce.
+        if self.store.level() < 4 && crate::model::batch::has_long_subjects(&item.batch) {
+            return Err(PublishRejection::BadBatch);
+        }
         let view = BatchView::trusted(item.batch.clone()).map_err(|_| PublishRejection::BadBatch)?;
         let mut duplicates = Vec::new();
         let mut duplicate_bytes = 0;

@@ -174,6 +174,8 @@ impl Account<'_> {
             ["CONSUMER", "INFO", stream, name] => ("consumer_info", self.consumer_info(stream, name).await),
             ["CONSUMER", "DELETE", stream, name] => ("consumer_delete", self.delete_consumer(stream, name).await),
             ["CONSUMER", "PAUSE", stream, name] => ("consumer_pause", self.pause_consumer(stream, name, body).await),
+            ["CONSUMER", "RESET", stream, name] => ("consumer_reset", self.reset_consumer(stream, name, body).await),
+            ["CONSUMER", "UNPIN", stream, name] => ("consumer_unpin", self.unpin_consumer(stream, name, body).await),
             ["CONSUMER", "NAMES", stream] => ("consumer_names", self.list_consumers(stream, body, true).await),
             ["CONSUMER", "LIST", stream] => ("consumer_list", self.list_consumers(stream, body, false).await),
             ["STREAM", "LEADER", "STEPDOWN", stream] => {

@@ -381,6 +381,7 @@ impl StreamConfig {
         let mut spec = spec::normalise(&spec)
             .map_err(|error| ApiError::bad_stream(format!("{}: {}", nats_name(&error.field), error.problem)))?;
         save_overrides(&self, &Self::derive(&spec), &mut spec.metadata);
+        crate::service::events::Republish::of(&spec)?;
         // 0 selects the cluster's default, or keeps the number of an existing stream.
         spec.replicas = replicas;
         Ok(spec)

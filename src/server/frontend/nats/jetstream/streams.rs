@@ -134,7 +134,11 @@ impl Account<'_> {
         self.service().catch_up().await?;
         let current = self.stream(name).await?;
         let old = &current.spec;
-        if config.mirror.is_some() && config.mirror != StreamConfig::of(old).mirror {
+        let previous = StreamConfig::of(old);
+        if config.consumer_limits != previous.consumer_limits {
+            self.check_consumer_limits(name, &config.consumer_limits).await?;
+        }
+        if config.mirror.is_some() && config.mirror != previous.mirror {
             return Err(ApiError::new(
                 400,
                 10055,

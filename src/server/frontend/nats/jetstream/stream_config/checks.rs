@@ -2,8 +2,6 @@
 
 use super::{PersistMode, Storage, StreamConfig};
 use crate::model::limits::DUPLICATE_WINDOW_DEFAULT_US;
-use crate::model::subject::texts_overlap;
-use crate::model::transform::{Transform, is_function};
 use crate::nats::jetstream::error::{ApiError, ApiResult};
 use crate::nats::jetstream::json::{reject_unknown, to_nanos};
 
@@ -85,20 +83,6 @@ impl StreamConfig {
         reject_unknown(&republish.unknown, invalid)?;
         if republish.src.is_empty() {
             republish.src.push('>');
-        }
-        if republish.dest.is_empty() {
-            return Err(invalid("dest is required".to_owned()));
-        }
-        Transform::with_functions(&republish.src, &republish.dest).map_err(|error| invalid(error.to_string()))?;
-        let tokens = republish
-            .dest
-            .split('.')
-            .map(|token| if is_function(token) { "*" } else { token });
-        let results = tokens.collect::<Vec<_>>().join(".");
-        if self.subjects.iter().any(|subject| texts_overlap(subject, &results)) {
-            return Err(invalid(
-                "dest overlaps the stream's subjects, which forms a cycle".to_owned(),
-            ));
         }
         Ok(())
     }
