@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod consumer_spec;
+pub mod jetstream;
 pub mod raised_limits;
 pub mod settled;
 pub mod spec;

@@ -56,7 +56,7 @@ def test_slots() -> None:
 
 def test_the_server_agrees(client: Client, stream: str) -> None:
     """Sends each batch unmodified."""
-    client.create_stream(stream, subjects=["a.b", "x"])
+    client.create_stream(stream, subjects=["a.b", "x", "long.*"])
 
     async def send(batch: str) -> str:
         """Returns the reason for the rejection, if any."""

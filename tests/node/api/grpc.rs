@@ -223,7 +223,7 @@ async fn every_error_has_reason_and_retry_class() {
     );
     let many = v1::FetchRequest {
         stream: "s".into(),
-        filters: vec!["s.*".into(); 65],
+        filters: vec!["s.*".into(); 1_025],
         ..v1::FetchRequest::default()
     };
     let e = Failure::from(api.reader().fetch(many).await.unwrap_err());
