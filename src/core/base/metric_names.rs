@@ -147,10 +147,14 @@ metric_table! {
         "Connected NATS clients.";
     NATS_SLOW_CONSUMERS_TOTAL = "nats_slow_consumers_total", Counter, "consumers", [],
         "NATS clients that were disconnected because they read too slowly.";
+    NATS_DROPPED_EVENTS_TOTAL = "nats_dropped_events_total", Counter, "events", [],
+        "Advisories and republished messages that were dropped because a queue was full or a stream rejected them.";
     NATS_DROPPED_MESSAGES_TOTAL = "nats_dropped_messages_total", Counter, "messages", [],
         "Core NATS messages that were dropped because the queue to another node or cluster was full.";
     NATS_REJECTED_PUBLISHES_TOTAL = "nats_rejected_publishes_total", Counter, "publishes", [],
         "NATS publishes to a stream that failed, including those that requested no ack.";
+    NATS_UNSTORED_MESSAGES_TOTAL = "nats_unstored_messages_total", Counter, "messages", [],
+        "NATS publishes to a stream that failed without the publisher's knowledge, because they requested no ack.";
     NODE_CLIENT_CONNECTIONS = "node_client_connections", Gauge, "connections", [],
         "Open client connections.";
     NODE_CONNECTION_REFUSALS_TOTAL = "node_connection_refusals_total", Counter, "refusals", [],

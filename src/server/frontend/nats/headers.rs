@@ -1,16 +1,24 @@
 //! NATS header blocks, and their mapping to the fields and headers of a stored message.
 
+pub(super) mod schedule;
+
+use std::borrow::Cow;
 use std::io::Write as _;
 
 use bytes::Bytes;
 
+use crate::model::counter::{INCREMENT, increment_of};
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON, TTL};
 use crate::model::rollup::ROLLUP;
 use crate::wire::v1;
 
 const MESSAGE_ID: &str = "Nats-Msg-Id";
-const NATS_TTL: &str = "Nats-TTL";
+pub(super) const NATS_TTL: &str = "Nats-TTL";
 const NATS_ROLLUP: &str = "Nats-Rollup";
+pub(super) const NATS_INCREMENT: &str = "Nats-Incr";
+/// The metadata key of a counter stream whose totals NATS clients always receive as JSON. In other streams, that applies
+/// only to the increments that were published with [`NATS_INCREMENT`].
+pub(super) const JSON_TOTALS_KEY: &str = "mainstem.json-totals";
 
 #[derive(Debug, thiserror::Error)]
 #[error("a header is not of the form `Name: value`, or its name or the message ID is not UTF-8")]
@@ -32,8 +40,8 @@ pub(super) fn to_stored(subject: &str, block: &[u8], payload: Bytes) -> Result<v
                 message.message_id = Some(text(id)?.to_owned());
                 continue;
             }
-            // A TTL of zero means that the message has none.
-            (NATS_TTL, ttl) if !matches!(ttl, b"0" | b"0s") => (TTL, ttl),
+            // A TTL of zero or `never` means that the message has none.
+            (NATS_TTL, ttl) if !matches!(ttl, b"0" | b"0s") && !is_never(ttl) => (TTL, ttl),
             (NATS_ROLLUP, b"sub") => (ROLLUP, &b"subject"[..]),
             (NATS_ROLLUP, scope) => (ROLLUP, scope),
             other => other,
@@ -44,6 +52,47 @@ pub(super) fn to_stored(subject: &str, block: &[u8], payload: Bytes) -> Result<v
         });
     }
     Ok(message)
+}
+
+pub(super) fn is_never(ttl: &[u8]) -> bool {
+    ttl.eq_ignore_ascii_case(b"never")
+}
+
+/// Returns the first value of a header. Invalid UTF-8 is returned as an empty value.
+pub(super) fn value<'a>(message: &'a v1::Message, name: &str) -> Option<&'a str> {
+    let header = message.headers.iter().find(|header| header.name == name)?;
+    Some(str::from_utf8(&header.value).unwrap_or_default())
+}
+
+/// Replaces all values of a header.
+pub(super) fn set(message: &mut v1::Message, name: &str, value: String) {
+    message.headers.retain(|header| !header.name.eq_ignore_ascii_case(name));
+    message.headers.push(v1::Header {
+        name: name.to_owned(),
+        value: value.into(),
+    });
+}
+
+/// Returns the headers and the payload that NATS clients receive for a stored message.
+pub(super) fn render<'a>(spec: &v1::StreamSpec, stored: &'a v1::StoredMessage) -> (HeaderBlock, Cow<'a, [u8]>) {
+    let Some(message) = &stored.message else {
+        return Default::default();
+    };
+    let (mut block, mut payload) = (HeaderBlock::of(message), Cow::Borrowed(&message.payload[..]));
+    let has_nats_increment = value(message, NATS_INCREMENT).is_some();
+    if let Some(increment) = value(message, INCREMENT)
+        && (has_nats_increment || spec.metadata.contains_key(JSON_TOTALS_KEY))
+        && let Some(total) = increment_of(&message.payload)
+    {
+        payload = Cow::Owned(format!(r#"{{"val":"{total}"}}"#).into_bytes());
+        if !has_nats_increment {
+            block = block.with(NATS_INCREMENT, increment);
+        }
+    }
+    if let Some(next) = schedule::next_delivery(message, stored.append_time_us) {
+        block = block.with(schedule::NEXT, next);
+    }
+    (block, payload)
 }
 
 /// Builds a header block. A block without a status or any header is empty.
@@ -73,8 +122,11 @@ impl HeaderBlock {
         if let Some(id) = &message.message_id {
             block = block.with(MESSAGE_ID, id);
         }
+        let role = schedule::Role::of(message);
         for header in &message.headers {
             block = match (header.name.as_str(), &header.value[..]) {
+                (name, _) if role.hides(name) => block,
+                (INCREMENT, _) if value(message, NATS_INCREMENT).is_some() => block,
                 (TTL, ttl) => block.with(NATS_TTL, ttl),
                 (ROLLUP, b"subject") => block.with(NATS_ROLLUP, "sub"),
                 (ROLLUP, scope) => block.with(NATS_ROLLUP, scope),

@@ -3,6 +3,7 @@
 //! All callers on a node share one queue for each shard. A [`Producer`] turns the queue into batches, and keeps its
 //! order through retries.
 
+mod lookups;
 mod producer;
 
 use std::collections::HashMap;
@@ -16,6 +17,7 @@ use self::producer::Producer;
 use super::rights::PublishRights;
 use super::{PublishHandler, split};
 use crate::access::Rate;
+use crate::base::reason;
 use crate::broker::publish::transform::slot_of;
 use crate::control::view::StreamView;
 use crate::model::StreamId;
@@ -26,12 +28,14 @@ use crate::{Permission, RequestContext, ServiceError, drained};
 /// Maximum size of the unacknowledged messages of one shard, and of all shards.
 const SHARD_BYTES_MAX: usize = 8 << 20;
 const NODE_BYTES_MAX: usize = 128 << 20;
+/// Maximum size of the messages that callers hold before they append them.
+const STAGED_BYTES_MAX: usize = 128 << 20;
 /// Approximate memory of a queued message besides its content.
 const MESSAGE_OVERHEAD: usize = 384;
 /// Time after which an unused producer is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Receives the outcome of one message.
+/// Receives the outcome of an [`Append`]. The ack is that of its last stored message.
 pub trait Receipt: Send + Sync + 'static {
     fn complete(self, stream: &StreamView, outcome: Result<&v1::MessageAck, &ServiceError>);
 
@@ -39,15 +43,71 @@ pub trait Receipt: Send + Sync + 'static {
     fn redirect(self, stream: &StreamView, message: &v1::Message, error: &ServiceError);
 }
 
+/// A message, or several messages that are stored or rejected together.
 pub struct Append<R> {
-    pub message: v1::Message,
-    pub expect: Option<Box<v1::Expectation>>,
-    pub receipt: R,
+    message: v1::Message,
+    unit: Option<Box<Unit>>,
+    receipt: R,
+}
+
+/// The properties of an append that needs a batch of its own.
+#[derive(Default)]
+struct Unit {
+    following: Vec<v1::Message>,
+    is_atomic: bool,
+    expect: Option<v1::Expectation>,
+    /// The expected ID of the shard's last message, until it is converted to an expected sequence.
+    last_id: Option<String>,
+    /// A failure of `expect` means that the last message has another ID.
+    fails_by_id: bool,
 }
 
 impl<R> Append<R> {
+    pub fn new(message: v1::Message, receipt: R) -> Self {
+        Self {
+            message,
+            unit: None,
+            receipt,
+        }
+    }
+
+    /// Adds messages. If the append is atomic, it fails if only some of its messages are duplicates.
+    pub fn followed_by(mut self, messages: Vec<v1::Message>, is_atomic: bool) -> Self {
+        let unit = self.unit.get_or_insert_default();
+        (unit.following, unit.is_atomic) = (messages, is_atomic);
+        self
+    }
+
+    /// Adds conditions. If the shard's last message is deleted or does not have `last_id`, the error is
+    /// `EXPECTATION_FAILED` without an actual value.
+    pub fn expecting(mut self, expect: v1::Expectation, last_id: Option<String>) -> Self {
+        let unit = self.unit.get_or_insert_default();
+        (unit.expect, unit.last_id) = ((expect != v1::Expectation::default()).then_some(expect), last_id);
+        self
+    }
+
+    fn following(&self) -> &[v1::Message] {
+        self.unit.as_ref().map_or(&[][..], |unit| unit.following.as_slice())
+    }
+
+    fn messages(&self) -> impl Iterator<Item = &v1::Message> {
+        std::iter::once(&self.message).chain(self.following())
+    }
+
+    fn count(&self) -> usize {
+        1 + self.following().len()
+    }
+
+    fn expectation(&self) -> Option<&v1::Expectation> {
+        self.unit.as_ref()?.expect.as_ref()
+    }
+
+    fn has(&self, property: fn(&Unit) -> bool) -> bool {
+        self.unit.as_deref().is_some_and(property)
+    }
+
     fn bytes(&self) -> usize {
-        prost::Message::encoded_len(&self.message)
+        self.messages().map(prost::Message::encoded_len).sum()
     }
 }
 
@@ -73,6 +133,7 @@ type Queues<R> = HashMap<(StreamId, u32), Arc<Queue<R>>>;
 pub struct Appender<R> {
     handler: Arc<PublishHandler>,
     queues: Mutex<Queues<R>>,
+    staged: Arc<Semaphore>,
     memory: Arc<Semaphore>,
 }
 
@@ -81,8 +142,16 @@ impl<R: Receipt> Appender<R> {
         Arc::new(Self {
             handler,
             queues: Mutex::default(),
+            staged: Arc::new(Semaphore::new(STAGED_BYTES_MAX)),
             memory: Arc::new(Semaphore::new(NODE_BYTES_MAX)),
         })
+    }
+
+    /// Reserves memory for a message that the caller will append later. Returns `None` at the node's limit.
+    pub fn reserve(&self, message: &v1::Message) -> Option<OwnedSemaphorePermit> {
+        let headers = message.headers.capacity() * size_of::<v1::Header>();
+        let bytes = prost::Message::encoded_len(message) + headers + MESSAGE_OVERHEAD;
+        self.staged.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok()
     }
 
     /// Queues messages behind those of earlier calls. Waits while the queue is full or the user exceeds its rate.
@@ -106,7 +175,8 @@ impl<R: Receipt> Appender<R> {
         for (shard, appends) in shards {
             let bytes: usize = appends.iter().map(Append::bytes).sum();
             context.charge_session(Rate::Publish, bytes as u64);
-            let bytes = (bytes + appends.len() * MESSAGE_OVERHEAD).min(SHARD_BYTES_MAX) as u32;
+            let count: usize = appends.iter().map(Append::count).sum();
+            let bytes = (bytes + count * MESSAGE_OVERHEAD).min(SHARD_BYTES_MAX) as u32;
             let queue = self.queue(stream, shard);
             let memory = [
                 queue.memory.clone().acquire_many_owned(bytes).await.ok(),
@@ -142,9 +212,13 @@ impl<R: Receipt> Appender<R> {
         rights: &PublishRights,
         append: &Append<R>,
     ) -> Result<u32, ServiceError> {
-        if rights.must_check(&append.message) {
-            rights.check_expectation(context, stream, append.expect.as_deref())?;
-            for mut part in split(stream, [&append.message].into_iter())? {
+        if append.has(|unit| unit.is_atomic) {
+            self.handler.resolver.require_version_2("an atomic publish")?;
+        }
+        if append.messages().any(|message| rights.must_check(message)) {
+            let messages: Vec<_> = append.messages().collect();
+            rights.check_expectation(context, stream, append.expectation())?;
+            for mut part in split(stream, messages.into_iter())? {
                 let (place, batch) = (
                     (part.shard, stream.map.epoch()),
                     part.builder.build(Codec::None).unwrap_or_default(),
@@ -157,7 +231,14 @@ impl<R: Receipt> Appender<R> {
         if stream.shards.len() == 1 {
             return Ok(0);
         }
-        Ok(stream.map.shard(slot_of(stream, &append.message.subject, None)?))
+        let shard = stream.map.shard(slot_of(stream, &append.message.subject, None)?);
+        for message in append.following() {
+            if stream.map.shard(slot_of(stream, &message.subject, None)?) != shard {
+                let why = "the messages of an atomic batch must belong to one shard";
+                return Err(ServiceError::new(reason::SEVERAL_SHARDS, why));
+            }
+        }
+        Ok(shard)
     }
 
     fn queue(self: &Arc<Self>, stream: &Arc<StreamView>, shard: u32) -> Arc<Queue<R>> {

@@ -1,16 +1,23 @@
-//! Lists the subjects of a stream with their message counts.
+//! Lists the subjects of a stream with their message counts, and finds their last messages.
+
+use std::collections::HashMap;
 
 use futures_util::future::try_join_all;
 
 use super::ReadHandler;
-use super::{consistency_of, filters_of, read_permission};
+use super::{consistency_of, filters_of, read_permission, resolve_start};
 use crate::RequestContext;
 use crate::ServiceError;
+use crate::broker::Consistency;
+use crate::broker::read::reader::{FILL_BYTES, Step};
+use crate::model::Sequence;
 use crate::model::limits::PAGE_SIZE_MAX;
-use crate::wire::v1;
+use crate::wire::v1::{self, start_position::At};
 
 /// Minimum number of subjects requested from each shard, regardless of the number of shards.
 const PER_SHARD_MIN: u32 = 16;
+/// Number of sequences in the first range that is scanned for earlier messages. Each further range is twice as long.
+const SCAN_SEQUENCES_MIN: u64 = 1_024;
 
 impl ReadHandler {
     pub async fn list_subjects(
@@ -27,6 +34,74 @@ impl ReadHandler {
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
         }
+    }
+
+    /// Lists the subjects of a single-shard stream, each with its last sequence before `end`, or 0 if it has none. Also
+    /// returns the sequence of `end`. Returns `None` if more than `max` subjects match. The caller must set a timeout.
+    pub async fn subjects_before(
+        &self,
+        context: &RequestContext,
+        mut request: v1::ListSubjectsRequest,
+        end: At,
+        max: usize,
+    ) -> Result<Option<(u64, Vec<v1::SubjectMessages>)>, ServiceError> {
+        let permission = read_permission(&request.namespace, &request.stream, &request.filters)?;
+        self.admission.ensure_accepting(context, permission)?;
+        let consistency = Consistency::Linearizable;
+        let stream = self
+            .resolver
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
+        crate::require_one_shard(&stream)?;
+        let mut shards = self.broker.shards_of(&stream, &[])?;
+        let end = Some(v1::StartPosition { at: Some(end) });
+        let end = resolve_start(&self.broker, &stream, &mut shards, end, consistency).await?[0].get();
+        let mut subjects = Vec::new();
+        loop {
+            let page = self.page_of_subjects(request.clone()).await?;
+            subjects.extend(page.subjects);
+            if subjects.len() > max {
+                return Ok(None);
+            }
+            if page.next.is_empty() {
+                break;
+            }
+            request.after = page.next;
+        }
+        let mut unresolved = HashMap::new();
+        for found in subjects.iter_mut().filter(|found| found.last >= end) {
+            found.last = 0;
+            unresolved.insert(found.subject.clone(), found);
+        }
+        let (mut to, mut length) = (end, SCAN_SEQUENCES_MIN);
+        loop {
+            unresolved.retain(|_, found| found.last == 0 && found.first.max(1) < to);
+            if unresolved.is_empty() {
+                break;
+            }
+            let from = Sequence::new(to.saturating_sub(length).max(1));
+            let mut reader = self
+                .broker
+                .replicas()
+                .reader(&shards[0], from, filters_of(&request.filters)?);
+            reader.read_range(from, Sequence::new(to));
+            while reader.next().get() < to {
+                match reader.step(u64::MAX, FILL_BYTES as u64).await? {
+                    Step::Deliver(delivery) => delivery.visit(|sequence, record| {
+                        if sequence.get() < to
+                            && let Some(found) = unresolved.get_mut(record.subject)
+                        {
+                            found.last = sequence.get();
+                        }
+                    })?,
+                    Step::Skipped | Step::Truncated { .. } => {}
+                    Step::AtTail(_) => break,
+                }
+                tokio::task::consume_budget().await;
+            }
+            (to, length) = (from.get(), length.saturating_mul(2));
+        }
+        Ok(Some((end, subjects)))
     }
 
     async fn page_of_subjects(

@@ -7,6 +7,7 @@ mod consumer_config;
 mod consumers;
 mod delivery;
 mod error;
+mod events;
 mod get;
 pub mod import;
 mod json;
@@ -26,6 +27,7 @@ pub(super) use self::api::Account;
 use self::api::Request;
 pub(super) use self::audience::serve_audience_queries;
 pub(super) use self::delivery::Deliveries;
+pub(super) use self::events::serve_events;
 pub(super) use self::publish::PublishReceipt;
 use self::publish::Publishes;
 pub(super) use self::regions::{Forwarder, Regions, Router, poll_subjects};
@@ -36,6 +38,8 @@ use super::headers::HeaderBlock;
 use crate::bus::{Message, Outbox, Publisher};
 use crate::service::StreamView;
 
+/// The JetStream API level. Clients require 2 for atomic batches, and 4 for fast batches.
+pub(super) const API_LEVEL: u32 = 4;
 /// Maximum number of API requests in progress for one connection. At the limit, the connection stops reading.
 const REQUESTS_MAX: usize = 256;
 
@@ -190,7 +194,7 @@ impl Session {
         let (nats, client) = (self.caller.nats.clone(), self.caller.client.clone());
         let upstream = self.caller.upstream.clone();
         let permit = self.requests.clone().acquire_owned().await;
-        let earlier_writes = request.observes_writes().then(|| {
+        let earlier_writes = (self.acks.take_nak(&request.call) || request.observes_writes()).then(|| {
             let next = Caller::new(nats.clone(), client.clone(), self.caller.upstream.clone());
             let previous = std::mem::replace(&mut self.caller, next);
             previous.next.get_or_init(|| self.caller.clone());

@@ -1,35 +1,88 @@
 //! Stores the messages that a client publishes on a stream's subjects, and sends their acks.
 
+mod atomic;
+pub(super) mod convert;
+mod fast;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde_json::json;
+use tokio::sync::oneshot;
 
+use self::atomic::AtomicBatches;
+use self::convert::Publish;
+use self::fast::FastBatches;
+pub(super) use self::fast::is_fast_batch;
 use super::error::{ApiError, ApiResult};
-use super::json::limit;
 use super::stream_config::StreamConfig;
 use super::{Caller, Upstream, regions};
-use crate::base::metric_names::NATS_REJECTED_PUBLISHES_TOTAL;
+use crate::base::metric_names::{NATS_REJECTED_PUBLISHES_TOTAL, NATS_UNSTORED_MESSAGES_TOTAL};
 use crate::base::reason;
 use crate::bus::{Envelope, EnvelopeKind, Message};
 use crate::model::StreamId;
-use crate::model::instruction::TTL;
-use crate::model::rollup::ROLLUP;
 use crate::nats::headers::{self, HeaderBlock};
 use crate::service::{Append, Receipt, ServiceError, StreamView};
 use crate::wire::v1;
 
 /// Maximum number of streams whose settings a connection keeps between two reads.
 const CACHED_STREAMS_MAX: usize = 64;
-/// The headers of unsupported features, by prefix.
-const REJECTED_HEADERS: [&str; 5] = [
-    "Nats-Expected-Last-Msg-Id",
-    "Nats-Incr",
-    "Nats-Batch-",
-    "Nats-Schedule",
-    "Nats-Required-Api-Level",
-];
+/// Maximum number of a connection's open atomic batches, and of its open fast batches.
+const OPEN_BATCHES_MAX: usize = 50;
+const BATCH_ID_BYTES_MAX: usize = 64;
+/// Time without a message after which a batch is abandoned.
+const BATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Counts a failed publish. Also logs it if the publisher receives no error.
+pub(super) fn record_rejection(namespace: &str, stream: &str, reply: &str, error: &ApiError) {
+    /// The time of the last warning, and the number of failures since.
+    static WARNED: Mutex<(Option<Instant>, u64)> = Mutex::new((None, 0));
+    metrics::counter!(NATS_REJECTED_PUBLISHES_TOTAL).increment(1);
+    if !reply.is_empty() {
+        return;
+    }
+    metrics::counter!(NATS_UNSTORED_MESSAGES_TOTAL).increment(1);
+    let mut warned = WARNED.lock();
+    if warned.0.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+        warned.1 += 1;
+        return;
+    }
+    let (_, suppressed) = std::mem::replace(&mut *warned, (Some(Instant::now()), 0));
+    drop(warned);
+    tracing::warn!(namespace, stream, %error, suppressed, "cannot store a NATS message that requested no ack");
+}
+
+fn store_error(stream: &StreamView, error: &ServiceError) -> ApiError {
+    match error.reason {
+        reason::STREAM_FULL => {
+            let limits = stream.spec.limits.unwrap_or_default();
+            let unit = match (limits.max_messages, limits.max_bytes) {
+                (Some(_), Some(_)) => "messages or bytes",
+                (Some(_), None) => "messages",
+                (None, _) => "bytes",
+            };
+            ApiError::new(503, 10077, format!("maximum {unit} exceeded"))
+        }
+        reason::EXPECTATION_FAILED if error.actual.is_none() => {
+            ApiError::new(400, 10070, format!("wrong last msg ID: {}", error.message))
+        }
+        reason::PARTLY_DUPLICATE => atomic::duplicate(),
+        _ => error.clone().into(),
+    }
+}
+
+enum BatchReceipt {
+    Atomic {
+        id: String,
+        count: usize,
+    },
+    /// Passes the last sequence to the task of a fast batch.
+    Fast(oneshot::Sender<Result<u64, ServiceError>>),
+}
 
 pub(in crate::nats) struct PublishReceipt {
     caller: Arc<Caller>,
@@ -37,6 +90,7 @@ pub(in crate::nats) struct PublishReceipt {
     reply: Box<str>,
     /// The ID of the publish in its tunnel, if it has one.
     id: u64,
+    batch: Option<Box<BatchReceipt>>,
 }
 
 impl PublishReceipt {
@@ -44,18 +98,41 @@ impl PublishReceipt {
         if let Upstream::Tunnel(outbox) = &self.caller.upstream {
             return regions::reject(outbox, self.id, error);
         }
-        metrics::counter!(NATS_REJECTED_PUBLISHES_TOTAL).increment(1);
+        record_rejection(&stream.spec.namespace, &stream.spec.name, &self.reply, error);
         let Caller { nats, client, .. } = &*self.caller;
-        if error.is_temporary() && client.options.no_responders == Some(true) {
+        // Clients repeat the message after "no responders", which cannot repeat a batch.
+        if error.is_temporary() && self.batch.is_none() && client.options.no_responders == Some(true) {
             return nats.respond(&client.access.namespace, &self.reply, HeaderBlock::status("503"), &[]);
         }
         let response = json!({ "error": error, "stream": stream.spec.name, "seq": 0 });
         self.caller.respond(&self.reply, response.to_string().as_bytes());
     }
+
+    fn respond(&self, response: &str) {
+        let Upstream::Tunnel(outbox) = &self.caller.upstream else {
+            return self.caller.respond(&self.reply, response.as_bytes());
+        };
+        // The other cluster needs the outcome even if its client does not.
+        let (payload, note) = match response {
+            _ if self.reply.is_empty() => ("", ""),
+            "" => ("", "staged"),
+            _ => (response, ""),
+        };
+        Envelope::new(EnvelopeKind::Response, self.id)
+            .with_message(Message {
+                payload: payload.as_bytes(),
+                ..Message::default()
+            })
+            .with_note(note)
+            .send(outbox);
+    }
 }
 
 impl Receipt for PublishReceipt {
     fn redirect(self, stream: &StreamView, message: &v1::Message, error: &ServiceError) {
+        if self.batch.is_some() {
+            return self.complete(stream, Err(error));
+        }
         let Some(writer) = self
             .caller
             .nats
@@ -71,46 +148,37 @@ impl Receipt for PublishReceipt {
         }
     }
 
-    fn complete(self, stream: &StreamView, outcome: Result<&v1::MessageAck, &ServiceError>) {
-        let limits = stream.spec.limits.unwrap_or_default();
-        match outcome {
-            Ok(ack) => {
-                let end = if ack.duplicate { r#","duplicate":true}"# } else { "}" };
-                // Stream names need no escaping.
-                let response = [
-                    r#"{"stream":""#,
-                    &stream.spec.name,
-                    r#"","seq":"#,
-                    itoa::Buffer::new().format(ack.sequence),
-                    end,
-                ]
-                .concat();
-                let Upstream::Tunnel(outbox) = &self.caller.upstream else {
-                    return self.caller.respond(&self.reply, response.as_bytes());
-                };
-                // The other cluster needs the outcome even if its client does not.
-                let payload = if self.reply.is_empty() {
-                    &[][..]
-                } else {
-                    response.as_bytes()
-                };
-                Envelope::new(EnvelopeKind::Response, self.id)
-                    .with_message(Message {
-                        payload,
-                        ..Message::default()
-                    })
-                    .send(outbox);
-            }
-            Err(error) if error.reason == reason::STREAM_FULL => {
-                let unit = match (limits.max_messages, limits.max_bytes) {
-                    (Some(_), Some(_)) => "messages or bytes",
-                    (Some(_), None) => "messages",
-                    (None, _) => "bytes",
-                };
-                self.reject(stream, &ApiError::new(503, 10077, format!("maximum {unit} exceeded")));
-            }
-            Err(error) => self.reject(stream, &error.clone().into()),
+    fn complete(mut self, stream: &StreamView, outcome: Result<&v1::MessageAck, &ServiceError>) {
+        let fast = self.batch.take_if(|batch| matches!(**batch, BatchReceipt::Fast(_)));
+        if let Some(BatchReceipt::Fast(task)) = fast.map(|batch| *batch) {
+            // The task is missing only during a shutdown.
+            let _ = task.send(outcome.map(|ack| ack.sequence).map_err(Clone::clone));
+            return;
         }
+        let ack = match outcome {
+            Ok(ack) if ack.duplicate && self.batch.is_some() => return self.reject(stream, &atomic::duplicate()),
+            Ok(ack) => ack,
+            Err(error) => return self.reject(stream, &store_error(stream, error)),
+        };
+        let mut fields = String::new();
+        if let (Some(total), false) = (ack.total, ack.duplicate) {
+            fields = format!(r#","val":"{total}""#);
+        }
+        if let Some(BatchReceipt::Atomic { id, count }) = self.batch.as_deref() {
+            fields += &format!(r#","batch":{},"count":{count}"#, json!(id));
+        }
+        let end = if ack.duplicate { r#","duplicate":true}"# } else { "}" };
+        // Stream names need no escaping.
+        let response = [
+            r#"{"stream":""#,
+            &stream.spec.name,
+            r#"","seq":"#,
+            itoa::Buffer::new().format(ack.sequence),
+            &fields,
+            end,
+        ]
+        .concat();
+        self.respond(&response);
     }
 }
 
@@ -122,61 +190,18 @@ struct Target {
 }
 
 impl Target {
-    fn convert(&self, message: &Message<'_>) -> ApiResult<(v1::Message, Option<Box<v1::Expectation>>)> {
-        if limit(self.config.max_msg_size)
-            .is_some_and(|max| (message.headers.len() + message.payload.len()) as u64 > max)
-        {
-            return Err(ApiError::too_large());
-        }
-        let payload = Bytes::copy_from_slice(message.payload);
-        let stored = headers::to_stored(message.subject, message.headers, payload).map_err(ApiError::bad_request)?;
-        let (mut expect, mut subject) = (v1::Expectation::default(), None);
-        for v1::Header { name, value } in &stored.headers {
-            let text = String::from_utf8_lossy(value);
-            let sequence = || {
-                text.parse()
-                    .map_err(|_| ApiError::bad_request(format!("{name} must be a sequence")))
-            };
-            match name.as_str() {
-                "Nats-Expected-Stream" if text != self.config.name => {
-                    return Err(ApiError::new(400, 10060, "expected stream does not match"));
-                }
-                "Nats-Expected-Last-Sequence" => expect.last_sequence = Some(sequence()?),
-                "Nats-Expected-Last-Subject-Sequence" => {
-                    expect.subject = Some(v1::SubjectExpectation {
-                        subject: stored.subject.clone(),
-                        last_sequence: sequence()?,
-                    })
-                }
-                "Nats-Expected-Last-Subject-Sequence-Subject" => subject = Some(text.into_owned()),
-                TTL if !self.config.allow_msg_ttl => {
-                    return Err(ApiError::new(400, 10166, "per-message TTL is disabled"));
-                }
-                TTL if text.eq_ignore_ascii_case("never") => {
-                    return Err(ApiError::new(400, 10165, "Nats-TTL: never is not supported"));
-                }
-                ROLLUP if !self.config.allow_rollup_hdrs => {
-                    return Err(ApiError::new(500, 10111, "rollup not permitted"));
-                }
-                _ if REJECTED_HEADERS.iter().any(|prefix| name.starts_with(prefix)) => {
-                    return Err(ApiError::bad_request(format!("the header {name} is not supported")));
-                }
-                _ => {}
-            }
-        }
-        if let Some(subject) = subject {
-            let missing = || ApiError::bad_request("the header Nats-Expected-Last-Subject-Sequence is missing");
-            expect.subject.as_mut().ok_or_else(missing)?.subject = subject;
-        }
-        Ok((
-            stored,
-            (expect.last_sequence.is_some() || expect.subject.is_some()).then(|| Box::new(expect)),
-        ))
+    /// `size` is the size of the message in the NATS protocol.
+    fn convert(&self, message: v1::Message, size: usize) -> ApiResult<Publish> {
+        Publish::new(&self.stream, &self.config, message, size)
     }
 }
 
 #[derive(Default)]
-pub(super) struct Publishes(BTreeMap<StreamId, Box<Target>>);
+pub(super) struct Publishes {
+    targets: BTreeMap<StreamId, Box<Target>>,
+    atomic: AtomicBatches,
+    fast: FastBatches,
+}
 
 impl Publishes {
     pub fn add(&mut self, caller: &Arc<Caller>, stream: Arc<StreamView>, message: &Message<'_>, id: u64) {
@@ -187,7 +212,7 @@ impl Publishes {
                 appends: Vec::new(),
             })
         };
-        let target = self.0.entry(stream.id).or_insert_with(new);
+        let target = self.targets.entry(stream.id).or_insert_with(new);
         if !Arc::ptr_eq(&target.stream, &stream) {
             (target.config, target.stream) = (StreamConfig::of(&stream.spec), stream);
         }
@@ -196,19 +221,28 @@ impl Publishes {
             caller: caller.clone(),
             reply: reply.into(),
             id,
+            batch: None,
         };
-        match target.convert(message) {
-            Ok((message, expect)) => target.appends.push(Append {
-                message,
-                expect,
-                receipt,
-            }),
+        let (payload, size) = (
+            Bytes::copy_from_slice(message.payload),
+            message.headers.len() + message.payload.len(),
+        );
+        let stored = match headers::to_stored(message.subject, message.headers, payload) {
+            Ok(stored) => stored,
+            Err(error) => return receipt.reject(&target.stream, &ApiError::bad_request(error)),
+        };
+        if headers::value(&stored, atomic::ID).is_some() {
+            return self.atomic.add(target, stored, size, receipt);
+        }
+        match target.convert(stored, size) {
+            publish if is_fast_batch(message.reply) => self.fast.add(target, message.reply, publish, receipt),
+            Ok(publish) => target.appends.push(publish.into_append(receipt)),
             Err(error) => receipt.reject(&target.stream, &error),
         }
     }
 
     pub async fn flush(&mut self, caller: &Caller) {
-        for target in self.0.values_mut() {
+        for target in self.targets.values_mut() {
             if !target.appends.is_empty() {
                 let appends = std::mem::take(&mut target.appends);
                 caller
@@ -218,8 +252,9 @@ impl Publishes {
                     .await;
             }
         }
-        if self.0.len() > CACHED_STREAMS_MAX {
-            self.0.clear();
+        self.fast.flush().await;
+        if self.targets.len() > CACHED_STREAMS_MAX {
+            self.targets.clear();
         }
     }
 }

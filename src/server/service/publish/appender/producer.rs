@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::{Entry, Receipt};
+use super::{Entry, Receipt, lookups};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::PublishError;
 use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
@@ -86,8 +86,8 @@ impl<R: Receipt> Producer<R> {
     pub async fn store(&mut self, entries: Vec<Entry<R>>) {
         let mut bytes = 0;
         for entry in entries {
-            // A condition applies to a whole batch, so a conditional message fills one.
-            let size = if entry.append.expect.is_some() {
+            // A condition applies to a whole batch, as does atomicity, so such an append fills one.
+            let size = if entry.append.unit.is_some() {
                 BATCH_BYTES
             } else {
                 entry.append.bytes()
@@ -136,6 +136,21 @@ impl<R: Receipt> Producer<R> {
         let (replies, mut received) = mpsc::channel(SESSION_WINDOW_BATCHES_MAX);
         let mut sent = 0;
         while sent < self.batches.len().min(SESSION_WINDOW_BATCHES_MAX) && (self.unknown == 0 || sent < self.unknown) {
+            if self.batches[sent].entries[0].append.has(|unit| unit.last_id.is_some()) {
+                // The last message is known only when the earlier batches have their outcomes.
+                if sent > 0 {
+                    break;
+                }
+                if let Some(unit) = &mut self.batches[0].entries[0].append.unit {
+                    Box::pin(lookups::resolve_last_id(
+                        &self.handler.broker,
+                        &self.stream,
+                        self.shard,
+                        unit,
+                    ))
+                    .await?;
+                }
+            }
             match self.submit(sent, &replies) {
                 Ok(()) => sent += 1,
                 Err(error) if !self.is_view_current && STALE_VIEW_REASONS.contains(&error.reason) => {
@@ -157,9 +172,23 @@ impl<R: Receipt> Producer<R> {
         }
         for (index, outcome) in outcomes.into_iter().enumerate() {
             let is_final = consumes_sequence(&outcome);
-            let positions: Vec<usize> = (0..self.batches[0].entries.len()).collect();
+            let count: usize = self.batches[0].entries.iter().map(|entry| entry.append.count()).sum();
+            let positions: Vec<usize> = (0..count).collect();
             match message_acks(self.shard, &positions, outcome).map_err(ServiceError::from) {
-                Ok(acks) => {
+                Ok(mut acks) => {
+                    if count > self.batches[0].entries.len() {
+                        let last = acks.into_iter().max_by_key(|(_, ack)| (!ack.duplicate, ack.sequence));
+                        acks = last.into_iter().collect();
+                    }
+                    if self.stream.spec.counters && acks.iter().any(|(_, ack)| ack.total.is_none()) {
+                        Box::pin(lookups::add_totals(
+                            &self.handler.broker,
+                            &self.stream,
+                            self.shard,
+                            &mut acks,
+                        ))
+                        .await;
+                    }
                     let entries = self.batches.pop_front().into_iter().flat_map(|batch| batch.entries);
                     entries
                         .zip(acks)
@@ -180,8 +209,9 @@ impl<R: Receipt> Producer<R> {
     }
 
     fn encode(&self, entries: &[Entry<R>]) -> Result<Encoded, ServiceError> {
-        let parts = split(&self.stream, entries.iter().map(|entry| &entry.append.message))?;
-        let expect = entries.first().and_then(|entry| entry.append.expect.as_deref());
+        let messages: Vec<_> = entries.iter().flat_map(|entry| entry.append.messages()).collect();
+        let parts = split(&self.stream, messages.into_iter())?;
+        let expect = entries.first().and_then(|entry| entry.append.expectation());
         // The appender has checked each caller's grants.
         let mut parts = self
             .handler
@@ -196,7 +226,9 @@ impl<R: Receipt> Producer<R> {
         }
         let options = BatchOptions {
             divisible,
-            atomic: false,
+            atomic: entries
+                .first()
+                .is_some_and(|entry| entry.append.has(|unit| unit.is_atomic)),
             increments: part.increments,
             instructions: part.instructions,
             work: part.work,
@@ -297,7 +329,9 @@ impl<R: Receipt> Producer<R> {
     /// Once a single message does not fit, also rejects the queued messages that cannot fit either. Each would otherwise
     /// need its own round. A duplicate or a replacement needs no space, so it is still sent.
     fn reject_for_full_stream(&mut self, error: &ServiceError) {
-        let size = if let [entry] = &self.batches[0].entries[..] {
+        let size = if let [entry] = &self.batches[0].entries[..]
+            && entry.append.count() == 1
+        {
             entry.append.bytes()
         } else {
             usize::MAX
@@ -342,6 +376,9 @@ impl<R: Receipt> Producer<R> {
                     .append
                     .receipt
                     .redirect(&self.stream, &entry.append.message, error);
+            } else if error.reason == reason::EXPECTATION_FAILED && entry.append.has(|unit| unit.fails_by_id) {
+                let error = ServiceError::new(error.reason, "the last message has another ID, or has been deleted");
+                entry.append.receipt.complete(&self.stream, Err(&error));
             } else {
                 entry.append.receipt.complete(&self.stream, Err(error));
             }

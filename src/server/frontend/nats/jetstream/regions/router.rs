@@ -8,6 +8,7 @@ use super::operation::{Operation, Route};
 use crate::bus::{Message, Publisher};
 use crate::nats::jetstream::Session;
 use crate::nats::jetstream::error::ApiError;
+use crate::nats::jetstream::publish::is_fast_batch;
 use crate::service::StreamView;
 
 /// A stream whose publishes go through the forwarder.
@@ -77,6 +78,10 @@ impl Router {
     pub fn store(&mut self, destination: Destination, message: &Message<'_>, is_denied_locally: bool) {
         let mut operation = Operation::new(&self.forwarder, destination.0, message);
         operation.is_denied_locally = is_denied_locally;
+        if is_fast_batch(message.reply) {
+            let why = "fast batches are supported only in the cluster that writes the stream";
+            return operation.fail(&ApiError::new(400, 10205, why));
+        }
         self.push(operation);
     }
 

@@ -9,15 +9,30 @@ use tokio::time::Instant;
 use super::{Event, Task};
 use crate::base::{RetryClass, reason};
 use crate::bus::{Envelope, EnvelopeKind, Message};
-use crate::nats::jetstream::acks;
 use crate::nats::jetstream::error::ApiError;
-use crate::nats::jetstream::regions::call::{Kind, config_in};
-use crate::nats::jetstream::regions::operation::Operation;
+use crate::nats::jetstream::regions::call::{Call, Kind, config_in};
+use crate::nats::jetstream::regions::operation::{Operation, Route};
+use crate::nats::jetstream::{acks, get};
 use crate::service::ServiceError;
 
 /// Time for which an operation follows redirects. It exceeds the longest planned failover.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(15);
 const REOPEN_DELAY: Duration = Duration::from_millis(200);
+
+/// Returns `true` if a response is a message of a batched direct get, which ends with a status.
+fn continues_batch(request: &mut Operation, response: &Message<'_>) -> bool {
+    if !request.subject.starts_with("$JS.API.DIRECT.GET.") || response.headers.starts_with(b"NATS/1.0 ") {
+        return false;
+    }
+    if request.route.call.kind == Kind::Read && get::is_batched(request.message().payload) {
+        // Reads are retried if the tunnel is lost, which would now repeat messages.
+        request.route = Arc::new(Route {
+            call: Call::new(Kind::Other, &request.route.call.stream, ""),
+            domain: request.route.domain.clone(),
+        });
+    }
+    request.route.call.kind == Kind::Other
+}
 
 impl Task {
     pub(super) fn receive(&mut self, (id, chunk): Event) {
@@ -83,7 +98,8 @@ impl Task {
         }
         if operation.is_publish() {
             self.forwarder.is_stuck.store(false, Relaxed);
-            if frame.message.payload.is_empty() {
+            // A note marks the empty confirmation of a message in an atomic batch.
+            if frame.message.payload.is_empty() && frame.note.is_empty() {
                 return;
             }
         } else if operation.subject.starts_with("$JS.API.CONSUMER.INFO.") {
@@ -109,7 +125,7 @@ impl Task {
         let Some(tunnel) = self.tunnels.get_mut(cluster) else {
             return;
         };
-        if !operation.record(&frame.message) {
+        if continues_batch(&mut operation, &frame.message) || !operation.record(&frame.message) {
             tunnel.sent.insert(operation.id, operation);
         } else if matches!(operation.route.call.kind, Kind::Pull | Kind::Ack) {
             Envelope::new(EnvelopeKind::Cancel, operation.id).send(&tunnel.requests.0);
