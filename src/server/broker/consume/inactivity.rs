@@ -35,6 +35,7 @@ impl Consumers {
     pub fn unused_consumers(&self) -> Vec<(ShardId, pb::ConsumerRecord)> {
         self.stats.prune(self.groups.directory());
         self.changes.prune();
+        self.pins.prune(self.groups.directory());
         let mut unused = Vec::new();
         let mut known = HashSet::new();
         for shared in self.groups.directory().with_consumers() {

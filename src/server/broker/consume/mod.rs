@@ -11,6 +11,7 @@ mod inactivity;
 mod keys;
 mod liveness;
 mod matches;
+mod pins;
 mod priorities;
 mod queue;
 mod rate_limit;
@@ -37,6 +38,7 @@ pub use self::shard_backlogs::{CountedBacklog, Reach, ShardBacklogs};
 use self::changes::Changes;
 use self::dispatcher::{CALLS_MAX, Call, CallOutcome, Dispatcher};
 use self::matches::Matches;
+use self::pins::Pins;
 use self::priorities::Priorities;
 use self::report::consumer_reports;
 use self::stats::ConsumerStats;
@@ -79,6 +81,7 @@ pub struct Consumers {
     last_used: Mutex<BTreeMap<u64, Instant>>,
     stats: ConsumerStats,
     changes: Changes,
+    pins: Pins,
 }
 
 impl Consumers {
@@ -102,6 +105,7 @@ impl Consumers {
             last_used: Mutex::default(),
             stats: ConsumerStats::default(),
             changes: Changes::default(),
+            pins: Pins::default(),
         })
     }
 
@@ -268,6 +272,11 @@ impl Consumers {
             }
         }
         let response = match what {
+            What::Consume(consume) if consume.pin.is_some() => {
+                return Box::pin(self.serve_pin(&group, &shared, consume))
+                    .await
+                    .map_or_else(elsewhere, Ok);
+            }
             What::Consume(consume) => self.claim(group, shared, consume).await,
             What::Look(look) => match group.read_barrier().await {
                 // The stream was removed, and a new stream may have taken its name.

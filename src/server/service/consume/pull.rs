@@ -3,6 +3,8 @@
 //! Messages are claimed only for requests that are waiting. Those that cannot be sent are returned without counting an
 //! attempt.
 
+mod priority;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,14 +13,15 @@ use super::unary::acks_by_shard;
 use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
 use crate::access::Rate;
 use crate::base::reason;
+use crate::broker::Consistency;
 use crate::model::Sequence;
 use crate::read::backlog::Backlog;
-use crate::read::filters_of;
 use crate::read::ordered::{Buffer, require_one_shard};
+use crate::read::{filters_of, resolve_start};
 use crate::wire::internal::relay_consumer::What;
 use crate::wire::internal::relay_consumer_answer::Result as ConsumerResponse;
 use crate::wire::{internal as pb, v1};
-use crate::{RequestContext, ServiceError};
+use crate::{RequestContext, ServiceError, StreamView};
 
 const PAGE_MESSAGES: u64 = 4_096;
 const PAGE_BYTES: u64 = 1 << 20;
@@ -56,6 +59,17 @@ impl DeliveryHandler {
         })
     }
 
+    /// Resolves a start position in a stream's first shard.
+    pub async fn sequence_at(
+        &self,
+        stream: &StreamView,
+        at: Option<v1::start_position::At>,
+    ) -> Result<u64, ServiceError> {
+        let (mut shards, start) = (self.broker.shards_of(stream, &[0])?, Some(v1::StartPosition { at }));
+        let starts = resolve_start(&self.broker, stream, &mut shards, start, Consistency::Linearizable).await?;
+        Ok(starts[0].get())
+    }
+
     /// Returns the active consumers of the shards that this node leads, filtered by `is_wanted`.
     pub fn led_consumers(
         &self,
@@ -81,6 +95,20 @@ impl BoundConsumer {
         self.resolved.spec()
     }
 
+    pub fn stream(&self) -> &Arc<StreamView> {
+        &self.resolved.stream
+    }
+
+    pub fn metadata(&self, key: &str) -> Option<&str> {
+        self.resolved
+            .record
+            .spec
+            .as_ref()?
+            .metadata
+            .get(key)
+            .map(String::as_str)
+    }
+
     pub fn revision(&self) -> u64 {
         self.resolved.record.revision
     }
@@ -98,6 +126,7 @@ impl BoundConsumer {
 
     /// Commits acks for messages that were delivered at `revision`. Returns `false` if the consumer has been reset since.
     /// With `may_defer`, the acks can wait for the group's next replication round.
+    /// An ack of kind `Dead` terminates its message, and leaves no dead letter.
     pub async fn settle(&mut self, revision: u64, acks: Vec<v1::Ack>, may_defer: bool) -> Result<bool, ServiceError> {
         self.handler
             .admission
@@ -106,7 +135,13 @@ impl BoundConsumer {
             return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has failed over"));
         }
         let mut settled = acks_by_shard(acks, 1)?.remove(&0).unwrap_or_default();
-        settled.iter_mut().for_each(|settled| settled.revision = revision);
+        for settled in &mut settled {
+            settled.revision = revision;
+            if settled.kind() == pb::SettledKind::Dead {
+                settled.set_kind(pb::SettledKind::Done);
+                settled.terminated = self.handler.broker.view().feature_level() >= 4;
+            }
+        }
         let consume = pb::RelayConsume {
             consumer: self.resolved.record.id,
             settled,
@@ -167,6 +202,7 @@ impl BoundConsumer {
             sent: Vec::new(),
             remaining: 0,
             is_drained: false,
+            start: 0,
             spec,
             consumer: self,
         };
@@ -186,6 +222,8 @@ pub struct Puller {
     remaining: u64,
     /// The last claim left no deliverable message.
     is_drained: bool,
+    /// See [`skip_below`](Self::skip_below).
+    start: u64,
 }
 
 fn sequence_of(delivery: &v1::Delivery) -> u64 {
@@ -200,6 +238,15 @@ fn push_sequence(ranges: &mut Vec<u64>, sequence: u64) {
 }
 
 impl Puller {
+    /// Skips the messages below a start position that was beyond the end of the stream when the consumer was created. A
+    /// reset cancels this.
+    pub fn skip_below(&mut self, start: u64) {
+        let record = &self.consumer.resolved.record;
+        if record.reset_revision == 0 && record.starts.first().is_some_and(|first| *first < start) {
+            self.start = start;
+        }
+    }
+
     pub fn peek(&self) -> Option<&v1::Delivery> {
         self.buffer.messages.front()
     }
@@ -310,13 +357,26 @@ impl Puller {
         Ok(())
     }
 
+    fn claim_size(&self, messages: u64) -> u64 {
+        let skipped = self.start.saturating_sub(self.claimer.last_response.next);
+        messages.max(skipped.min(PAGE_MESSAGES))
+    }
+
     /// Returns the size of the page.
     async fn read_page(&mut self, messages: u64) -> Result<u64, ClaimError> {
         let mut bytes = 0;
         while self.buffer.messages.is_empty()
-            && self.claimer.claim(messages, 0, Duration::ZERO).await?
+            && self.claimer.claim(self.claim_size(messages), 0, Duration::ZERO).await?
             && !self.is_outdated()
         {
+            if self.start > 0 {
+                // Interest retention deletes only acknowledged messages.
+                let must_ack = self.consumer.stream().spec.retention() == v1::RetentionPolicy::Interest;
+                let skipped = self.claimer.skip_below(Sequence::new(self.start), must_ack);
+                if !skipped.is_empty() {
+                    self.claimer.acknowledge(skipped).await?;
+                }
+            }
             let mut left = if self.claimer.last_response.isolate {
                 1
             } else {

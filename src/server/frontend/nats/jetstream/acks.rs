@@ -6,19 +6,23 @@
 //! nats-py fails on a heartbeat of a push consumer that uses this long form. Such consumers use the short form, without
 //! the third, fourth and last tokens, and put a weaker tag into the nanoseconds of `TIME` and the number of leading
 //! zeros of `ATTEMPT`, `SEQUENCE` and `PENDING`. `DELIVERY` is not padded, because nats.go compares it as text.
+//!
+//! Clients count the ack subject towards a pull's `max_bytes`. Under a very small limit, the short form is therefore used
+//! without leading zeros, which makes it as long as the subject of nats-server.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
 use super::Caller;
-use super::api::Account;
+use super::api::{Account, PULL_PREFIX};
 use super::json::to_nanos;
 use crate::base::RetryClass;
 use crate::bus::Message;
+use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::nats::client::Rejection;
 use crate::service::{BoundConsumer, ServiceError};
 use crate::wire::v1::{self, AckKind};
@@ -31,6 +35,8 @@ const CONSUMERS_MAX: usize = 1_024;
 const COMMIT_ACKS_MAX: usize = 16_384;
 /// More acks than this justify a replication round of their own.
 const DEFERRED_ACKS_MAX: usize = 64;
+/// The highest `max_bytes` of a pull request that selects the shortest ack subject.
+const COMPACT_BYTES_MAX: u64 = 1_024;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -39,6 +45,10 @@ pub(super) struct AckSubject {
     prefix: String,
     /// `None` for the long form.
     tag: Option<u64>,
+    /// The prefix and tag of the shortest form. `None` for a mirrored stream, because that tag is too weak to detect
+    /// every region failover.
+    compact: Option<(String, u64)>,
+    is_compact: bool,
 }
 
 /// Returns one of about a million tags. It changes when the consumer is reset, and almost always when it is recreated.
@@ -61,6 +71,8 @@ impl AckSubject {
         Self {
             prefix: format!("$JS.ACK.{stream}.{name}"),
             tag: Some(0),
+            compact: None,
+            is_compact: false,
         }
     }
 
@@ -79,13 +91,28 @@ impl AckSubject {
                 consumer.revision()
             ),
             tag: None,
+            compact: consumer
+                .stream()
+                .copy
+                .is_none()
+                .then(|| (Self::ordered(&stream, &name).prefix, tag_of(consumer) % 1_000)),
+            is_compact: false,
         }
+    }
+
+    /// Selects the form for the lowest byte limit among the waiting pull requests.
+    pub fn fit(&mut self, max_bytes: Option<u64>) {
+        self.is_compact = max_bytes.is_some_and(|bytes| bytes <= COMPACT_BYTES_MAX);
     }
 
     /// Replaces `out` with the subject for a message.
     pub fn write(&self, out: &mut String, message: &v1::StoredMessage, attempt: u32, delivery: u64, pending: u64) {
-        out.clone_from(&self.prefix);
-        let tag = self.tag.unwrap_or(0);
+        let (prefix, tag) = match &self.compact {
+            Some((prefix, tag)) if self.is_compact => (prefix, Some(*tag)),
+            Some(_) | None => (&self.prefix, self.tag),
+        };
+        out.clone_from(prefix);
+        let (is_long, tag) = (tag.is_none(), tag.unwrap_or(0));
         let (time, padding) = (to_nanos(message.append_time_us) + tag % 1_000, (tag / 1_000) as usize);
         for (zeros, number) in [
             (padding / 100, u64::from(attempt)),
@@ -96,7 +123,7 @@ impl AckSubject {
         ] {
             out.extend([".", &"000000000"[..zeros], itoa::Buffer::new().format(number)]);
         }
-        if self.tag.is_none() {
+        if is_long {
             // Some versions of async-nats require a final token.
             out.push_str("._");
         }
@@ -149,8 +176,14 @@ fn parse<'a>(subject: &'a str, body: &[u8]) -> Option<(Cow<'a, str>, v1::Ack)> {
     } else {
         format!("{padding}{:03}.{prefix}", time % 1_000).into()
     };
+    let mut reason = String::new();
     let (kind, delay) = match body.split_at(body.len().min(4)) {
-        (b"" | b"+OK" | b"+ACK" | b"+NXT" | b"+TER", _) => (AckKind::Done, Duration::ZERO),
+        (b"" | b"+OK" | b"+ACK" | b"+NXT", _) => (AckKind::Done, Duration::ZERO),
+        (b"+TER", rest) => {
+            let text = rest.get(1..).unwrap_or_default().trim_ascii();
+            reason = String::from_utf8_lossy(&text[..text.len().min(DEAD_REASON_BYTES_MAX)]).into_owned();
+            (AckKind::Dead, Duration::ZERO)
+        }
         (b"+WPI", _) => (AckKind::InProgress, Duration::ZERO),
         (b"-NAK", delay) => (AckKind::Return, parse_delay(delay).unwrap_or_default()),
         _ => return None,
@@ -163,6 +196,7 @@ fn parse<'a>(subject: &'a str, body: &[u8]) -> Option<(Cow<'a, str>, v1::Ack)> {
             attempt,
             kind: kind.into(),
             delay_us,
+            reason,
             ..v1::Ack::default()
         },
     ))
@@ -221,6 +255,8 @@ async fn collect_until_urgent(queue: &mut mpsc::Receiver<Batch>, next: &mut Opti
 pub(super) struct Acks {
     collected: BTreeMap<String, Batch>,
     tasks: BTreeMap<String, mpsc::Sender<Batch>>,
+    /// `STREAM.CONSUMER` for each consumer with a nak since its last pull request.
+    naks: BTreeSet<String>,
 }
 
 impl Acks {
@@ -249,6 +285,15 @@ impl Acks {
                 })
             }
         };
+        if ack.kind() == AckKind::Return
+            && ack.delay_us == 0
+            && let Some((_, names)) = prefix.split_once('.')
+        {
+            if self.naks.len() >= CONSUMERS_MAX {
+                self.naks.clear();
+            }
+            self.naks.insert(names.to_owned());
+        }
         batch.acks.push(ack);
         if let Some(pull) = message.payload.strip_prefix(b"+NXT")
             && let Some(address) = Address::parse(&prefix)
@@ -262,6 +307,13 @@ impl Acks {
         } else if !message.reply.is_empty() {
             batch.replies.push(message.reply.to_owned());
         }
+    }
+
+    /// Returns `true` for the first pull request after a nak for the same consumer. That request must wait for the nak, so
+    /// that it receives the redelivery.
+    pub fn take_nak(&mut self, call: &str) -> bool {
+        call.strip_prefix(PULL_PREFIX)
+            .is_some_and(|names| self.naks.remove(names))
     }
 
     pub async fn flush(&mut self, caller: &Caller) {
@@ -368,6 +420,9 @@ impl Committer {
         if !matches!(result, Ok(true)) {
             self.consumer = None;
         }
+        if let Some(consumer) = &self.consumer {
+            batch.caller.nats.announce_samples(consumer, &batch.acks);
+        }
         result
     }
 
@@ -396,9 +451,11 @@ impl Committer {
         let mut acks = batch.acks.clone();
         if consumer.spec().ack() == v1::AckPolicy::All {
             let last = acks
-                .extract_if(.., |ack| ack.kind() == AckKind::Done)
+                .iter()
+                .filter(|ack| matches!(ack.kind(), AckKind::Done | AckKind::Dead))
                 .map(|ack| ack.sequence)
                 .max();
+            acks.retain(|ack| ack.kind() != AckKind::Done);
             acks.extend(last.map(|count| v1::Ack {
                 sequence: 1,
                 count,

@@ -1,21 +1,28 @@
 //! Maps JetStream's consumer configuration to and from a [`v1::ConsumerSpec`].
 
-use serde::{Deserialize, Serialize};
+mod checks;
 
+use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+pub(super) use self::checks::check_group;
 use super::error::{ApiError, ApiResult};
 use super::json::{
     Metadata, Unknown, apply_overrides, format_time, from_limit, is_default, limit, parse_time, reject_unknown,
     saturate, save_overrides, to_micros, to_nanos, user_metadata,
 };
-use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_PENDING_MAX, ACK_WAIT_DEFAULT_US};
-use crate::model::subject::validate_subject;
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_PENDING_MAX, ACK_WAIT_DEFAULT_US, ACK_WAIT_MIN_US};
 use crate::wire::consumer_spec::{self, INACTIVE_MIN_US};
 use crate::wire::v1::{self, start_position::At};
 
 const DEFAULT_MAX_ACK_PENDING: i64 = 1_000;
 const DEFAULT_MAX_WAITING: u64 = 512;
 const DEFAULT_INACTIVE_THRESHOLD_NS: u64 = 5_000_000_000;
+const DEFAULT_PRIORITY_TIMEOUT_NS: u64 = 120_000_000_000;
 pub(super) const HEARTBEAT_MIN_NS: u64 = 100_000_000;
+/// A longer list of filters is reported in sorted order, because the metadata has no space for a copy.
+const FILTER_OVERRIDE_BYTES_MAX: usize = 2_048;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -44,6 +51,25 @@ pub(super) enum ReplayPolicy {
     #[default]
     Instant,
     Original,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum PriorityPolicy {
+    #[default]
+    None,
+    Overflow,
+    PinnedClient,
+    Prioritized,
+}
+
+/// Parses a start time. Stored times have whole microseconds, and clients resume 1 ns after the last message. Other
+/// fractions are rounded down, because an ack subject can carry a tag in the nanoseconds of its timestamp.
+fn parse_start_time(text: &str) -> ApiResult<u64> {
+    let time = OffsetDateTime::parse(text, &Rfc3339)
+        .map_err(|error| ApiError::bad_request(format!("opt_start_time: {error}")))?;
+    let nanos = time.unix_timestamp_nanos();
+    Ok(u64::try_from(nanos / 1_000).unwrap_or(0) + u64::from(nanos % 1_000 == 1))
 }
 
 /// Durations are in nanoseconds.
@@ -103,6 +129,14 @@ pub(super) struct ConsumerConfig {
     pub pause_until: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub metadata: Metadata,
+    #[serde(skip_serializing_if = "is_default")]
+    pub sample_freq: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub priority_groups: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub priority_policy: PriorityPolicy,
+    #[serde(skip_serializing_if = "is_default")]
+    pub priority_timeout: u64,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -110,7 +144,13 @@ pub(super) struct ConsumerConfig {
 impl ConsumerConfig {
     /// Returns the configuration that NATS clients see.
     pub fn of(spec: &v1::ConsumerSpec) -> Self {
-        apply_overrides(Self::derive(spec), &spec.metadata)
+        let mut config = apply_overrides(Self::derive(spec), &spec.metadata);
+        // The two fields share one native setting, so a native edit can leave the override of one of them behind.
+        if config.native_filters() != spec.filters {
+            let derived = Self::derive(spec);
+            (config.filter_subject, config.filter_subjects) = (derived.filter_subject, derived.filter_subjects);
+        }
+        config
     }
 
     fn derive(spec: &v1::ConsumerSpec) -> Self {
@@ -166,7 +206,11 @@ impl ConsumerConfig {
     pub fn is_ordered(&self) -> bool {
         let is_paced =
             self.rate_limit_bps > 0 || self.replay_policy == ReplayPolicy::Original || self.pause_until.is_some();
-        self.ack_policy == AckPolicy::None && self.mem_storage && self.durable_name.is_empty() && !is_paced
+        self.ack_policy == AckPolicy::None
+            && self.mem_storage
+            && self.durable_name.is_empty()
+            && !is_paced
+            && self.priority_policy == PriorityPolicy::None
     }
 
     pub fn filters(&self) -> Vec<String> {
@@ -177,11 +221,42 @@ impl ConsumerConfig {
         }
     }
 
+    /// Returns the filters as the native consumer stores them.
+    pub fn native_filters(&self) -> Vec<String> {
+        let mut filters = self.filters();
+        filters.sort_unstable();
+        filters.dedup();
+        if filters.iter().any(|filter| filter == ">") {
+            filters.clear();
+        }
+        filters
+    }
+
+    /// Returns the share of the acks that are sampled, or `None` if `sample_freq` is malformed.
+    pub fn sample_percent(&self) -> Option<u64> {
+        if self.sample_freq.is_empty() {
+            return Some(0);
+        }
+        self.sample_freq
+            .strip_suffix('%')
+            .unwrap_or(&self.sample_freq)
+            .parse()
+            .ok()
+    }
+
+    /// Compares two normalised configurations. Ignores the notation of the filters and of `sample_freq`.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let canonical = |config: &Self| Self {
+            filter_subject: String::new(),
+            filter_subjects: config.native_filters(),
+            sample_freq: config.sample_percent().unwrap_or(0).to_string(),
+            ..config.clone()
+        };
+        canonical(self) == canonical(other)
+    }
+
     /// Rejects unsupported settings, and fills in the defaults of nats-server.
     pub fn normalise(&mut self) -> ApiResult<()> {
-        self.unknown.retain(|name, value| {
-            !(name == "priority_policy" && value == "none" || name == "sample_freq" && (value == "0" || value == "0%"))
-        });
         reject_unknown(&self.unknown, ApiError::bad_consumer)?;
         if self.name.is_empty() {
             self.name = if self.durable_name.is_empty() {
@@ -207,94 +282,12 @@ impl ConsumerConfig {
         if self.inactive_threshold == 0 && self.durable_name.is_empty() {
             self.inactive_threshold = DEFAULT_INACTIVE_THRESHOLD_NS;
         }
+        if self.priority_timeout == 0 && self.priority_policy == PriorityPolicy::PinnedClient {
+            self.priority_timeout = DEFAULT_PRIORITY_TIMEOUT_NS;
+        }
         self.max_deliver = from_limit(limit(self.max_deliver));
         self.metadata = user_metadata(&self.metadata);
         Ok(())
-    }
-
-    fn check(&self) -> ApiResult<()> {
-        let (is_push, policy) = (self.is_push(), self.deliver_policy);
-        let violations = [
-            (
-                !self.durable_name.is_empty() && self.durable_name != self.name,
-                10132,
-                "name and durable_name must be equal",
-            ),
-            (
-                !self.filter_subject.is_empty() && !self.filter_subjects.is_empty(),
-                10136,
-                "a consumer cannot have both filter_subject and filter_subjects",
-            ),
-            (
-                self.filter_subjects.iter().any(String::is_empty),
-                10139,
-                "filter_subjects has an empty filter",
-            ),
-            (
-                (policy == DeliverPolicy::ByStartSequence) != (self.opt_start_seq > 0),
-                10094,
-                "opt_start_seq and the deliver policy by_start_sequence require each other",
-            ),
-            (
-                (policy == DeliverPolicy::ByStartTime) != self.opt_start_time.is_some(),
-                10094,
-                "opt_start_time and the deliver policy by_start_time require each other",
-            ),
-            (
-                is_push && validate_subject(&self.deliver_subject).is_err(),
-                10112,
-                "deliver_subject must be a subject without wildcards",
-            ),
-            (
-                is_push && self.max_waiting > 0,
-                10080,
-                "max_waiting requires a pull consumer",
-            ),
-            (
-                !is_push && self.idle_heartbeat > 0,
-                10088,
-                "idle_heartbeat requires a push consumer",
-            ),
-            (
-                !is_push && self.flow_control,
-                10089,
-                "flow_control requires a push consumer",
-            ),
-            (
-                self.flow_control && self.idle_heartbeat == 0,
-                10108,
-                "consumer with flow control also needs heartbeats",
-            ),
-            (
-                (1..HEARTBEAT_MIN_NS).contains(&self.idle_heartbeat),
-                10083,
-                "idle_heartbeat must be at least 100 ms",
-            ),
-        ];
-        match violations.into_iter().find(|(is_violated, ..)| *is_violated) {
-            Some((_, code, text)) => Err(ApiError::new(400, code, text)),
-            None => Ok(()),
-        }
-    }
-
-    /// Rejects an update that changes an immutable setting.
-    pub fn check_update(&self, new: &Self) -> ApiResult<()> {
-        let start_time = |config: &Self| config.opt_start_time.as_ref().map(|text| parse_time("", text).ok());
-        let changes = [
-            ("deliver_policy", self.deliver_policy != new.deliver_policy),
-            ("opt_start_seq", self.opt_start_seq != new.opt_start_seq),
-            ("opt_start_time", start_time(self) != start_time(new)),
-            ("ack_policy", self.ack_policy != new.ack_policy),
-            ("filter_subject", self.filters() != new.filters()),
-            ("headers_only", self.headers_only != new.headers_only),
-            ("the choice between push and pull", self.is_push() != new.is_push()),
-        ];
-        match changes.into_iter().find(|(_, is_changed)| *is_changed) {
-            Some((name, _)) => Err(ApiError::bad_consumer(format!(
-                "{name} cannot be updated; create another consumer"
-            ))),
-            None => Ok(()),
-        }
     }
 
     /// Returns the start position. With filters, the caller must resolve the policy `last` instead.
@@ -304,8 +297,7 @@ impl ConsumerConfig {
             DeliverPolicy::Last => Some(At::Last(1)),
             DeliverPolicy::New => Some(At::New(v1::New {})),
             DeliverPolicy::ByStartSequence => Some(At::Sequence(self.opt_start_seq)),
-            DeliverPolicy::ByStartTime => Some(At::TimeUs(parse_time(
-                "opt_start_time",
+            DeliverPolicy::ByStartTime => Some(At::TimeUs(parse_start_time(
                 self.opt_start_time.as_deref().unwrap_or_default(),
             )?)),
         })
@@ -342,13 +334,26 @@ impl ConsumerConfig {
             ..v1::ConsumerSpec::default()
         };
         if self.ack_policy != AckPolicy::None {
-            spec.ack_wait_us = to_micros(self.ack_wait);
-            spec.backoff_us = self.backoff.iter().map(|wait| wait.div_ceil(1_000)).collect();
+            spec.ack_wait_us = to_micros(self.ack_wait).map(|wait| wait.max(ACK_WAIT_MIN_US));
+            spec.backoff_us = self
+                .backoff
+                .iter()
+                .map(|wait| wait.div_ceil(1_000).max(ACK_WAIT_MIN_US))
+                .collect();
             spec.max_deliver = limit(self.max_deliver).map_or(0, saturate);
-            spec.max_ack_pending = saturate(limit(self.max_ack_pending).unwrap_or(ACK_PENDING_MAX));
+            spec.max_ack_pending = saturate(
+                limit(self.max_ack_pending)
+                    .unwrap_or(ACK_PENDING_MAX)
+                    .min(ACK_PENDING_MAX),
+            );
         }
-        let mut spec = consumer_spec::normalise(&spec).map_err(ApiError::bad_consumer)?;
-        save_overrides(self, &Self::derive(&spec), &mut spec.metadata);
+        let mut spec = consumer_spec::normalise(&spec).map_err(checks::spec_error)?;
+        let (mut requested, derived) = (self.clone(), Self::derive(&spec));
+        if serde_json::json!(self.filter_subjects).to_string().len() > FILTER_OVERRIDE_BYTES_MAX {
+            requested.filter_subject.clone_from(&derived.filter_subject);
+            requested.filter_subjects.clone_from(&derived.filter_subjects);
+        }
+        save_overrides(&requested, &derived, &mut spec.metadata);
         Ok(spec)
     }
 }

@@ -1,5 +1,8 @@
 //! The consumer requests of the JetStream API.
 
+mod control;
+mod limits;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,11 +10,15 @@ use futures_util::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub(super) use self::limits::CreationLocks;
 use super::api::{Account, ListRequest};
-use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy};
 use super::delivery::{Handle, Key, Ordered, Owner, Progress};
 use super::error::{ApiError, ApiResult};
-use super::json::{Unknown, ZERO_TIME, format_time, now_us, parse, parse_time, reject_unknown, to_nanos};
+use super::json::{
+    Unknown, ZERO_TIME, add_server_metadata, format_time, now_us, parse, parse_time, reject_unknown, to_nanos,
+};
+use super::stream_config::StreamConfig;
 use crate::base::reason;
 use crate::nats::Nats;
 use crate::service::{LinkOperation, ServiceError, StreamView, is_inbox, require_one_shard};
@@ -20,6 +27,8 @@ use crate::wire::v1::{self, RetentionPolicy, start_position::At};
 
 /// Time that a consumer info waits for deliveries that are in progress on this node.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The service waits for a start time that is at most this far in the future.
+const CLOCK_SKEW_LIMIT_US: u64 = 1_900_000;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -36,6 +45,7 @@ struct CreateRequest {
     stream_name: String,
     config: ConsumerConfig,
     action: Action,
+    pedantic: bool,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -62,14 +72,18 @@ impl CreateRequest {
         }
         let config = &mut request.config;
         if let Some((name, filter)) = tokens.split_first() {
-            if [&config.name, &config.durable_name]
-                .iter()
-                .any(|given| !given.is_empty() && given != name)
-            {
+            if !config.durable_name.is_empty() && config.durable_name != *name {
                 return Err(ApiError::new(
                     400,
                     10017,
                     "consumer name in subject does not match durable name in request",
+                ));
+            }
+            if !filter.is_empty() && !config.filter_subjects.is_empty() {
+                return Err(ApiError::new(
+                    400,
+                    10137,
+                    "filter_subjects cannot be combined with a filter in the subject",
                 ));
             }
             if !filter.is_empty() && filter.join(".") != config.filter_subject {
@@ -81,7 +95,6 @@ impl CreateRequest {
             }
             config.name = (*name).to_owned();
         }
-        config.normalise()?;
         Ok(request)
     }
 }
@@ -89,6 +102,17 @@ impl CreateRequest {
 /// After this error, a queue subscriber of a NATS client joins the existing consumer.
 fn name_in_use() -> ApiError {
     ApiError::new(400, 10013, "consumer name already in use")
+}
+
+fn first_shard(shards: &[v1::ConsumerShard]) -> ApiResult<&v1::ConsumerShard> {
+    match shards.first() {
+        Some(first) if shards.iter().all(|shard| !shard.silent) => Ok(first),
+        Some(_) | None => Err(ApiError::new(
+            503,
+            10008,
+            "the stream's leader did not report the consumer's state",
+        )),
+    }
 }
 
 fn pause_remaining_ns(paused_until_us: Option<u64>) -> u64 {
@@ -139,8 +163,23 @@ impl Account<'_> {
     }
 
     pub(super) async fn create_consumer(&self, stream: &str, tokens: &[&str], body: &[u8]) -> ApiResult {
-        let CreateRequest { config, action, .. } = CreateRequest::parse(stream, tokens, body)?;
+        let CreateRequest {
+            mut config,
+            action,
+            pedantic,
+            ..
+        } = CreateRequest::parse(stream, tokens, body)?;
         let view = self.stream(stream).await?;
+        let StreamConfig {
+            consumer_limits,
+            max_consumers,
+            ..
+        } = StreamConfig::of(&view.spec);
+        if pedantic {
+            config.check_pedantic(&consumer_limits)?;
+        }
+        config.apply_limits(&consumer_limits)?;
+        config.normalise()?;
         self.check_consumer(&view, &config)?;
         let has_limits_retention = matches!(
             view.spec.retention(),
@@ -180,13 +219,19 @@ impl Account<'_> {
             Some(existing) => self.update_consumer(existing, config, action).await?,
             None if action == Action::Update => return Err(ApiError::new(400, 10149, "consumer does not exist")),
             None => {
-                let spec = config.to_spec(&self.access.namespace, stream, self.start(stream, &config).await?)?;
+                let mut start = self.start(stream, &config).await?;
+                if !is_ordered {
+                    start = self.stored_start(&view, start).await?;
+                }
+                let spec = config.to_spec(&self.access.namespace, stream, start)?;
+                config.check_overlap()?;
                 // Reading must not let another cluster send messages to this cluster's subjects.
                 if !is_ordered || (is_push && !is_inbox(&config.deliver_subject)) {
                     self.check_link(LinkOperation::DeclareConsumer)?;
                 }
+                let _reservation = self.reserve_consumer(stream, &config.name, max_consumers).await?;
                 if is_ordered {
-                    return self.create_ordered(&view, &spec, config).await;
+                    return self.create_ordered(view, &spec, config).await;
                 }
                 let request = v1::CreateConsumerRequest { spec: Some(spec) };
                 match self.service().consumers.create_consumer(self.context(), request).await {
@@ -197,6 +242,10 @@ impl Account<'_> {
                         }
                         let existing = self.stored_consumer(stream, &config.name).await?;
                         self.update_consumer(existing, config, action).await?
+                    }
+                    Err(error) if error.reason == reason::CONSUMERS_OVERLAP && config.filters().is_empty() => {
+                        let why = "a consumer without filters must be the only one of its work queue";
+                        return Err(ApiError::new(400, 10099, why));
                     }
                     created => created?.consumer.unwrap_or_default(),
                 }
@@ -224,11 +273,37 @@ impl Account<'_> {
                 "num_replicas exceeds the replicas of the stream",
             ));
         }
+        if config.priority_policy != PriorityPolicy::None {
+            self.service().delivery.require_priority_groups()?;
+        }
+        if stream.spec.retention() != RetentionPolicy::WorkQueue {
+            return Ok(());
+        }
         // Without this rule, viewing a work queue with an ordered consumer would delete its messages.
-        if stream.spec.retention() == RetentionPolicy::WorkQueue && config.ack_policy != AckPolicy::Explicit {
-            return Err(ApiError::new(400, 10098, "workqueue stream requires explicit ack"));
+        if config.ack_policy != AckPolicy::Explicit {
+            let is_pull_without_acks = !config.is_push() && config.ack_policy == AckPolicy::None;
+            let code = if is_pull_without_acks { 10084 } else { 10098 };
+            return Err(ApiError::new(400, code, "workqueue stream requires explicit ack"));
+        }
+        if config.deliver_policy != DeliverPolicy::All {
+            return Err(ApiError::new(400, 10101, "deliver_policy must be all in a work queue"));
         }
         Ok(())
+    }
+
+    /// Moves a start beyond the end of the stream to its tail. The delivery task skips the rest of the way to a start
+    /// sequence. As in NATS, a start time in the future selects all new messages.
+    async fn stored_start(&self, stream: &StreamView, start: Option<At>) -> ApiResult<Option<At>> {
+        if let Some(At::Sequence(sequence)) = start {
+            let tail = self
+                .service()
+                .delivery
+                .sequence_at(stream, Some(At::New(v1::New {})))
+                .await?;
+            return Ok(Some(At::Sequence(sequence.min(tail))));
+        }
+        let is_future = matches!(start, Some(At::TimeUs(time)) if time > now_us() + CLOCK_SKEW_LIMIT_US);
+        Ok(if is_future { Some(At::New(v1::New {})) } else { start })
     }
 
     async fn start(&self, stream: &str, config: &ConsumerConfig) -> ApiResult<Option<At>> {
@@ -241,7 +316,12 @@ impl Account<'_> {
         Ok(last.map(At::Sequence))
     }
 
-    async fn create_ordered(&self, stream: &StreamView, spec: &v1::ConsumerSpec, config: ConsumerConfig) -> ApiResult {
+    async fn create_ordered(
+        &self,
+        stream: Arc<StreamView>,
+        spec: &v1::ConsumerSpec,
+        config: ConsumerConfig,
+    ) -> ApiResult {
         let reader = self.service().read.open_ordered(self.context().clone(), spec).await?;
         let progress = Progress {
             remaining: reader.remaining(),
@@ -253,10 +333,9 @@ impl Account<'_> {
             created_us: now_us(),
             user: self.context().user().to_owned(),
         };
-        let info = self.describe(&spec.stream, &ordered.config, ordered.created_us, &progress);
+        let info = self.describe_ordered(&spec.stream, &ordered, &progress);
         let key = self.key(&spec.stream, &spec.name, Owner::Ordered);
-        self.nats
-            .start_ordered(key, ordered, (reader, progress), stream.removal.child_token())?;
+        self.nats.start_ordered(key, ordered, (reader, progress), stream)?;
         Ok(info)
     }
 
@@ -270,7 +349,7 @@ impl Account<'_> {
         let current = ConsumerConfig::of(&spec);
         // As in NATS, only the pause request changes a pause.
         config.pause_until.clone_from(&current.pause_until);
-        if current == config {
+        if current.is_equivalent(&config) {
             return Ok(existing);
         }
         if action == Action::Create {
@@ -284,11 +363,11 @@ impl Account<'_> {
                 return Err(name_in_use());
             }
         }
-        self.update(
-            config.to_spec(&spec.namespace, &spec.stream, spec.start.and_then(|start| start.at))?,
-            consumer_spec::UPDATABLE,
-        )
-        .await
+        let edited = config.to_spec(&spec.namespace, &spec.stream, spec.start.and_then(|start| start.at))?;
+        if edited.filters != spec.filters {
+            config.check_overlap()?;
+        }
+        self.update(edited, consumer_spec::UPDATABLE).await
     }
 
     async fn update(&self, spec: v1::ConsumerSpec, paths: &[&str]) -> ApiResult<v1::Consumer> {
@@ -361,22 +440,37 @@ impl Account<'_> {
             && let Some(ordered) = &handle.ordered
         {
             let progress = *handle.progress.lock();
-            return Ok(self.describe(stream, &ordered.config, ordered.created_us, &progress));
+            return Ok(self.describe_ordered(stream, ordered, &progress));
         }
         self.describe_with_replicas(stream, self.stored_consumer(stream, name).await?)
             .await
     }
 
-    /// A consumer is stored in its stream's shard, so both have the same replicas.
     async fn describe_with_replicas(&self, stream: &str, consumer: v1::Consumer) -> ApiResult {
-        let (mut info, stream) = (self.describe_stored(consumer)?, self.stream(stream).await?);
-        if stream.spec.replicas > 1
-            && let Some(stream) = self.service().describe_streams(&[stream]).await.pop()
-            && let Some(shard) = stream.shards.first()
-        {
-            info["cluster"] = self.describe_replicas(shard);
+        let mut info = self.describe_stored(consumer).await?;
+        if let Some(cluster) = self.consumer_replicas(stream).await? {
+            info["cluster"] = cluster;
         }
         Ok(info)
+    }
+
+    /// A consumer is stored in its stream's shard, so both have the same replicas. A single node reports none.
+    async fn consumer_replicas(&self, stream: &str) -> ApiResult<Option<Value>> {
+        let stream = self.stream(stream).await?;
+        if stream.spec.replicas <= 1 && self.nats.bus.links().is_empty() {
+            return Ok(None);
+        }
+        let described = self.service().describe_streams(&[stream]).await.pop();
+        Ok(described.and_then(|stream| stream.shards.first().map(|shard| self.describe_replicas(shard))))
+    }
+
+    fn describe_ordered(&self, stream: &str, ordered: &Ordered, progress: &Progress) -> Value {
+        let mut info = self.describe(stream, &ordered.config, ordered.created_us, progress);
+        if !self.nats.bus.links().is_empty() {
+            let node = self.nats.bus.hello();
+            info["cluster"] = json!({ "name": node.cluster, "leader": node.name });
+        }
+        info
     }
 
     /// Describes a consumer as if all of its deliveries were acknowledged.
@@ -395,6 +489,8 @@ impl Account<'_> {
             "num_waiting": progress.waiting,
             "num_pending": progress.remaining,
         });
+        let needs_level_1 = config.priority_policy != PriorityPolicy::None || config.pause_until.is_some();
+        add_server_metadata(&mut info["config"], needs_level_1.into());
         if let Some(time_us) = progress.delivered_us {
             info["delivered"]["last_active"] = json!(format_time(time_us));
         }
@@ -404,21 +500,16 @@ impl Account<'_> {
         info
     }
 
-    fn describe_stored(&self, consumer: v1::Consumer) -> ApiResult {
+    async fn describe_stored(&self, consumer: v1::Consumer) -> ApiResult {
         let (spec, shards) = (consumer.spec.unwrap_or_default(), &consumer.shards);
-        let Some(first) = shards.first().filter(|_| shards.iter().all(|shard| !shard.silent)) else {
-            return Err(ApiError::new(
-                503,
-                10008,
-                "the stream's leader did not report the consumer's state",
-            ));
-        };
+        let first = first_shard(shards)?;
         let sum = |field: fn(&v1::ConsumerShard) -> u64| shards.iter().map(field).sum::<u64>();
         let handles = self
             .nats
             .deliveries
             .of_consumer(&self.key(&spec.stream, &spec.name, Owner::Ordered));
-        let progress = Progress {
+        let config = ConsumerConfig::of(&spec);
+        let mut progress = Progress {
             delivered: sum(|shard| shard.delivered),
             last_sequence: first.first_undelivered.unwrap_or(first.next).saturating_sub(1),
             remaining: sum(|shard| shard.backlog.unwrap_or(shard.tail.saturating_sub(shard.next))),
@@ -428,9 +519,16 @@ impl Account<'_> {
                 .max(),
             waiting: handles.iter().map(|handle| handle.progress.lock().waiting).sum(),
         };
-        let mut info = self.describe(&spec.stream, &ConsumerConfig::of(&spec), consumer.created_us, &progress);
+        if consumer.reset_revision == 0 && config.opt_start_seq > first.next {
+            progress.last_sequence = config.opt_start_seq - 1;
+            progress.remaining = progress.remaining.min(first.tail.saturating_sub(config.opt_start_seq));
+        }
+        let mut info = self.describe(&spec.stream, &config, consumer.created_us, &progress);
+        if config.priority_policy != PriorityPolicy::None {
+            info["priority_groups"] = self.describe_groups(&spec, &config).await?;
+        }
         let unacknowledged = sum(|shard| shard.pending.saturating_sub(shard.undelivered));
-        if first.acknowledged == 0 && first.dead_letters == 0 {
+        if first.acknowledged == 0 && first.dead_letters == 0 && consumer.reset_revision == 0 {
             info["ack_floor"] = json!({ "consumer_seq": 0, "stream_seq": 0 });
         } else if unacknowledged > 0 {
             let floor = first.ack_floor.saturating_sub(1);
@@ -472,6 +570,7 @@ impl Account<'_> {
         let (Some(first), Some(last)) = (stored.first(), stored.last()) else {
             return Ok(infos);
         };
+        let cluster = self.consumer_replicas(stream).await?;
         // A list counts the backlogs of all of its consumers in one scan.
         let after = first[..first.len() - 1].to_owned();
         let mut request = v1::ListConsumersRequest {
@@ -492,7 +591,11 @@ impl Account<'_> {
                     .as_ref()
                     .is_some_and(|spec| stored.binary_search(&&spec.name).is_ok())
                 {
-                    infos.push(self.describe_stored(consumer)?);
+                    let mut info = self.describe_stored(consumer).await?;
+                    if let Some(cluster) = &cluster {
+                        info["cluster"] = cluster.clone();
+                    }
+                    infos.push(info);
                 }
             }
             if page.next.is_empty() || page.next >= **last {

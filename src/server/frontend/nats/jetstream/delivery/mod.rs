@@ -2,6 +2,7 @@
 
 mod pull;
 mod push;
+mod samples;
 mod source;
 mod task;
 
@@ -12,15 +13,18 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::pull::Pull;
+pub(super) use self::pull::{Pull, Rank};
+use self::samples::Samples;
+pub(super) use self::samples::serve_samples;
 use self::task::Task;
 use super::Upstream;
 use super::api::{Account, check_size};
 use super::consumer_config::ConsumerConfig;
+use super::consumers::CreationLocks;
 use super::error::{ApiError, ApiResult};
 use crate::nats::Nats;
 use crate::nats::headers::HeaderBlock;
-use crate::service::{OrderedReader, RequestContext};
+use crate::service::{OrderedReader, RequestContext, StreamView};
 
 /// Maximum number of delivery tasks that clients can start on a node.
 const TASKS_MAX: usize = 20_000;
@@ -32,8 +36,8 @@ pub(super) enum Owner {
     Ordered,
     /// This node, as the leader of the stream.
     Push,
-    /// The clients that pull with one credential. They share a task, so that a message wakes only that task.
-    Credential(String),
+    /// The clients that pull with one credential and rank. They share a task, so that a message wakes only that task.
+    Credential(String, Rank),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +66,7 @@ pub(super) struct Progress {
 }
 
 enum Command {
-    Pull(Pull),
+    Pull(Box<Pull>),
     /// Dropped by the task once its progress is current.
     Report(oneshot::Sender<()>),
 }
@@ -90,11 +94,15 @@ fn running(handles: &Handles, key: &Key) -> Option<Arc<Handle>> {
 }
 
 #[derive(Default)]
-pub(in crate::nats) struct Deliveries(Mutex<Handles>);
+pub(in crate::nats) struct Deliveries {
+    handles: Mutex<Handles>,
+    samples: Samples,
+    pub(super) creations: CreationLocks,
+}
 
 impl Deliveries {
     pub(super) fn get(&self, key: &Key) -> Option<Arc<Handle>> {
-        running(&self.0.lock(), key)
+        running(&self.handles.lock(), key)
     }
 
     /// Returns all tasks of a consumer. `first` is its lowest possible key.
@@ -103,7 +111,7 @@ impl Deliveries {
             name: format!("{}\0", first.name),
             ..first.clone()
         };
-        self.0
+        self.handles
             .lock()
             .range(first..&end)
             .map(|(_, handle)| handle.clone())
@@ -113,7 +121,7 @@ impl Deliveries {
     /// Returns the ordered consumers of a stream. `first` is its lowest possible key.
     pub(super) fn ordered_names(&self, first: &Key) -> Vec<String> {
         let (handles, end) = (
-            self.0.lock(),
+            self.handles.lock(),
             Key {
                 stream: format!("{}\0", first.stream),
                 ..first.clone()
@@ -121,7 +129,7 @@ impl Deliveries {
         );
         handles
             .range(first..&end)
-            .filter(|(key, _)| key.owner == Owner::Ordered)
+            .filter(|(key, handle)| key.owner == Owner::Ordered && !handle.stop.is_cancelled())
             .map(|(key, _)| key.name.clone())
             .collect()
     }
@@ -140,22 +148,22 @@ impl Nats {
         key: Key,
         ordered: Ordered,
         start: (OrderedReader, Progress),
-        stop: CancellationToken,
+        stream: Arc<StreamView>,
     ) -> ApiResult<()> {
-        let mut handles = self.deliveries.0.lock();
+        let mut handles = self.deliveries.handles.lock();
         if running(&handles, &key).is_some() {
             return Err(ApiError::new(400, 10148, "consumer already exists"));
         }
         if handles.len() >= TASKS_MAX {
             return Err(ApiError::new(400, 10026, "maximum consumers limit reached"));
         }
-        self.spawn_delivery(&mut handles, Task::ordered(self.clone(), key, ordered, start, stop));
+        self.spawn_delivery(&mut handles, Task::ordered(self.clone(), key, ordered, start, stream));
         Ok(())
     }
 
     /// Starts a push consumer, unless it is running. Its subscribers' permissions are checked for each message.
     pub(super) fn start_push(self: &Arc<Self>, key: &Key) -> Arc<Handle> {
-        let mut handles = self.deliveries.0.lock();
+        let mut handles = self.deliveries.handles.lock();
         running(&handles, key).unwrap_or_else(|| {
             self.spawn_delivery(
                 &mut handles,
@@ -197,9 +205,9 @@ impl Account<'_> {
             Some(cluster) => format!("{cluster} {} {:?}", context.user(), context.mode()),
             None => context.credential_id().to_owned(),
         };
-        let key = self.key(stream, name, Owner::Credential(credential));
+        let key = self.key(stream, name, Owner::Credential(credential, pull.rank));
         // A task unregisters under the same lock, so it cannot miss the request.
-        let mut handles = self.nats.deliveries.0.lock();
+        let mut handles = self.nats.deliveries.handles.lock();
         let handle = match ordered.or_else(|| running(&handles, &key)) {
             Some(handle) => handle,
             None if handles.len() >= TASKS_MAX => return reject("409 Exceeded the node's limit of active consumers"),
@@ -208,7 +216,7 @@ impl Account<'_> {
                 Task::stored(self.nats.clone(), key, self.context().clone()),
             ),
         };
-        if handle.commands.try_send(Command::Pull(pull)).is_err() {
+        if handle.commands.try_send(Command::Pull(Box::new(pull))).is_err() {
             reject("409 Exceeded MaxWaiting");
         }
     }

@@ -9,12 +9,13 @@ use tokio::time::Instant;
 use crate::bus::{Bus, Publisher};
 use crate::nats::headers::HeaderBlock;
 use crate::nats::jetstream::Upstream;
-use crate::nats::jetstream::consumer_config::ConsumerConfig;
+use crate::nats::jetstream::consumer_config::{ConsumerConfig, PriorityPolicy};
 use crate::nats::jetstream::error::{ApiError, ApiResult};
 use crate::nats::jetstream::json::{Unknown, parse, reject_unknown};
 
 /// Bounds the work that a client can cause with a tiny heartbeat interval.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const PRIORITY_MAX: u32 = 9;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -24,8 +25,21 @@ struct PullRequest {
     expires: i64,
     idle_heartbeat: u64,
     no_wait: bool,
+    group: String,
+    id: Option<String>,
+    priority: u32,
+    min_pending: u64,
+    min_ack_pending: u64,
     #[serde(flatten)]
     unknown: Unknown,
+}
+
+/// The settings by which the leader chooses between the requests of a priority group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::nats::jetstream) struct Rank {
+    pub priority: u32,
+    pub min_pending: u64,
+    pub min_ack_pending: u64,
 }
 
 /// A timer that fires after an interval without messages.
@@ -65,6 +79,8 @@ pub(in crate::nats::jetstream) struct Pull {
     /// The messages and bytes that may still be sent.
     pub messages: u64,
     pub bytes: Option<u64>,
+    /// The initial value of `bytes`.
+    pub max_bytes: Option<u64>,
     pub deadline: Option<Instant>,
     pub(super) heartbeat: Heartbeat,
     pub has_received: bool,
@@ -77,6 +93,10 @@ pub(in crate::nats::jetstream) struct Pull {
     /// Takes the request back after a region failover. `None` for a request that is part of an ack.
     pub upstream: Option<Upstream>,
     expires_ns: u64,
+    group: String,
+    pub rank: Rank,
+    /// The ID of the client's pin, or 0 if it has none.
+    pub pin: u64,
 }
 
 impl Pull {
@@ -94,12 +114,16 @@ impl Pull {
         if request.idle_heartbeat > expires_ns / 2 {
             return Err(ApiError::bad_request("heartbeat value too large"));
         }
+        if request.priority > PRIORITY_MAX {
+            return Err(ApiError::bad_request(format!("priority must be 0 to {PRIORITY_MAX}")));
+        }
         Ok(Self {
             reply,
             inbox,
             no_wait: request.no_wait,
             messages: request.batch.max(1),
             bytes: request.max_bytes,
+            max_bytes: request.max_bytes,
             deadline: (expires_ns > 0).then(|| Instant::now() + Duration::from_nanos(expires_ns)),
             heartbeat: Heartbeat::new(request.idle_heartbeat),
             has_received: false,
@@ -108,6 +132,14 @@ impl Pull {
             has_waited: false,
             upstream: None,
             expires_ns,
+            group: request.group,
+            rank: Rank {
+                priority: request.priority,
+                min_pending: request.min_pending,
+                min_ack_pending: request.min_ack_pending,
+            },
+            // No pin has the highest ID.
+            pin: request.id.map_or(0, |id| id.parse().unwrap_or(u64::MAX)),
         })
     }
 
@@ -127,6 +159,11 @@ impl Pull {
             "expires": expires,
             "idle_heartbeat": heartbeat.min(expires / 2),
             "no_wait": self.no_wait,
+            "group": self.group,
+            "id": (self.pin != 0).then(|| self.pin.to_string()),
+            "priority": self.rank.priority,
+            "min_pending": self.rank.min_pending,
+            "min_ack_pending": self.rank.min_ack_pending,
         });
         request.to_string().into_bytes()
     }
@@ -157,8 +194,27 @@ impl Pull {
         } else if exceeds(self.bytes.unwrap_or(0), config.max_bytes) {
             Some(format!("409 Exceeded MaxRequestMaxBytes of {}", config.max_bytes))
         } else {
+            self.group_violation(config)
+                .map(|why| format!("400 Bad Request - {why}"))
+        }
+    }
+
+    fn group_violation(&self, config: &ConsumerConfig) -> Option<&'static str> {
+        let (policy, rank) = (config.priority_policy, self.rank);
+        if (rank.min_pending > 0 || rank.min_ack_pending > 0) && policy != PriorityPolicy::Overflow {
+            Some("min_pending and min_ack_pending require the priority policy overflow")
+        } else if self.pin != 0 && policy != PriorityPolicy::PinnedClient {
+            Some("id requires the priority policy pinned_client")
+        } else if policy != PriorityPolicy::None && !config.priority_groups.contains(&self.group) {
+            Some("group must be one of the consumer's priority_groups")
+        } else {
             None
         }
+    }
+
+    /// Returns `true` if the request can receive a message while the consumer has this pin.
+    pub fn is_ready(&self, pin: u64) -> bool {
+        self.pin == pin && !self.publisher.is_congested()
     }
 
     /// Returns a final status with the unused part of the request, which clients need for their flow control.

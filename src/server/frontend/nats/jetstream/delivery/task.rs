@@ -1,5 +1,6 @@
 //! Moves one consumer's messages to its pull requests or its deliver subject.
 
+mod priority;
 mod waiting;
 
 use std::collections::VecDeque;
@@ -14,16 +15,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::pull::{Heartbeat, Pull};
 use super::push::FlowControl;
+use super::samples::Sampler;
 use super::source::Source;
 use super::{Command, Handle, Key, Ordered, Owner, PULLS_MAX, Progress};
 use crate::base::{RetryClass, reason};
 use crate::bus::{Message, Publisher, Subscription};
 use crate::nats::Nats;
-use crate::nats::headers::HeaderBlock;
+use crate::nats::headers::{HeaderBlock, render};
 use crate::nats::jetstream::acks::AckSubject;
-use crate::nats::jetstream::consumer_config::ConsumerConfig;
+use crate::nats::jetstream::consumer_config::{ConsumerConfig, PriorityPolicy};
 use crate::nats::jetstream::json::now_us;
-use crate::service::{OrderedReader, RequestContext, ServiceError, drained};
+use crate::service::{OrderedReader, RequestContext, ServiceError, StreamView, drained};
 use crate::wire::v1;
 
 /// Time after which the task of a stored consumer ends if no client pulls.
@@ -39,6 +41,8 @@ enum Wait {
     Nothing,
     Messages,
     Demand,
+    /// The end of another client's pin.
+    Pin,
     Retry,
 }
 
@@ -55,7 +59,8 @@ pub(super) struct Task {
     config: ConsumerConfig,
     ack_subject: AckSubject,
     progress: Progress,
-    pulls: VecDeque<Pull>,
+    /// Boxed, because a request moves to the back after each message.
+    pulls: VecDeque<Box<Pull>>,
     reports: Vec<oneshot::Sender<()>>,
     heartbeat: Heartbeat,
     flow: Option<FlowControl>,
@@ -63,6 +68,9 @@ pub(super) struct Task {
     announcement: Option<Subscription>,
     publisher: Publisher,
     last_active: Instant,
+    /// The ID of the pin whose requests are served, or 0 for the requests without one.
+    pin: u64,
+    stream: Option<Arc<StreamView>>,
 }
 
 impl Task {
@@ -91,6 +99,8 @@ impl Task {
             announcement: None,
             publisher: Publisher::default(),
             last_active: Instant::now(),
+            pin: 0,
+            stream: None,
         }
     }
 
@@ -106,12 +116,14 @@ impl Task {
         key: Key,
         ordered: Ordered,
         (reader, progress): (OrderedReader, Progress),
-        stop: CancellationToken,
+        stream: Arc<StreamView>,
     ) -> Self {
+        let stop = stream.removal.child_token();
         let config = ordered.config.clone();
         let mut task = Self {
             source: Some(Source::Ordered(Box::new(reader))),
             progress,
+            stream: Some(stream),
             ..Self::new(nats, key, Some(ordered), stop)
         };
         *task.handle.progress.lock() = progress;
@@ -136,7 +148,7 @@ impl Task {
     }
 
     fn is_push(&self) -> bool {
-        self.config.is_push() && !matches!(self.key.owner, Owner::Credential(_))
+        self.config.is_push() && !matches!(self.key.owner, Owner::Credential(..))
     }
 
     fn has_subscriber(&self) -> bool {
@@ -164,7 +176,7 @@ impl Task {
                 return;
             }
             let wait = self.round().await.unwrap_or_else(|error| self.recover(&error));
-            self.send_statuses(wait == Wait::Messages);
+            self.send_statuses(matches!(wait, Wait::Messages | Wait::Pin));
             self.progress.waiting = self.pulls.len();
             *self.handle.progress.lock() = self.progress;
             self.reports.clear();
@@ -216,7 +228,7 @@ impl Task {
         } else if Instant::now() < self.idle_deadline() {
             return false;
         }
-        let mut handles = self.nats.deliveries.0.lock();
+        let mut handles = self.nats.deliveries.handles.lock();
         if !is_stopped && !self.commands.is_empty() {
             return false;
         }
@@ -242,8 +254,8 @@ impl Task {
     async fn bind(&mut self) -> Result<(), ServiceError> {
         let Some(context) = &self.context else { return Ok(()) };
         let is_rejected = |pull: &Pull| !pull.is_established && pull.rejection(&self.config).is_some();
-        let is_current =
-            self.source.as_ref().is_some_and(|source| !source.is_outdated()) && !self.pulls.iter().any(is_rejected);
+        let is_current = self.source.as_ref().is_some_and(|source| !source.is_outdated())
+            && !self.pulls.iter().any(|pull| is_rejected(pull));
         if is_current || (self.pulls.is_empty() && self.key.owner != Owner::Push) {
             return Ok(());
         }
@@ -262,7 +274,13 @@ impl Task {
             .await?;
         self.configure(ConsumerConfig::of(&consumer.spec()));
         self.ack_subject = AckSubject::stored(&consumer, self.config.idle_heartbeat > 0);
-        let (puller, delivered) = consumer.into_puller().await?;
+        self.stream = Some(consumer.stream().clone());
+        let (mut puller, delivered) = consumer.into_puller().await?;
+        puller.skip_below(self.config.opt_start_seq);
+        self.apply_priority_policy(&mut puller)?;
+        if delivered == 0 {
+            self.progress.last_sequence = 0;
+        }
         (self.source, self.progress.delivered) = (Some(Source::Stored(Box::new(puller))), delivered);
         Ok(())
     }
@@ -281,7 +299,7 @@ impl Task {
             }
             let has_subscriber = pull.has_subscriber(&self.nats.bus, &self.key.namespace);
             waiting += u64::from(has_subscriber);
-            if has_subscriber && !pull.publisher.is_congested() {
+            if has_subscriber && pull.is_ready(self.pin) {
                 messages = messages.saturating_add(pull.messages);
             }
             has_subscriber
@@ -294,10 +312,23 @@ impl Task {
         if self.is_blocked() { 0 } else { messages }
     }
 
-    /// Delivers one page of messages.
     async fn round(&mut self) -> Result<Wait, ServiceError> {
         self.bind().await?;
+        if self.is_pinning() {
+            Box::pin(self.deliver_pinned()).await
+        } else {
+            self.deliver().await
+        }
+    }
+
+    /// Delivers one page of messages.
+    async fn deliver(&mut self) -> Result<Wait, ServiceError> {
         let demand = self.demand();
+        if let Some(Source::Stored(puller)) = &mut self.source
+            && puller.set_demand(demand)
+        {
+            puller.report_demand().await?;
+        }
         let must_count = self.key.owner == Owner::Ordered && !self.reports.is_empty();
         let claim_wait = self.claim_wait();
         let Some(mut source) = self.source.take_if(|_| demand > 0 || must_count) else {
@@ -331,9 +362,9 @@ impl Task {
     }
 
     fn send_page(&mut self, source: &mut Source) -> Wait {
-        if source.peek().is_none() {
+        let (Some(_), Some(view)) = (source.peek(), self.stream.clone()) else {
             return Wait::Messages;
-        }
+        };
         // Requests can expire while the page is claimed.
         let (now, mut reply, namespace, stream) = (
             Instant::now(),
@@ -343,6 +374,9 @@ impl Task {
         );
         self.end_pulls(|pull| pull.end(now, false));
         let time_us = now_us();
+        let sampler = Sampler::of(source, &self.config);
+        self.ack_subject
+            .fit(self.pulls.iter().filter_map(|pull| pull.max_bytes).min());
         while let Some(v1::Delivery {
             message: Some(stored),
             attempt,
@@ -353,7 +387,17 @@ impl Task {
             let pending = source.remaining().saturating_sub(u64::from(*attempt == 1));
             self.ack_subject
                 .write(&mut reply, stored, *attempt, self.progress.delivered + 1, pending);
-            let (mut headers, mut payload) = (HeaderBlock::of(content), &content.payload[..]);
+            let (mut headers, payload) = render(&view.spec, stored);
+            let mut payload = &payload[..];
+            if self.pin != 0 {
+                headers = headers.with_number("Nats-Pin-Id", self.pin);
+            }
+            if let Some(sampler) = &sampler {
+                self.nats
+                    .deliveries
+                    .samples
+                    .record(sampler, (stored.sequence, *attempt), self.progress.delivered + 1);
+            }
             if self.config.headers_only {
                 (headers, payload) = (headers.with_number("Nats-Msg-Size", payload.len() as u64), &[]);
             }
@@ -413,7 +457,7 @@ impl Task {
             self.nats
                 .respond(message.namespace, &pull.reply, pull.status(status), &[])
         };
-        while let Some(index) = self.pulls.iter().position(|pull| !pull.publisher.is_congested())
+        while let Some(index) = self.pulls.iter().position(|pull| pull.is_ready(self.pin))
             && let Some(mut pull) = self.pulls.remove(index)
         {
             // The requester may have left since the page was claimed.
@@ -483,7 +527,7 @@ impl Task {
             if pull.may_reroute(now)
                 && let Some(upstream) = pull.upstream.take()
             {
-                upstream.reroute_pull(&self.key, pull, writer);
+                upstream.reroute_pull(&self.key, *pull, writer);
             } else {
                 self.pulls.push_back(pull);
             }
@@ -527,7 +571,7 @@ impl Task {
             (true, false) => Some(HeaderBlock::status("503")),
             (false, _) => Some(HeaderBlock::status(&format!("400 {}", error.message))),
         });
-        if !matches!(self.key.owner, Owner::Credential(_)) {
+        if !matches!(self.key.owner, Owner::Credential(..)) {
             self.handle.stop.cancel();
         }
         Wait::Nothing
@@ -555,8 +599,10 @@ impl Task {
         let ready = async {
             match (wait, &mut self.source, &self.flow) {
                 (Wait::Messages, Some(source), _) => return source.wait().await,
-                (Wait::Demand, ..) if !self.pulls.is_empty() => {
-                    select_all(self.pulls.iter().map(|pull| Box::pin(pull.publisher.drained()))).await;
+                (Wait::Pin, Some(Source::Stored(puller)), _) => return puller.wait_for_pin().await,
+                (Wait::Demand, ..) if self.pulls.iter().any(|pull| pull.pin == self.pin) => {
+                    let served = self.pulls.iter().filter(|pull| pull.pin == self.pin);
+                    select_all(served.map(|pull| Box::pin(pull.publisher.drained()))).await;
                 }
                 (Wait::Demand, ..) if self.publisher.is_congested() => self.publisher.drained().await,
                 (Wait::Demand, _, Some(flow)) if flow.is_stalled() => flow.answered().await,

@@ -71,9 +71,12 @@ impl Call {
             | ["STREAM", "MSG", "GET", stream]
             | ["CONSUMER", "NAMES" | "LIST", stream] => Self::new(Kind::Read, stream, ""),
             ["STREAM", "PURGE", stream] | ["STREAM", "MSG", "DELETE", stream] => Self::new(Kind::Purge, stream, ""),
-            ["STREAM", "UPDATE" | "DELETE", stream] => Self::new(Kind::ChangeStream, stream, ""),
+            ["STREAM", "UPDATE" | "DELETE", stream] | ["STREAM", "LEADER", "STEPDOWN", stream] => {
+                Self::new(Kind::ChangeStream, stream, "")
+            }
             ["CONSUMER", "INFO", stream, name] => Self::new(Kind::Read, stream, name),
-            ["CONSUMER", "DELETE" | "PAUSE", stream, name] => Self::new(Kind::ChangeConsumer, stream, name),
+            ["CONSUMER", "DELETE" | "PAUSE" | "RESET" | "UNPIN", stream, name]
+            | ["CONSUMER", "LEADER", "STEPDOWN", stream, name] => Self::new(Kind::ChangeConsumer, stream, name),
             ["CONSUMER", "CREATE", stream, ref rest @ ..]
             | ["CONSUMER", "DURABLE", "CREATE", stream, ref rest @ ..] => {
                 let config = config_in(body);

@@ -17,7 +17,8 @@ impl Task {
         let Some(Source::Stored(puller)) = &self.source else {
             return None;
         };
-        if self.needs_response() {
+        // The pin can change while a claim waits.
+        if self.needs_response() || self.is_pinning() {
             None
         } else {
             puller.claim_wait()
