@@ -20,6 +20,8 @@ pub(super) enum SourceError {
     AmbiguousEpochs,
     #[error("the mirror already has this sequence of its source, which was probably recreated; recreate the mirror")]
     Diverged,
+    #[error("a mirror needs a source with one shard")]
+    SeveralShards,
     #[error("the stream has changed")]
     StreamChanged,
     #[error("this node's publish buffer is full")]

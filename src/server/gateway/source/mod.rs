@@ -272,6 +272,9 @@ impl Sources {
         if id == task.stream.id.to_string() {
             return Err(SourceError::OwnSource);
         }
+        if shards > 1 && jetstream::is_mirror(&task.stream.spec) {
+            return Err(SourceError::SeveralShards);
+        }
         try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard)))
             .await
             .map(drop)

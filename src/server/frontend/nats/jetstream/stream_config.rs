@@ -280,8 +280,8 @@ impl StreamConfig {
             source.add_to(spec, &SOURCE_CODES)?;
         }
         if let Some(mirror) = &self.mirror {
-            mirror.add_to(spec, &MIRROR_CODES)?;
             spec.metadata.insert(MIRROR_KEY.to_owned(), "true".to_owned());
+            mirror.add_to(spec, &MIRROR_CODES)?;
         }
         let transform = self.subject_transform.as_ref();
         spec.transform = transform

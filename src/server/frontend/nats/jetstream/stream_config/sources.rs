@@ -15,21 +15,20 @@ pub(super) struct ErrorCodes {
     two_filters: u16,
     /// For an invalid `src`, and for an invalid `dest`.
     transform: (u16, u16),
-    /// `None` if the filters may overlap.
-    overlap: Option<u16>,
+    overlap: u16,
 }
 
 pub(super) const SOURCE_CODES: ErrorCodes = ErrorCodes {
     name: 10141,
     two_filters: 10144,
     transform: (10145, 10146),
-    overlap: None,
+    overlap: 10147,
 };
 pub(super) const MIRROR_CODES: ErrorCodes = ErrorCodes {
     name: 10142,
     two_filters: 10150,
     transform: (10151, 10154),
-    overlap: Some(10152),
+    overlap: 10152,
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -199,11 +198,13 @@ impl Source {
         }
         for (index, transform) in self.subject_transforms.iter().enumerate() {
             let native = transform.to_native(spec, codes.transform)?;
-            let overlaps = |other: &Transform| texts_overlap(other.filter(), transform.filter());
-            if let Some(code) = codes.overlap
-                && self.subject_transforms[..index].iter().any(overlaps)
-            {
-                return Err(invalid(code, "the filters of subject_transforms overlap"));
+            // A mirror can store only one copy of a message.
+            let is_mirror = spec.metadata.contains_key(jetstream::MIRROR_KEY);
+            let overlaps = |other: &Transform| {
+                other.src == transform.src || (is_mirror && texts_overlap(other.filter(), transform.filter()))
+            };
+            if self.subject_transforms[..index].iter().any(overlaps) {
+                return Err(invalid(codes.overlap, "the filters of subject_transforms overlap"));
             }
             parts.push((native.filter, native.subject));
         }
