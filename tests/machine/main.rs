@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
 mod access;
+mod advisories;
 mod catalog;
 mod consumers;
 mod mirror;

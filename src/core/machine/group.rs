@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::advisories::{ADVISORY_LEVEL, ADVISORY_QUEUE_ID};
 use super::consumer::Consumed;
 use super::meta::{MetaMachine, MetaOutcome};
 use super::outcome::{ExpireOutcome, ItemOutcome, MirrorOutcome, PurgeOutcome, PurgeRejection, UpdateOutcome};
@@ -221,6 +222,10 @@ impl GroupMachine {
                 Err(outcome) => outcome,
             },
             Op::Consume(consume) => match self.open_shard(consume.shard_id) {
+                Ok(shard) if level >= ADVISORY_LEVEL && consume.consumer == ADVISORY_QUEUE_ID => {
+                    shard.apply_remove_advisories(sink, consume.until);
+                    GroupOutcome::Consumed(Consumed::default())
+                }
                 Ok(shard) if shard.is_closed() => GroupOutcome::NoShard,
                 Ok(shard) if shard.is_standby(consume.consumer) => GroupOutcome::Standby,
                 Ok(shard) => match shard.apply_consume(view, sink, level, consume)? {

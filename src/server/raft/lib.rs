@@ -40,6 +40,7 @@ pub use shard::in_flight::InFlightGuard;
 pub use shard::subscriptions::{Subscription, Subscriptions};
 pub use shard::{Positions, ShardDirectory, ShardHandle};
 pub use state_machine::catalog::{MetaChange, MetaObserver};
+pub use state_machine::observer::{EntryObserver, Notification, ShardChange};
 pub use state_machine::resolution::ResolutionStep;
 pub use state_machine::unreadable::{Blocked, Containment, DROP_LOST_LEVEL};
 pub use types::Applied;

@@ -15,6 +15,7 @@ mod audit;
 mod consume;
 mod copy_id;
 mod error;
+pub mod events;
 mod fencing_epoch;
 pub mod grpc_errors;
 mod input;

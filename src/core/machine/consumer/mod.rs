@@ -28,7 +28,7 @@ use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::machine::LoadError;
-use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_PENDING_MAX, ACK_WAIT_DEFAULT_US};
 use crate::model::{Filter, Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
@@ -410,7 +410,7 @@ impl ConsumerState {
     fn pending_max(&self) -> u64 {
         match self.spec().max_ack_pending {
             0 => ACK_PENDING_DEFAULT,
-            max => max.into(),
+            max => u64::from(max).min(ACK_PENDING_MAX),
         }
     }
 

@@ -83,6 +83,7 @@ impl ShardMachine {
         self.dedup.producers().digest(&mut hash);
         self.dedup.ids().digest(&mut hash);
         self.consumers.values().for_each(|state| state.digest(&mut hash));
+        self.advisories.digest(&mut hash);
         hash.digest()
     }
 

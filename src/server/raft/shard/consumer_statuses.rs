@@ -4,11 +4,16 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::ShardHandle;
+use crate::machine::advisories::ADVISORY_QUEUE_ID;
 use crate::machine::{ConsumerStatus, ShardMachine};
 use crate::wire::internal as pb;
+
+/// Number of queued advisories that are visible to readers.
+const ADVISORIES_SHOWN: usize = 512;
 
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerStatuses {
@@ -22,6 +27,8 @@ pub(crate) struct ConsumerStatuses {
     /// The position of the latest removal.
     last_removal: u64,
     role: Role,
+    advisory_counters: pb::AdvisoryCounters,
+    first_advisories: Vec<Bytes>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -178,6 +185,9 @@ impl ShardHandle {
         if changed.is_empty() && role == role_of(machine) {
             return;
         }
+        if changed.contains(&ADVISORY_QUEUE_ID) {
+            self.publish_advisories(machine);
+        }
         let is_deactivated = self.consumers.write().update(machine, changed);
         if self.consumers.read().is_indexed() != was_indexed {
             self.index_consumers(!was_indexed);
@@ -193,8 +203,27 @@ impl ShardHandle {
         let statuses = ConsumerStatuses::of(machine);
         self.index_consumers(statuses.is_indexed());
         *self.consumers.write() = statuses;
+        self.publish_advisories(machine);
         self.consumer_changes.send_replace(());
         self.standby_changes.send_replace(());
+    }
+
+    fn publish_advisories(&self, machine: &ShardMachine) {
+        let queue = machine.advisories();
+        let mut statuses = self.consumers.write();
+        statuses.advisory_counters = queue.counters();
+        statuses.first_advisories = queue.after(0).take(ADVISORIES_SHOWN).cloned().collect();
+        drop(statuses);
+        self.index_advisories(queue.after(0).next().is_some());
+    }
+
+    pub fn advisory_counters(&self) -> pb::AdvisoryCounters {
+        self.consumers.read().advisory_counters
+    }
+
+    /// Returns the oldest queued advisories, as encoded [`pb::DeliveryAdvisory`] records.
+    pub fn first_advisories(&self) -> Vec<Bytes> {
+        self.consumers.read().first_advisories.clone()
     }
 
     /// Returns a receiver that is notified when any consumer changes.

@@ -1,12 +1,14 @@
 //! Node-wide indexes over the shards, so that periodic tasks do not visit idle shards.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::{Positions, ShardDirectory, ShardHandle};
+use crate::EntryObserver;
 use crate::model::{GroupId, ShardId, TimeUs};
 
 #[derive(Debug, Default)]
@@ -16,6 +18,9 @@ pub(super) struct ShardIndex {
     /// The shards that may have cached batches.
     cached: Mutex<BTreeSet<ShardId>>,
     with_consumers: Mutex<BTreeSet<ShardId>>,
+    with_advisories: Mutex<BTreeSet<ShardId>>,
+    advisories_queued: Notify,
+    observer: OnceLock<Weak<dyn EntryObserver>>,
     by_group: Mutex<BTreeSet<(GroupId, ShardId)>>,
     bytes: AtomicU64,
     layout_version: AtomicU64,
@@ -70,6 +75,7 @@ impl Drop for IndexEntry {
     fn drop(&mut self) {
         self.update(&Positions::initial());
         self.index.with_consumers.lock().remove(&self.shard);
+        self.index.with_advisories.lock().remove(&self.shard);
         self.index.by_group.lock().remove(&(self.group, self.shard));
         self.index.layout_changed();
     }
@@ -98,6 +104,18 @@ impl ShardHandle {
         }
     }
 
+    /// Records whether the shard has queued advisories.
+    pub(super) fn index_advisories(&self, has_advisories: bool) {
+        if let Some(entry) = &*self.index_entry.lock() {
+            let mut shards = entry.index.with_advisories.lock();
+            if !has_advisories {
+                shards.remove(&self.shard);
+            } else if shards.insert(self.shard) {
+                entry.index.advisories_queued.notify_one();
+            }
+        }
+    }
+
     /// Includes the shard in the next sweep of the caches.
     pub(super) fn schedule_sweep(&self) {
         if let Some(entry) = &*self.index_entry.lock() {
@@ -118,6 +136,25 @@ impl ShardDirectory {
     pub fn with_consumers(&self) -> Vec<Arc<ShardHandle>> {
         let shards: Vec<_> = self.index.with_consumers.lock().iter().copied().collect();
         shards.into_iter().filter_map(|shard| self.get(shard)).collect()
+    }
+
+    /// Returns the shards that have queued advisories, in ID order.
+    pub fn with_advisories(&self) -> Vec<ShardId> {
+        self.index.with_advisories.lock().iter().copied().collect()
+    }
+
+    /// Waits until a shard has joined [`with_advisories`](Self::with_advisories). Only one task may wait.
+    pub async fn advisories_queued(&self) {
+        self.index.advisories_queued.notified().await;
+    }
+
+    /// Sets the node's observer. Later calls have no effect.
+    pub fn set_observer(&self, observer: Weak<dyn EntryObserver>) {
+        self.index.observer.get_or_init(|| observer);
+    }
+
+    pub(crate) fn observer(&self) -> Option<Arc<dyn EntryObserver>> {
+        self.index.observer.get()?.upgrade()
     }
 
     /// Returns the shards that a group owns, in ID order.

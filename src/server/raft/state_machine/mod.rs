@@ -7,6 +7,7 @@
 mod builder;
 pub(super) mod catalog;
 pub(super) mod load;
+pub(crate) mod observer;
 mod recording;
 pub(super) mod resolution;
 pub(super) mod snapshot;
@@ -311,12 +312,14 @@ impl GroupStateMachine {
         Ok(())
     }
 
-    /// Applies the commands of an entry, and writes their changes atomically with the entry's log ID.
+    /// Applies the commands of an entry, and writes their changes atomically with the entry's log ID. `is_new`
+    /// means that this process has proposed the entry.
     fn apply_commands(
         &mut self,
         id: &LogId,
         commands: &[pb::GroupCommand],
         mut batch: StateBatch,
+        is_new: bool,
     ) -> io::Result<Vec<Applied>> {
         let shards = commands.iter().map(|command| command.op.as_ref().and_then(shard_of));
         let directory = self.context.directory.clone();
@@ -336,10 +339,12 @@ impl GroupStateMachine {
             outcomes.push(applied);
             entry_changes.merge_into(&mut all_changes);
         }
+        let notifications = if is_new { self.observe(&all_changes) } else { Vec::new() };
         self.write_applied(id, batch)?;
         for entry_changes in all_changes {
             self.publish(entry_changes);
         }
+        notifications.into_iter().for_each(|notify| notify());
         for applied in &outcomes {
             if matches!(applied, Applied::Command(GroupOutcome::Sealed { .. })) {
                 self.context.seals.notify_waiters();

@@ -189,7 +189,7 @@ impl GroupStateMachine {
                 }
             } else {
                 let damage_before = self.context.state.damage_found();
-                let error = match self.apply_commands(id, commands, writes) {
+                let error = match self.apply_commands(id, commands, writes, is_new) {
                     Ok(applied) => return Ok(applied),
                     Err(error) => error,
                 };
@@ -302,7 +302,7 @@ impl GroupStateMachine {
                     op: resolution.batch.map(Op::DropLostBatch),
                 };
                 self.deviate_from_log(previous, |this| {
-                    this.apply_commands(&previous, &[command], writes).map(drop)
+                    this.apply_commands(&previous, &[command], writes, false).map(drop)
                 })
                 .await?;
             }

@@ -65,10 +65,12 @@ impl RequestContext {
     pub(crate) fn require_claim(&self, spec: &v1::StreamSpec) -> Result<(), ServiceError> {
         let Some(gate) = self.gate() else { return Ok(()) };
         let (rights, namespace) = (self.rights()?, namespace_or_default(&spec.namespace));
+        let current = gate.control.view().stream(namespace, &spec.name);
+        self.require_advisories(spec, current.as_deref())?;
+        self.require_republish(spec, current.as_deref())?;
         if rights.mode == AccessMode::Open || self.has(&rights, Permission::core(Action::Manage, namespace, ">")) {
             return Ok(());
         }
-        let current = gate.control.view().stream(namespace, &spec.name);
         let mut own: Vec<&Filter> = current.iter().flat_map(|stream| stream.subjects.filters()).collect();
         if let Some(user) = &rights.user {
             let managed = granted_filters(&rights.access, user, Action::Manage, (namespace, &spec.name));

@@ -375,6 +375,14 @@ impl StreamHandler {
     /// Describes several streams. Shard statistics come from the leaders, or else from any replica that responds in
     /// time.
     pub(crate) async fn describe_all(&self, streams: &[&StreamView]) -> Vec<v1::Stream> {
+        self.describe_with_groups(streams).await.0
+    }
+
+    /// Also returns the reports of the streams' Raft groups.
+    pub(super) async fn describe_with_groups(
+        &self,
+        streams: &[&StreamView],
+    ) -> (Vec<v1::Stream>, HashMap<GroupId, v1::GroupReport>) {
         let operations = &self.operations;
         let places: Vec<_> = streams.iter().flat_map(|s| s.shards.iter().copied()).collect();
         let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
@@ -384,7 +392,8 @@ impl StreamHandler {
             .iter()
             .filter_map(|group| Some((*group, operations.group_report(&cluster, *group)?)))
             .collect();
-        streams.iter().map(|s| stream_of(s, &cluster, &reports)).collect()
+        let described = streams.iter().map(|s| stream_of(s, &cluster, &reports)).collect();
+        (described, reports)
     }
 
     /// Builds a page of at most `size` streams that fits in one response. Sets the next page token if any of `found`

@@ -7,6 +7,7 @@ use crate::broker::error::PublishError;
 use crate::broker::publish::restriction::{PrefixFilter, Restriction};
 use crate::broker::publish::validate::{BatchFault, validate_batch};
 use crate::control::view::StreamView;
+use crate::events::{EVENT_PREFIX, advisory_filters, forged_advisory};
 use crate::model::Revision;
 use crate::model::rollup::ROLLUP;
 use crate::wire::v1::Action;
@@ -27,11 +28,20 @@ fn permission<'a>(action: Action, stream: &'a StreamView, subjects: Subjects<'a>
     Permission::on(action, &stream.spec.namespace, &stream.spec.name, subjects)
 }
 
+/// Returns `true` if the stream stores advisories that the caller must not imitate.
+fn guards_advisories(context: &RequestContext, stream: &StreamView) -> bool {
+    advisory_filters(stream).next().is_some() && context.mode() == v1::AccessMode::Closed
+}
+
 impl PublishRights {
     pub fn compile(context: &RequestContext, stream: &StreamView) -> Result<Self, ServiceError> {
         // Read the revision first, so that a concurrent change causes another compilation.
         let revisions = (context.access_revision(), stream.revision);
         let mut allowed = context.publishable_subjects(stream)?;
+        if guards_advisories(context, stream) {
+            // Without an allowed filter, each subject is decided individually.
+            allowed = Some(Vec::new());
+        }
         let has_all_subjects = allowed.is_none();
         let manage = permission(Action::Manage, stream, Subjects::Filters(&stream.spec.subjects));
         if has_all_subjects
@@ -73,6 +83,9 @@ impl PublishRights {
         clock: &Clock,
     ) -> Result<Option<pb::Instructions>, BatchFault> {
         let decide = |subject: Option<&str>| {
+            if subject.is_some_and(|subject| subject.starts_with(EVENT_PREFIX)) && guards_advisories(context, stream) {
+                return Err(forged_advisory());
+            }
             let subjects = subject.map_or(Subjects::Filters(&stream.spec.subjects), Subjects::One);
             // A message that affects every subject purges the stream.
             let action = if subject.is_some() {

@@ -1,0 +1,14 @@
+//! The sources of NATS advisories and republished messages. See `docs/internals/events.md`.
+
+mod access;
+mod feed;
+mod pending;
+mod republish;
+
+pub(crate) use self::access::{advisory_filters, forged_advisory};
+pub use self::feed::{Change, Event, EventFeed, record_dropped};
+pub use self::pending::PendingAdvisories;
+pub use self::republish::{Republish, Republished};
+
+/// The prefix of the subjects of advisories.
+pub const EVENT_PREFIX: &str = "$JS.EVENT.";
