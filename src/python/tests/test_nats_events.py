@@ -193,7 +193,7 @@ async def test_closed_cluster_guards_advisories_and_destinations(tmp_path: Path)
         async with await nats.connect(server.nats, token=key, error_cb=errors.put) as nc:
             await nc.subscribe(f"{ADVISORY}.>")
             assert "permissions violation" in str(await errors.get()).lower()
-            with Client(server.address, api_key=key) as app:
+            with Client(server.address, key=key) as app:
                 app.create_stream("own")
                 attempts: list[Callable[[], object]] = [
                     lambda: app.create_stream("own_log", subjects=["$JS.*.>"]),

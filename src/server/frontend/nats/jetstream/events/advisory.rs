@@ -31,11 +31,15 @@ pub(super) fn delivery_subject(stream: &StreamView, record: &pb::DeliveryAdvisor
 
 impl Advisory {
     fn new(id: u128, subject: String, schema: &str, time_us: u64, mut body: Value) -> Self {
-        body["type"] = json!(format!("io.nats.jetstream.advisory.v1.{schema}"));
+        body["type"] = json!(format!("io.nats.jetstream.{schema}"));
         body["id"] = json!(format!("{id:032x}"));
         body["timestamp"] = json!(format_time(time_us));
         let body = body.to_string();
         Self { id, subject, body }
+    }
+
+    pub fn of_ack(subject: String, body: Value) -> Self {
+        Self::new(rand::random(), subject, "metric.v1.consumer_ack", now_us(), body)
     }
 
     pub fn of_change(stream: &StreamView, consumer: Option<&str>, change: Change) -> Self {
@@ -51,10 +55,13 @@ impl Advisory {
                 body["consumer"] = json!(consumer);
                 (
                     format!("{EVENT_PREFIX}ADVISORY.CONSUMER.{kind}.{name}.{consumer}"),
-                    "consumer_action",
+                    "advisory.v1.consumer_action",
                 )
             }
-            None => (format!("{EVENT_PREFIX}ADVISORY.STREAM.{kind}.{name}"), "stream_action"),
+            None => (
+                format!("{EVENT_PREFIX}ADVISORY.STREAM.{kind}.{name}"),
+                "advisory.v1.stream_action",
+            ),
         };
         Self::new(rand::random(), subject, schema, now_us(), body)
     }
@@ -70,9 +77,9 @@ impl Advisory {
         if stream.shards.len() > 1 {
             body["shard"] = json!(stream.shards.iter().position(|place| place.shard == shard));
         }
-        let mut schema = "max_deliver";
+        let mut schema = "advisory.v1.max_deliver";
         if let Some(reason) = &record.termination_reason {
-            schema = "terminated";
+            schema = "advisory.v1.terminated";
             // The schema requires this field, but a shard does not number its deliveries.
             body["consumer_seq"] = json!(0);
             if !reason.is_empty() {

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use self::advisory::Advisory;
 use self::store::BestEffort;
+use super::delivery::serve_samples;
 use crate::bus::Publisher;
 use crate::nats::Nats;
-use crate::service::Appender;
 use crate::service::events::{Event, EventFeed};
+use crate::service::{Appender, StreamView};
 
 /// Starts to collect the node's events, and returns the task that sends them.
 pub(in crate::nats) fn serve_events(nats: Arc<Nats>) -> impl Future<Output = ()> {
@@ -20,15 +21,27 @@ pub(in crate::nats) fn serve_events(nats: Arc<Nats>) -> impl Future<Output = ()>
     async move {
         let appender = Appender::new(nats.service.publish.clone());
         let (store, storing) = BestEffort::new(appender.clone());
+        let samples = serve_samples(&nats, |stream, subject, body| {
+            announce(&nats, &store, stream, Advisory::of_ack(subject, body));
+        });
         tokio::join!(
-            send_events(&nats, feed, store),
+            send_events(&nats, feed, &store),
+            samples,
             storing,
             queues::drain(&nats, &appender)
         );
     }
 }
 
-async fn send_events(nats: &Nats, mut feed: EventFeed, store: BestEffort) {
+/// Sends an advisory about `stream` to its subscribers and its advisory stream, at most once.
+fn announce(nats: &Nats, store: &BestEffort, stream: &StreamView, advisory: Advisory) {
+    advisory.broadcast(nats, stream, &mut Publisher::default());
+    if let Some(target) = nats.service.advisory_stream(&stream.spec.namespace, &advisory.subject) {
+        store.push(target, advisory.into_message());
+    }
+}
+
+async fn send_events(nats: &Nats, mut feed: EventFeed, store: &BestEffort) {
     let mut publisher = Publisher::default();
     while let Some(event) = feed.next().await {
         match event {
@@ -38,10 +51,7 @@ async fn send_events(nats: &Nats, mut feed: EventFeed, store: BestEffort) {
                 change,
             } => {
                 let advisory = Advisory::of_change(&stream, consumer.as_deref(), change);
-                advisory.broadcast(nats, &stream, &mut publisher);
-                if let Some(target) = nats.service.advisory_stream(&stream.spec.namespace, &advisory.subject) {
-                    store.push(target, advisory.into_message());
-                }
+                announce(nats, store, &stream, advisory);
             }
             // Streams receive these advisories from the shard's replicated queue.
             Event::Advised {
@@ -66,7 +76,7 @@ async fn send_events(nats: &Nats, mut feed: EventFeed, store: BestEffort) {
                 messages,
             } => {
                 for message in messages {
-                    republish::send(nats, &store, &stream, &message, headers_only, &mut publisher);
+                    republish::send(nats, store, &stream, &message, headers_only, &mut publisher);
                     publisher.pace().await;
                     tokio::task::consume_budget().await;
                 }
