@@ -186,6 +186,7 @@ impl RequestContext {
         &self,
         spec: &v1::StreamSpec,
         current: Option<&StreamView>,
+        feature_level: u32,
     ) -> Result<(), ServiceError> {
         let Some(wanted) = Republish::of(spec)? else {
             return Ok(());
@@ -193,6 +194,10 @@ impl RequestContext {
         let current = current.and_then(|current| Republish::of(&current.spec).ok()?);
         if current.as_ref() == Some(&wanted) {
             return Ok(());
+        }
+        // A shard's leader with an older release would ignore the setting.
+        if feature_level < 4 {
+            return Err(invalid("it needs cluster version 4; see `mainstem cluster upgrade`"));
         }
         let namespace = &spec.namespace;
         self.require(Permission::on(
@@ -238,6 +243,6 @@ impl StreamHandler {
                 updated.subjects.clone_from(&current.spec.subjects);
             }
         }
-        context.require_republish(&updated, current.as_deref())
+        context.require_republish(&updated, current.as_deref(), self.broker.view().feature_level())
     }
 }
