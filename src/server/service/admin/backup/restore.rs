@@ -38,7 +38,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the low half of the ID of a stream that is restored with this key. A repeated restore recognises its stream
 /// by that half, even after the restore has finished.
-fn key_digest(restore_key: &str) -> u64 {
+pub(super) fn key_digest(restore_key: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(restore_key.as_bytes())
 }
 
@@ -250,7 +250,8 @@ impl BackupHandler {
             return Ok(stream.clone());
         }
         let changed = spec::apply_mask(&stream.spec, wanted, paths);
-        let changed = changed.map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        let mut changed = changed.map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        super::import::copy_source_positions(wanted, &mut changed);
         if changed == stream.spec {
             return Ok(stream.clone());
         }
