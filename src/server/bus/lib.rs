@@ -74,6 +74,19 @@ pub trait Subscriber: Send + Sync {
     fn may_consume(&self, _deliver_subject: &str, _stream: &str, _stored_subject: &str) -> bool {
         false
     }
+
+    /// Returns `None` unless a client holds the subscription.
+    fn holder(&self) -> Option<Holder<'_>> {
+        None
+    }
+}
+
+/// Describes a client's subscription.
+pub struct Holder<'a> {
+    pub client: u64,
+    pub name: Option<&'a str>,
+    pub filter: &'a str,
+    pub queue: &'a str,
 }
 
 /// The sender of a series of messages.
@@ -229,6 +242,16 @@ impl Bus {
 
     pub fn links(&self) -> Vec<Arc<Link>> {
         self.table.read().links.clone()
+    }
+
+    /// Returns the links whose other end has a subscription that matches a subject.
+    pub fn interested_links(&self, namespace: &str, subject: &str) -> Vec<Arc<Link>> {
+        let table = self.table.read();
+        let mut hops = Hops::default();
+        table.matching(namespace, subject, &mut |group| {
+            group.links.iter().for_each(|(link, _)| hops.add(link, ""));
+        });
+        hops.0.into_iter().map(|(link, _)| link.clone()).collect()
     }
 
     /// Returns a receiver that is notified when a link is added or removed.

@@ -139,6 +139,7 @@ pub(super) fn serve(
     sessions: &Tasks,
 ) {
     let (config, listeners) = (&context.config.nats, &context.nats);
+    let tags = context.config.node.tags.iter().flat_map(|tags| &tags.0);
     let options = Options {
         address: listeners.address,
         websocket_address: listeners.websocket_address,
@@ -148,6 +149,11 @@ pub(super) fn serve(
             .map_or_else(Vec::new, |origins| origins.0),
         payload_max: config.payload_max.as_usize(),
         connections_max: config.connections_max as usize,
+        pending_max: config.pending_max.as_usize(),
+        monitor: listeners.monitor.clone(),
+        monitor_address: listeners.monitor_address,
+        monitor_details: config.monitor_details,
+        tags: tags.map(|(key, value)| format!("{key}:{value}")).collect(),
         requires_certificate: context.config.tls.client_auth == ClientAuth::Required,
         tls: context
             .certificates
@@ -184,7 +190,7 @@ pub(super) fn serve(
         );
     }
     if let Some(listener) = monitoring {
-        let routes = nats.monitor_routes(listeners.monitor.clone());
+        let routes = nats.monitor_routes();
         work.spawn_cancellable(
             "NATS monitoring",
             http::serve(listener, routes, work.token().cancelled_owned()),

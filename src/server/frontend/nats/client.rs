@@ -13,7 +13,10 @@ use super::access::Access;
 use super::handshake::ClientOptions;
 use super::{Nats, Totals};
 use crate::base::metric_names::NATS_SLOW_CONSUMERS_TOTAL;
-use crate::bus::{Bus, Interest, Message, Outbox, Publisher, Subscriber, Subscription, Traffic, is_valid_filter};
+use crate::bus::{
+    Bus, Holder, Interest, Message, Outbox, Publisher, Subscriber, Subscription, Traffic, is_valid_filter,
+};
+use crate::model::subject::texts_overlap;
 
 const CLIENT_SUBSCRIPTIONS_MAX: usize = 10_000;
 const NODE_SUBSCRIPTIONS_MAX: usize = 500_000;
@@ -89,6 +92,20 @@ impl Client {
         self.send(&error_frame(&error.to_string()));
     }
 
+    /// Sends a response to this connection only, regardless of who else subscribes to `subject`.
+    pub fn respond_privately(&self, subject: &str, payload: &[u8]) {
+        let message = Message {
+            subject,
+            payload,
+            ..Message::default()
+        };
+        for receiver in self.receivers() {
+            if !subject.is_empty() && texts_overlap(&receiver.filter, subject) {
+                receiver.deliver(&message, &mut Publisher::default());
+            }
+        }
+    }
+
     fn push(&self, publisher: &mut Publisher, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let is_queued = self.outbox.push(publisher, write);
         if !is_queued {
@@ -99,7 +116,12 @@ impl Client {
 
     pub fn close_as_slow(&self) {
         if self.outbox.abort(b"-ERR 'Slow Consumer'\r\n") {
-            self.totals.slow_consumers.fetch_add(1, Relaxed);
+            self.totals
+                .closed
+                .lock()
+                .entry(self.access.namespace.clone())
+                .or_default()
+                .slow_consumers += 1;
             metrics::counter!(NATS_SLOW_CONSUMERS_TOTAL).increment(1);
             tracing::warn!(peer = %self.peer, name = self.options.name, "disconnecting a NATS client that reads too slowly");
         }
@@ -199,13 +221,13 @@ impl Client {
 
 /// Writes the messages of one subscription to its client.
 pub(super) struct Receiver {
-    client: Arc<Client>,
-    sid: String,
+    pub client: Arc<Client>,
+    pub sid: String,
     pub filter: Box<str>,
     pub queue: Box<str>,
     /// The client has been notified that it may not receive a consumer's messages.
     was_denied: AtomicBool,
-    delivered: AtomicU64,
+    pub delivered: AtomicU64,
     max: AtomicU64,
 }
 
@@ -261,6 +283,15 @@ impl Receiver {
 }
 
 impl Subscriber for Receiver {
+    fn holder(&self) -> Option<Holder<'_>> {
+        Some(Holder {
+            client: self.client.id,
+            name: self.client.options.name.as_deref(),
+            filter: &self.filter,
+            queue: &self.queue,
+        })
+    }
+
     fn may_consume(&self, deliver_subject: &str, stream: &str, stored_subject: &str) -> bool {
         if *self.filter != *deliver_subject {
             return false;

@@ -13,7 +13,9 @@ use super::access::Access;
 use super::client::{Client, Rejection, error_frame};
 use super::handshake::{AUTHORIZATION_VIOLATION, Established, close};
 use super::jetstream::{Forwarder, Router, Session, Upstream, is_reserved};
+use super::monitor::{SYSTEM_PREFIX, Usage};
 use super::protocol::{self, Operation};
+use super::trace::Trace;
 use super::{Framing, Nats};
 use crate::base::metric_names::NATS_OPEN_CONNECTIONS;
 use crate::base::net::Connection;
@@ -120,6 +122,7 @@ async fn watch(nats: &Nats, client: &Client, forwarder: &Arc<Forwarder>, mut url
                 let is_silent = std::mem::replace(&mut last_input, *client.last_input.lock()) == last_input;
                 unanswered = if is_silent { unanswered + 1 } else { 0 };
                 if unanswered >= PINGS_MAX {
+                    nats.totals.stale_connections.fetch_add(1, Relaxed);
                     return client.send_error("Stale Connection");
                 }
                 client.send(b"PING\r\n");
@@ -202,13 +205,19 @@ impl Reader {
                 reply,
                 headers,
                 payload,
-            } => self.publish(Message {
-                subject,
-                reply,
-                headers,
-                payload,
-                ..Message::default()
-            }),
+            } => {
+                let message = Message {
+                    subject,
+                    reply,
+                    headers,
+                    payload,
+                    ..Message::default()
+                };
+                match Trace::parse(headers) {
+                    None => self.publish(message),
+                    Some(trace) => self.publish_traced(message, &trace),
+                }
+            }
             Operation::Subscribe { filter, queue, sid } => self
                 .client
                 .subscribe(&self.nats.bus, filter, queue, sid)
@@ -228,6 +237,29 @@ impl Reader {
             Ok(()) => {}
             Err(rejection) => self.client.send_error(rejection),
         }
+    }
+
+    #[cold]
+    fn publish_traced(&mut self, message: Message<'_>, trace: &Trace<'_>) -> Result<(), Rejection> {
+        let (access, subject) = (&self.client.access, message.subject);
+        if !access.may_direct_to(trace.destination) {
+            return Err(Rejection::PublishDenied(trace.destination.to_owned()));
+        }
+        let stream = if is_reserved(subject) {
+            None
+        } else {
+            self.nats.service.stream_for_subject(&access.namespace, subject)
+        };
+        let stream = stream.as_ref().map(|stream| &*stream.spec.name);
+        let result = if !trace.is_probe {
+            self.publish(message)
+        } else if access.may_publish(subject, stream) {
+            Ok(())
+        } else {
+            Err(Rejection::PublishDenied(subject.to_owned()))
+        };
+        trace.report(&self.nats, &self.client, &message, stream, result.as_ref().err());
+        result
     }
 
     fn publish(&mut self, message: Message<'_>) -> Result<(), Rejection> {
@@ -258,6 +290,9 @@ impl Reader {
                 self.router.store(destination, &message, !is_allowed);
                 return Ok(());
             }
+        } else if let Some(call) = subject.strip_prefix(SYSTEM_PREFIX) {
+            let result = self.nats.system_request(&self.client, call, &message);
+            return result.inspect_err(|_| self.jetstream.caller().no_responders(message.reply, subject));
         }
         if !access.may_publish(subject, stream.as_ref().map(|stream| &*stream.spec.name)) {
             return Err(Rejection::PublishDenied(subject.to_owned()));
@@ -282,10 +317,13 @@ impl Drop for Reader {
         self.router.forwarder.unsubscribed();
         let mut clients = self.nats.clients.lock();
         clients.remove(&client.id);
-        for (total, own) in [(&totals.received, &client.received), (&totals.sent, &client.sent)] {
-            total.messages.fetch_add(own.messages.load(Relaxed), Relaxed);
-            total.bytes.fetch_add(own.bytes.load(Relaxed), Relaxed);
-        }
+        let usage = Usage::of(&client.received, &client.sent);
+        totals
+            .closed
+            .lock()
+            .entry(client.access.namespace.clone())
+            .or_default()
+            .merge(&usage);
         metrics::gauge!(NATS_OPEN_CONNECTIONS).decrement(1);
     }
 }

@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::client::error_frame;
+use super::jetstream::API_LEVEL;
 use super::protocol::{self, Operation, ProtocolError};
 use super::websocket::WebSocket;
 use super::{Framing, Nats, VERSION};
@@ -105,7 +106,7 @@ impl Nats {
             "port": address.map(|address| address.port()),
             "headers": true,
             "jetstream": true,
-            "api_lvl": 1,
+            "api_lvl": API_LEVEL,
             "max_payload": self.options.payload_max,
             "client_id": id,
             "client_ip": peer.ip(),

@@ -9,6 +9,7 @@ mod headers;
 mod jetstream;
 mod monitor;
 mod protocol;
+mod trace;
 mod websocket;
 
 use std::collections::BTreeMap;
@@ -28,7 +29,8 @@ use crate::base::io::PeerStream;
 use crate::base::metric_names as names;
 use crate::base::net::{BoundedListener, Connection};
 use crate::base::tasks::Tasks;
-use crate::bus::{Bus, LinkKind, Traffic};
+use crate::bus::{Bus, LinkKind};
+use crate::http::Monitor;
 use crate::service::nats_links::NatsLinks;
 use crate::service::{Appender, Service, drained};
 use crate::wire::internal::BusHello;
@@ -59,18 +61,25 @@ pub struct Options {
     pub connections_max: usize,
     pub tls: Option<TlsUpgrade>,
     pub requires_certificate: bool,
+    pub pending_max: usize,
+    pub monitor: Monitor,
+    pub monitor_address: Option<SocketAddr>,
+    /// The monitoring port shows accounts, streams and consumers even in a closed cluster.
+    pub monitor_details: bool,
+    /// The node's tags, each as `key:value`.
+    pub tags: Vec<String>,
 }
 
 /// Totals since the node started.
 #[derive(Default)]
 struct Totals {
     connections: AtomicU64,
-    slow_consumers: AtomicU64,
+    stale_connections: AtomicU64,
+    system_messages: AtomicU64,
     api_requests: AtomicU64,
     api_errors: AtomicU64,
-    /// The traffic of closed connections.
-    received: Traffic,
-    sent: Traffic,
+    /// The traffic of closed connections, by namespace.
+    closed: Mutex<BTreeMap<String, monitor::Usage>>,
 }
 
 /// The state that a node's NATS connections share.
@@ -82,6 +91,7 @@ pub struct Nats {
     draining: watch::Receiver<bool>,
     started: SystemTime,
     totals: Arc<Totals>,
+    samples: monitor::Samples,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     appender: Arc<Appender<jetstream::PublishReceipt>>,
     deliveries: jetstream::Deliveries,
@@ -121,6 +131,7 @@ impl Nats {
             draining,
             started: SystemTime::now(),
             totals: Arc::default(),
+            samples: monitor::Samples::default(),
             clients: Mutex::default(),
             deliveries: jetstream::Deliveries::default(),
             regions: jetstream::Regions::new(links),
@@ -134,6 +145,8 @@ impl Nats {
             .spawn_cancellable("push consumers", jetstream::supervise(nats.clone()));
         nats.tasks
             .spawn_cancellable("audience queries", jetstream::serve_audience_queries(nats.clone()));
+        nats.tasks
+            .spawn_cancellable("system requests", monitor::serve_system_requests(nats.clone()));
         nats
     }
 
