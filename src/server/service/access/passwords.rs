@@ -1,4 +1,4 @@
-//! Verifies passwords with bounded CPU time. See `docs/internals/access.md`.
+//! Verifies passwords with bounded CPU time. See `docs/internals/nats.md`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
