@@ -36,7 +36,7 @@ use crate::service::{Appender, Service, drained};
 use crate::wire::internal::BusHello;
 
 /// The version of nats-server whose features clients may assume.
-const VERSION: &str = "2.11.0";
+const VERSION: &str = "2.14.0";
 
 /// A connection, and the identity that its transport has established.
 pub type Transport = (Box<dyn PeerStream>, Principal);
@@ -114,6 +114,7 @@ impl Nats {
             names::NATS_SLOW_CONSUMERS_TOTAL,
             names::NATS_DROPPED_MESSAGES_TOTAL,
             names::NATS_REJECTED_PUBLISHES_TOTAL,
+names::NATS_UNSTORED_MESSAGES_TOTAL,
         ] {
             metrics::counter!(name).increment(0);
         }
@@ -147,6 +148,7 @@ impl Nats {
             .spawn_cancellable("audience queries", jetstream::serve_audience_queries(nats.clone()));
         nats.tasks
             .spawn_cancellable("system requests", monitor::serve_system_requests(nats.clone()));
+nats.tasks.spawn_cancellable("advisories and republishing", jetstream::serve_events(nats.clone()));
         nats
     }
 
