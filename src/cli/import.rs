@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use mainstem_import::{Error, Options, Outcome, Progress, Source, SourceOptions, import};
+use mainstem_import::{DROPPABLE_SETTINGS, Error, Options, Outcome, Progress, Source, SourceOptions, import};
 
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
@@ -40,9 +40,12 @@ struct NatsArgs {
     /// Leave the streams unavailable, so that a later run can catch up with the source
     #[arg(long)]
     no_finish: bool,
-    /// Only check that the settings of the streams and consumers are supported
+    /// Only check that the streams, their consumers and all their messages can be imported
     #[arg(long)]
     dry_run: bool,
+    /// Import streams and consumers without these settings, separated by commas
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = DROPPABLE_SETTINGS)]
+    drop_setting: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -97,13 +100,16 @@ impl ImportArgs {
         options.replicas = args.replicas;
         options.no_finish = args.no_finish;
         options.dry_run = args.dry_run;
+        options.drop_settings = args.drop_setting;
+        options.streams.clone_from(&names);
         let mut failed = Vec::new();
         for name in &names {
             let on_progress = |at: Progress| {
                 let (sequence, last) = (show_count(at.sequence), show_count(at.last_sequence));
                 output::status(format!("{name}: at sequence {sequence} of {last}"));
             };
-            match import(&client, &source, name, &options, on_progress).await {
+            let on_warning = |warning: String| output::warning(format!("{name}: {warning}"));
+            match import(&client, &source, name, &options, on_progress, on_warning).await {
                 Ok(outcome) => output::line(format!("{name}: {}", describe(outcome)))?,
                 Err(error) => {
                     Failure::from(error).context(name).report();
@@ -120,6 +126,10 @@ impl ImportArgs {
             names.len(),
             failed.join(", ")
         );
+        if options.dry_run {
+            return Err(Failure::new(Exit::Failed, message)
+                .hint("change or delete these items in NATS, or omit a setting with --drop-setting"));
+        }
         Err(Failure::new(Exit::Failed, message)
             .hint("a partly imported stream stays unavailable until you resume its import or remove it"))
     }
@@ -127,10 +137,7 @@ impl ImportArgs {
 
 fn describe(outcome: Outcome) -> String {
     match outcome {
-        Outcome::Supported { messages } => format!(
-            "the settings are supported; its {} messages were not checked",
-            show_count(messages)
-        ),
+        Outcome::Supported { messages } => format!("can be imported (messages: {})", show_count(messages)),
         Outcome::AlreadyImported => "was imported earlier; nothing was copied".to_owned(),
         Outcome::Copied { last_sequence } => {
             format!("copied up to sequence {last_sequence}; unavailable until a run without --no-finish")
@@ -159,9 +166,11 @@ impl From<Error> for Failure {
             Error::Source(_) => Failure::new(Exit::Unavailable, message),
             Error::AlreadyFinished => Failure::new(Exit::Failed, message)
                 .hint("a finished import cannot catch up; remove the imported stream, and import it again"),
+            Error::SourcePositionUnknown(_) => Failure::new(Exit::Failed, message)
+                .hint("repeat the command when `nats stream info` shows no lag, or remove the source in NATS"),
             Error::StillReceiving => Failure::new(Exit::Failed, message).hint(STOP),
             Error::StillDeleting(error) => Failure::from(error).hint(STOP),
-            _ => Failure::new(Exit::Failed, message),
+            Error::Unsupported(_) | _ => Failure::new(Exit::Failed, message),
         }
     }
 }

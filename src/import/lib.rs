@@ -1,5 +1,7 @@
 //! Copies streams, buckets and durable consumers from a running NATS JetStream, and keeps their sequences.
 
+mod origins;
+mod settings;
 mod source;
 mod transfer;
 
@@ -8,6 +10,7 @@ use std::path::PathBuf;
 
 use mainstem_client::{Client, ClientError};
 
+pub use settings::DROPPABLE_SETTINGS;
 pub use source::{Source, SourceOptions};
 
 /// Settings of an import.
@@ -18,8 +21,12 @@ pub struct Options {
     pub replicas: Option<u32>,
     /// Whether to leave the stream unavailable, so that a later import can catch up with the source.
     pub no_finish: bool,
-    /// Whether to check only that the settings of the stream and its consumers are supported.
+    /// Whether to check the stream, its consumers and its messages without storing anything.
     pub dry_run: bool,
+    /// The [`DROPPABLE_SETTINGS`] that streams and consumers are imported without.
+    pub drop_settings: Vec<String>,
+    /// All streams of this run. A source that is neither among them nor in the cluster causes a warning.
+    pub streams: Vec<String>,
 }
 
 /// The position of a running import.
@@ -34,7 +41,7 @@ pub struct Progress {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// A dry run found the settings to be supported. It did not check the messages.
+    /// A dry run found no problem.
     Supported { messages: u64 },
     /// An earlier import finished, and the source has no newer messages.
     AlreadyImported,
@@ -66,18 +73,25 @@ pub enum Error {
     AlreadyFinished,
     #[error("the source is still receiving messages")]
     StillReceiving,
+    #[error("its source {0:?} is offline or lags in NATS, so its position is unknown")]
+    SourcePositionUnknown(String),
+    /// The problems that a dry run has found.
+    #[error("{}", .0.join("\n"))]
+    Unsupported(Vec<String>),
     /// The cluster rejected the final message count, because the source is still deleting messages.
     #[error(transparent)]
     StillDeleting(ClientError),
 }
 
 /// Imports one stream, or resumes its import. The source is only read. `on_progress` is called every few seconds.
+/// `on_warning` receives each way in which the imported stream will differ from the source.
 pub async fn import(
     client: &Client,
     source: &Source,
     name: &str,
     options: &Options,
     on_progress: impl Fn(Progress),
+    on_warning: impl Fn(String),
 ) -> Result<Outcome, Error> {
-    transfer::Transfer::run(client, source, name, options, &on_progress).await
+    transfer::Transfer::run(client, source, name, options, &on_progress, &on_warning).await
 }

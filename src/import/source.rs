@@ -17,6 +17,7 @@ use super::Error;
 /// With messages of 1 MiB, more requests would exceed the source's limit for slow consumers.
 const CONCURRENT_REQUESTS: usize = 32;
 const NO_MESSAGE: u64 = 10037;
+const NO_STREAM: u64 = 10059;
 
 /// The files with which to authenticate a connection to NATS.
 #[derive(Debug, Default)]
@@ -37,6 +38,8 @@ pub(super) struct StreamInfo {
     pub config: Value,
     pub created: String,
     pub state: StreamState,
+    #[serde(default)]
+    pub sources: Value,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -108,11 +111,24 @@ impl Source {
 
     /// Fails on any error except a missing message.
     async fn request(&self, call: &str, body: Value) -> Result<Value, Error> {
-        let response = self.0.request(format!("$JS.API.{call}"), body.to_string().into()).await;
-        let response = response.map_err(|error| source_error(format!("$JS.API.{call}: {error}")))?;
+        self.request_subject(format!("$JS.API.{call}"), body, NO_MESSAGE).await
+    }
+
+    /// Returns the last sequence of a stream, or `None` if it does not exist. `domain` is empty for the connection's own.
+    pub(super) async fn last_sequence(&self, domain: &str, name: &str) -> Result<Option<u64>, Error> {
+        let dot = if domain.is_empty() { "" } else { "." };
+        let info = self
+            .request_subject(format!("$JS.{domain}{dot}API.STREAM.INFO.{name}"), json!({}), NO_STREAM)
+            .await?;
+        Ok(info["state"]["last_seq"].as_u64())
+    }
+
+    async fn request_subject(&self, subject: String, body: Value, expected_error: u64) -> Result<Value, Error> {
+        let response = self.0.request(subject.clone(), body.to_string().into()).await;
+        let response = response.map_err(|error| source_error(format!("{subject}: {error}")))?;
         let response: Value = serde_json::from_slice(&response.payload).map_err(source_error)?;
         match response.get("error") {
-            Some(error) if error["err_code"] != NO_MESSAGE => {
+            Some(error) if error["err_code"] != expected_error => {
                 Err(source_error(error["description"].as_str().unwrap_or_default()))
             }
             Some(_) | None => Ok(response),
@@ -143,7 +159,7 @@ impl Source {
     }
 
     /// Returns the infos of the consumers that are durable or have acks. Clients recreate the others, such as watches.
-    pub(super) async fn consumers(&self, stream: &str) -> Result<Vec<String>, Error> {
+    pub(super) async fn consumers(&self, stream: &str) -> Result<Vec<Value>, Error> {
         let (mut infos, mut offset) = (Vec::new(), 0);
         loop {
             let mut response = self
@@ -155,7 +171,7 @@ impl Source {
             let page = decode::<Option<Vec<Value>>>(response["consumers"].take())?.unwrap_or_default();
             let has_state =
                 |info: &&Value| info["config"]["durable_name"].is_string() || info["config"]["ack_policy"] != "none";
-            infos.extend(page.iter().filter(has_state).map(Value::to_string));
+            infos.extend(page.iter().filter(has_state).cloned());
             offset += page.len() as u64;
             if page.is_empty() || Some(offset) >= response["total"].as_u64() {
                 return Ok(infos);

@@ -1,14 +1,18 @@
 //! Imports one stream through the calls that restore a backup.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use mainstem_client::Client;
 use mainstem_client::proto::import_nats_request::Content;
-use mainstem_client::proto::{BeginRestoreRequest, NatsConsumers, NatsRange, RestoredShard, Stream};
+use mainstem_client::proto::{BeginRestoreRequest, NatsConsumers, NatsRange, RestoredShard, Stream, StreamSpec};
 use prost::Message as _;
+use serde_json::{Value, json};
 
 use super::Error;
+use super::origins::{self, Position};
+use super::settings::{drop_settings, redelivery_warning};
 use super::source::{Source, StreamState};
 use super::{Options, Outcome, Progress};
 
@@ -22,15 +26,23 @@ const ATTEMPTS: usize = 4;
 /// Time for which the source must receive no message before the import finishes.
 const QUIET_PERIOD: Duration = Duration::from_millis(250);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of failed calls after which a dry run stops.
+const PROBLEMS_MAX: usize = 100;
 
 pub(super) struct Transfer<'a> {
     client: &'a Client,
     source: &'a Source,
     name: &'a str,
+    options: &'a Options,
+    config: Value,
+    restore_key: String,
     target: Stream,
     tail: u64,
+    /// The errors of a dry run.
+    problems: Vec<String>,
     reported: Instant,
     on_progress: &'a dyn Fn(Progress),
+    on_warning: &'a dyn Fn(String),
 }
 
 impl<'a> Transfer<'a> {
@@ -38,48 +50,58 @@ impl<'a> Transfer<'a> {
         client: &'a Client,
         source: &'a Source,
         name: &'a str,
-        options: &Options,
+        options: &'a Options,
         on_progress: &'a dyn Fn(Progress),
+        on_warning: &'a dyn Fn(String),
     ) -> Result<Outcome, Error> {
-        let info = source.stream(name).await?;
-        let mut spec = client
-            .convert_nats_stream(info.config.to_string(), source.consumers(name).await?)
-            .await?;
-        if options.dry_run {
-            return Ok(Outcome::Supported {
-                messages: info.state.messages,
-            });
-        }
-        spec.replicas = options.replicas.unwrap_or(spec.replicas);
-        // A run does not resume if the source stream was recreated or edited.
-        let restore_key = format!(
-            "nats {} {:x}",
-            info.created,
-            <sha2::Sha256 as sha2::Digest>::digest(spec.encode_to_vec())
-        );
-        let begun = client
-            .begin_restore(BeginRestoreRequest {
-                spec: Some(spec),
-                restore_key,
-                keep_settings: true,
-            })
-            .await?;
-        let tail = begun.tails.first().copied().unwrap_or(1);
-        if begun.finished && info.state.last_seq < tail {
-            return Ok(Outcome::AlreadyImported);
-        }
-        if begun.finished {
-            return Err(Error::AlreadyFinished);
+        let mut info = source.stream(name).await?;
+        for setting in drop_settings(&mut info.config, options) {
+            on_warning(format!("the setting {setting} is dropped"));
         }
         let mut transfer = Self {
             client,
             source,
             name,
-            target: begun.stream.unwrap_or_default(),
-            tail,
+            options,
+            config: info.config,
+            restore_key: String::new(),
+            target: Stream::default(),
+            tail: 1,
+            problems: Vec::new(),
             reported: Instant::now(),
             on_progress,
+            on_warning,
         };
+        let (infos, warnings) = transfer.consumers(info.state).await?;
+        let listed = origins::listed(&transfer.config);
+        let spec = match transfer.convert(&listed, infos.clone()).await {
+            // The messages can still be checked if only consumers are unsupported.
+            Err(error) if options.dry_run => {
+                transfer.problems.push(error.to_string());
+                transfer.convert(&listed, Vec::new()).await.map_err(|_| error)?
+            }
+            converted => converted?,
+        };
+        // A run does not resume if the source stream was recreated or edited.
+        transfer.restore_key = format!(
+            "nats {} {:x}",
+            info.created,
+            <sha2::Sha256 as sha2::Digest>::digest(spec.encode_to_vec())
+        );
+        transfer.warn_about_sources(&listed).await;
+        if options.dry_run || options.no_finish {
+            warnings.into_iter().for_each(on_warning);
+        }
+        if options.dry_run {
+            return transfer.check(spec, infos, info.state).await;
+        }
+        let is_finished = transfer.begin(spec).await?;
+        if is_finished && info.state.last_seq < transfer.tail {
+            return Ok(Outcome::AlreadyImported);
+        }
+        if is_finished {
+            return Err(Error::AlreadyFinished);
+        }
         transfer.catch_up(info.state).await?;
         if options.no_finish {
             return Ok(Outcome::Copied {
@@ -89,8 +111,110 @@ impl<'a> Transfer<'a> {
         transfer.finish().await
     }
 
+    async fn convert(&mut self, positions: &[Position], consumers: Vec<String>) -> Result<StreamSpec, Error> {
+        if !positions.is_empty() {
+            self.config["source_positions"] = json!(positions);
+        }
+        let mut spec = self
+            .client
+            .convert_nats_stream(self.config.to_string(), consumers)
+            .await?;
+        spec.replicas = self.options.replicas.unwrap_or(spec.replicas);
+        Ok(spec)
+    }
+
+    /// Creates the stream, or updates the positions of its sources. Returns `true` if its import has finished.
+    async fn begin(&mut self, spec: StreamSpec) -> Result<bool, Error> {
+        let request = BeginRestoreRequest {
+            spec: Some(spec),
+            restore_key: self.restore_key.clone(),
+            keep_settings: true,
+        };
+        let begun = self.client.begin_restore(request).await?;
+        self.tail = begun.tails.first().copied().unwrap_or(1);
+        self.target = begun.stream.unwrap_or_default();
+        Ok(begun.finished)
+    }
+
+    /// Returns the infos of the consumers, and the warnings about them.
+    async fn consumers(&self, state: StreamState) -> Result<(Vec<String>, Vec<String>), Error> {
+        let (mut infos, mut warnings) = (Vec::new(), Vec::new());
+        for mut info in self.source.consumers(self.name).await? {
+            for setting in drop_settings(&mut info["config"], self.options) {
+                warnings.push(format!("consumer {}: the setting {setting} is dropped", info["name"]));
+            }
+            warnings.extend(redelivery_warning(&self.config, state, &info));
+            infos.push(info.to_string());
+        }
+        Ok((infos, warnings))
+    }
+
+    async fn warn_about_sources(&self, sources: &[Position]) {
+        for Position { name, domain, .. } in sources {
+            if !domain.is_empty()
+                || (!self.options.streams.contains(name) && self.client.get_stream(name).await.is_err())
+            {
+                (self.on_warning)(format!(
+                    "its source {name:?} is not part of this import; import it too, because copying continues at its \
+                     sequence in NATS"
+                ));
+            }
+        }
+        let has_limit = ["max_msgs", "max_bytes"]
+            .iter()
+            .any(|limit| self.config[limit].as_i64() > Some(0));
+        if self.config["sources"].is_array() && self.config["discard"] == "new" && has_limit {
+            (self.on_warning)(
+                "if the stream is full, the sourced messages that it has rejected are not copied later".to_owned(),
+            );
+        }
+    }
+
+    /// Sends everything that an import would send, for the cluster to check.
+    async fn check(&mut self, spec: StreamSpec, mut infos: Vec<String>, state: StreamState) -> Result<Outcome, Error> {
+        let run =
+            json!({ "config": self.config.to_string(), "replicas": spec.replicas, "restore_key": self.restore_key });
+        (self.target.stream_id, self.target.spec) = (format!("dry-run:{run}"), Some(spec));
+        if self.config["retention"] == "interest" && state.messages > 0 && infos.is_empty() {
+            self.problems
+                .push("it has interest retention and messages, but no consumer to import".to_owned());
+        }
+        if !self.problems.is_empty() {
+            infos.clear();
+        }
+        let checked = self
+            .client
+            .import_nats(&self.target, Content::Consumers(NatsConsumers { infos }))
+            .await;
+        if checked.as_ref().is_err_and(|error| error.reason == "STREAM_NOT_FOUND") {
+            (self.on_warning)("the cluster runs an earlier release, so only the settings were checked".to_owned());
+        } else {
+            self.problems.extend(checked.err().map(|error| error.to_string()));
+            self.copy(state.first_seq.max(1)..state.last_seq + 1).await?;
+        }
+        let positions = origins::current(self.source, &self.config).await?;
+        let online = origins::confirm(self.source, self.name, &positions, u64::MAX).await;
+        self.problems.extend(online.err().map(|error| error.to_string()));
+        if self.problems.is_empty() {
+            return Ok(Outcome::Supported {
+                messages: state.messages,
+            });
+        }
+        Err(Error::Unsupported(std::mem::take(&mut self.problems)))
+    }
+
     async fn store(&mut self, content: Content) -> Result<(), Error> {
-        self.tail = self.client.import_nats(&self.target, content).await?.tail;
+        match self.client.import_nats(&self.target, content).await {
+            Ok(stored) => self.tail = stored.tail,
+            Err(error) if self.options.dry_run && error.reason == "BAD_REQUEST" => {
+                self.problems.push(error.to_string())
+            }
+            Err(error) => return Err(error.into()),
+        }
+        if self.problems.len() >= PROBLEMS_MAX {
+            self.problems.push("the remaining messages were not checked".to_owned());
+            return Err(Error::Unsupported(std::mem::take(&mut self.problems)));
+        }
         Ok(())
     }
 
@@ -103,17 +227,29 @@ impl<'a> Transfer<'a> {
 
     /// Makes the stream available once it has the source's last sequence and number of messages.
     async fn finish(&mut self) -> Result<Outcome, Error> {
-        let mut failure = Error::StillReceiving;
+        let (mut failure, mut warned) = (Error::StillReceiving, HashSet::new());
         for _ in 0..ATTEMPTS {
-            let infos = self.source.consumers(self.name).await?;
+            let positions = origins::current(self.source, &self.config).await?;
+            origins::confirm(self.source, self.name, &positions, 0).await?;
+            let (infos, warnings) = self.consumers(self.source.stream(self.name).await?.state).await?;
             let consumers = infos.len();
             self.store(Content::Consumers(NatsConsumers { infos })).await?;
             tokio::time::sleep(QUIET_PERIOD).await;
             let state = self.source.stream(self.name).await?.state;
             let is_quiet = state.last_seq < self.tail;
             self.catch_up(state).await?;
-            if !is_quiet {
+            if !is_quiet || origins::current(self.source, &self.config).await? != positions {
                 continue;
+            }
+            if !positions.is_empty() {
+                let spec = self.convert(&positions, Vec::new()).await?;
+                self.begin(spec).await?;
+            }
+            // The stream can become available even if the call fails.
+            for warning in warnings {
+                if warned.insert(warning.clone()) {
+                    (self.on_warning)(warning);
+                }
             }
             let expected = RestoredShard {
                 tail: state.last_seq + 1,

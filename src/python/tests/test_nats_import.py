@@ -14,11 +14,12 @@ from pathlib import Path
 import nats
 import pytest
 from nats.js import JetStreamContext
-from nats.js.api import ConsumerConfig, RePublish, RetentionPolicy
+from nats.js.api import ConsumerConfig, DeliverPolicy, Placement, RetentionPolicy, StreamSource
 from nats.js.errors import APIError, NotFoundError
 
 from .conftest import Server, cli, program, until
 from .nats_support import TIMEOUT, listener, run
+from .test_nats_publishes import create
 
 
 @pytest.fixture
@@ -41,6 +42,18 @@ def source(tmp_path: Path) -> Iterator[str]:
 def target(tmp_path: Path) -> Iterator[Server]:
     with listener(tmp_path / "target") as server:
         yield server
+
+
+async def import_nats(source: str, target: Server, *flags: str) -> subprocess.CompletedProcess[str]:
+    command = [program(), "--server", target.address, "import", "nats", "--from", source, *flags]
+    return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60, check=False)
+
+
+async def reach(js: JetStreamContext, stream: str, sequence: int) -> None:
+    while True:
+        if (await js.stream_info(stream)).state.last_seq >= sequence:
+            return
+        await asyncio.sleep(0.05)
 
 
 async def contents(js: JetStreamContext, stream: str) -> list[object]:
@@ -101,13 +114,16 @@ async def test_an_import_catches_up_and_keeps_sequences(source: str, target: Ser
 @run
 async def test_an_unsupported_stream_fails_without_stopping_the_others(source: str, target: Server) -> None:
     async with await nats.connect(source) as nc:
-        await nc.jetstream().add_stream(name="a", republish=RePublish(src="a", dest="copy"))
+        await nc.jetstream().add_stream(name="a", placement=Placement(tags=["ssd"]))
         await nc.jetstream().add_stream(name="b")
-    command = [program(), "--server", target.address, "import", "nats", "--from", source]
-    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60, check=False)
+    assert "placement" in (await import_nats(source, target, "--dry-run")).stderr
+    result = await import_nats(source, target)
     assert result.returncode == 1
-    assert "republish is not supported" in result.stderr
     assert result.stdout.startswith("b: imported")
+    assert (await import_nats(source, target, "--drop-setting", "retention")).returncode == 2
+    result = await import_nats(source, target, "--drop-setting", "placement")
+    assert result.returncode == 0
+    assert "a: the setting placement is dropped" in result.stderr
 
 
 @run
@@ -124,3 +140,88 @@ async def test_exhausted_messages_of_a_work_queue_are_kept(source: str, target: 
         cli(target.address, "import", "nats", "--from", source)
         (message,) = await (await new.pull_subscribe("jobs", "c")).fetch(1, TIMEOUT)
         assert message.data == b"failed"
+
+
+@run
+async def test_a_dry_run_lists_every_problem(source: str, target: Server) -> None:
+    async with await nats.connect(source) as old_client, await nats.connect(target.nats) as new_client:
+        old, new = old_client.jetstream(timeout=TIMEOUT), new_client.jetstream(timeout=TIMEOUT)
+        for name in ("bad", "good", "taken", "overlapping"):
+            await old.add_stream(name=name, subjects=[f"{name}.>"])
+            await old.publish(f"{name}.a")
+        await new.add_stream(name="taken", subjects=["overlapping.a"])
+        await old.publish("bad." + "x" * 3_000)
+        await old.publish("bad.a", headers={f"H{number}": "1" for number in range(300)})
+        result = await import_nats(source, target, "--dry-run")
+        assert (result.returncode, result.stdout) == (1, "good: can be imported (messages: 1)\n")
+        for problem in ("message 2:", "message 3:", "name exists", "overlaps"):
+            assert problem in result.stderr
+        assert len(await new.streams_info()) == 1
+
+
+@run
+async def test_sources_and_mirrors_continue_at_their_positions(source: str, target: Server) -> None:
+    async with await nats.connect(source) as old_client, await nats.connect(target.nats) as new_client:
+        old, new = old_client.jetstream(timeout=TIMEOUT), new_client.jetstream(timeout=TIMEOUT)
+        await old.add_stream(name="origin")
+        await old.add_stream(name="all", sources=[StreamSource("origin")])
+        await old.add_stream(name="mirror", mirror=StreamSource("origin"))
+        await old.publish("origin", b"1")
+        cli(target.address, "import", "nats", "--from", source, "--no-finish")
+        await old.publish("origin", b"2")
+        await reach(old, "all", 2)
+        await old.purge_stream("all")
+        cli(target.address, "import", "nats", "--from", source)
+        await new.publish("origin", b"3")
+        for stream in ("all", "mirror"):
+            await reach(new, stream, 3)
+            assert (await new.get_msg(stream, 3)).data == b"3"
+
+
+@run
+async def test_a_consumer_keeps_its_start_and_redeliveries_are_announced(source: str, target: Server) -> None:
+    async with await nats.connect(source) as old_client, await nats.connect(target.nats) as new_client:
+        old = old_client.jetstream(timeout=TIMEOUT)
+        await old.add_stream(name="orders")
+        for _ in range(20):
+            await old.publish("orders")
+        await asyncio.sleep(0.01)
+        worker = await old.pull_subscribe("orders", "c", config=ConsumerConfig(deliver_policy=DeliverPolicy.NEW))
+        for _ in range(3):
+            await old.publish("orders")
+            (message,) = await worker.fetch(1, TIMEOUT)
+        await message.ack_sync(TIMEOUT)
+        assert 'consumer "c" will redeliver up to 1 ' in (await import_nats(source, target)).stderr
+        assert (await new_client.jetstream(timeout=TIMEOUT).consumer_info("orders", "c")).num_pending == 3
+
+
+@run
+async def test_counters_schedules_and_markers_keep_their_state(source: str, target: Server, tmp_path: Path) -> None:
+    async with await nats.connect(source) as probe:
+        is_recent = probe.connected_server_version.minor >= 14
+    # Another Mainstem node replaces a nats-server that predates these features.
+    with listener(tmp_path / "substitute") as substitute:
+        url = source if is_recent else substitute.nats
+        async with await nats.connect(url) as old_client, await nats.connect(target.nats) as new_client:
+            old, new = old_client.jetstream(timeout=TIMEOUT), new_client.jetstream(timeout=TIMEOUT)
+            await create(old_client, "hits", allow_msg_counter=True, republish={"src": "hits.>", "dest": "copy.>"})
+            await create(old_client, "jobs", allow_msg_schedules=True)
+            await create(old_client, "KV_b", subjects=["$KV.b.>"], max_msgs_per_subject=1)
+            await old.publish("$KV.b.kept", b"1")
+            await old.publish("$KV.b.expired", headers={"Nats-Marker-Reason": "MaxAge"})
+            for _ in range(2):
+                await old.publish("hits.a", headers={"Nats-Incr": "+4"})
+            for name, pattern in (("once", "@at 2020-01-01T00:00:00Z"), ("timer", "@every 4s")):
+                headers = {"Nats-Schedule": pattern, "Nats-Schedule-Target": "jobs.run"}
+                await old.publish(f"jobs.{name}", name.encode(), headers=headers)
+            await reach(old, "jobs", 3)
+            copies = await new_client.subscribe("copy.>")
+            await new_client.flush()
+            cli(target.address, "import", "nats", "--from", url)
+
+            assert await contents(new, "hits") == await contents(old, "hits")
+            await new.publish("hits.a", headers={"Nats-Incr": "1"})
+            assert json.loads((await copies.next_msg(TIMEOUT)).data) == {"val": "9"}
+            assert cli(target.address, "kv", "keys", "b").split() == ["kept"]
+            await reach(new, "jobs", 4)
+            assert (await new.get_msg("jobs", 4)).data == b"timer"

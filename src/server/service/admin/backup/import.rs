@@ -1,14 +1,18 @@
 //! Restores a single-shard stream from the data of another system, by converting that data to backup pieces.
 
+mod check;
+
 use std::ops::Range;
 
 use super::piece::encode_piece;
 use super::{BackupHandler, bad_request};
 use crate::broker::read::reader::{FILL_BYTES, Step};
 use crate::broker::{Consistency, ShardAccess, namespace_or_default};
-use crate::model::Sequence;
 use crate::model::batch::{BatchBuilder, Codec, RecordFields, erased_batch};
+use crate::model::{OF_SCHEDULE, Sequence};
+use crate::read::resolve_start;
 use crate::wire::internal::shard_piece::Content;
+use crate::wire::jetstream::Start;
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError, require_one_shard};
 
@@ -26,6 +30,8 @@ pub struct ImportedConsumer {
     /// The first sequence to deliver, and the number of earlier deliveries.
     pub next: u64,
     pub delivered: u64,
+    /// The consumer's original start if it is known, and a sequence that the start cannot exceed.
+    pub start: Option<(v1::start_position::At, u64)>,
 }
 
 impl ImportedConsumer {
@@ -42,13 +48,20 @@ pub enum Imported {
     Consumers(Vec<ImportedConsumer>),
 }
 
+/// Copies the positions of the sources, which an import knows only when it is about to finish.
+pub(super) fn copy_source_positions(from: &v1::StreamSpec, to: &mut v1::StreamSpec) {
+    for source in &from.sources {
+        Start::Resume.set(to, source, Start::Resume.get(from, source));
+    }
+}
+
 impl BackupHandler {
-    /// Adds the pieces for `imported` to `request`, and restores them.
+    /// Adds the pieces for the result of `convert` to `request`, and restores them.
     pub async fn import(
         &self,
         context: &RequestContext,
         mut request: v1::RestoreShardRequest,
-        imported: Option<Imported>,
+        convert: impl FnOnce(&v1::StreamSpec) -> Result<Imported, ServiceError>,
     ) -> Result<v1::RestoreShardResponse, ServiceError> {
         self.admit_restore(context, &request.namespace, &request.name)?;
         let stream = self
@@ -62,7 +75,7 @@ impl BackupHandler {
             .await?;
         let at = access.positions();
         let tail = at.tail.get();
-        let contents = match imported.ok_or_else(|| bad_request("the request has no content".to_owned()))? {
+        let contents = match convert(&stream.spec)? {
             Imported::Floor(floor) => vec![Content::State(pb::PieceState {
                 floor,
                 is_empty: floor >= tail,
@@ -79,6 +92,12 @@ impl BackupHandler {
                     if deletes_on_ack && consumer.spec.max_deliver > 0 {
                         consumer.next = at.floor.get();
                     }
+                    if let Some((start, max)) = consumer.start.take().filter(|(_, max)| *max > consumer.next) {
+                        let (start, mut shards) = (Some(v1::StartPosition { at: Some(start) }), [access.clone()]);
+                        let starts =
+                            resolve_start(&self.broker, &stream, &mut shards, start, Consistency::Linearizable).await?;
+                        consumer.next = starts[0].get().clamp(consumer.next, max);
+                    }
                 }
                 vec![consumers_piece(consumers)]
             }
@@ -90,6 +109,7 @@ impl BackupHandler {
                 let new = pb::PieceMessages {
                     batches,
                     has_ttls: stream.spec.allow_ttl,
+                    has_schedules: stream.spec.allow_schedules,
                     ..Default::default()
                 };
                 vec![
@@ -180,6 +200,14 @@ fn batches(
             };
             while let Some(stored) = messages.next_if(|next| fits(&builder, next)) {
                 push(&mut builder, stored)?;
+                if is_repetition(stored) {
+                    // The shard then skips the repetitions that were due up to this batch's time.
+                    batch.producer = Some(pb::ProducerStamp {
+                        producer_id: batch.base,
+                        epoch: OF_SCHEDULE,
+                        sequence: 0,
+                    });
+                }
                 time_us = time_us.max(stored.append_time_us);
             }
             batch.record_count = builder.len();
@@ -192,6 +220,12 @@ fn batches(
         });
     }
     Ok(batches)
+}
+
+/// Returns `true` if a repeating JetStream schedule has delivered the message.
+fn is_repetition(stored: &v1::StoredMessage) -> bool {
+    let mut headers = stored.message.iter().flat_map(|message| &message.headers);
+    headers.any(|header| header.name == "Nats-Schedule-Next" && header.value != "purge")
 }
 
 fn push(builder: &mut BatchBuilder, stored: &v1::StoredMessage) -> Result<(), ServiceError> {
