@@ -8,7 +8,8 @@
 # The tasks are build (the default), python, deb, console, monitoring, nats, dist-test, network, helm and kubernetes. On Debian
 # and Ubuntu, --install installs the missing packages without starting their services. For build and python, root installs them
 # without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian has no Helm or Kubernetes servers, so those
-# come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin.
+# come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a recent nats-server for
+# the differential test, unless NATS_REFERENCE names one.
 set -euo pipefail
 
 if [[ "$(uname -s)" != Linux ]]; then
@@ -71,6 +72,7 @@ llvm_version() { apt-cache "$@" depends libclang-dev 2>/dev/null | grep -m1 -oP 
 # `set -e` has no effect.
 
 # Writes an apt.conf that needs no privileges, and downloads package lists, because the system's may be missing or stale.
+# The argument holds further settings.
 private_apt() {
     has apt-get && mkdir -p {lists,archives}/partial || return 1
     cat >apt.conf <<EOF
@@ -80,6 +82,7 @@ Dir::Cache::Archives "$PWD/archives";
 Debug::NoLocking "true";
 Acquire::Languages "none";
 #clear APT::Update;
+${1:-}
 EOF
     # An unrelated repository may be broken. If a needed list is missing, the download fails.
     apt-get -c apt.conf -qq update || true
@@ -100,6 +103,19 @@ libclang_from_apt() {
     find root -path '*-linux-gnu/*.so*' -xtype f -exec ln -fL -t out/lib {} + && library=$(libclang_in out/lib) || return 1
     # LLVM's libraries find each other through their run path, but libraries such as libxml2 have none.
     [[ $(ldd "$library") != *'not found'* ]] || touch out/lib/needs-search-path
+}
+
+# Debian's stable releases have a nats-server without the features under test. Its other suites drop superseded versions, so the
+# current version is the fallback. Only the binary is extracted, and the system's package sources stay unchanged.
+nats_from_debian() {
+    local version=2.15.1 keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+    printf "deb [signed-by=$keyring target=Packages] http://deb.debian.org/debian %s main\n" testing unstable >sources.list
+    private_apt "Dir::Etc::SourceList \"$PWD/sources.list\"; Dir::Etc::SourceParts \"-\";" || return 1
+    if ! apt-get -c apt.conf -qq download "nats-server=$version-*"; then
+        echo "nats-server $version is unavailable; trying Debian's current version" >&2
+        apt-get -c apt.conf -qq download nats-server || return 1
+    fi
+    dpkg-deb --extract nats-server_*.deb root && mkdir out && mv root/usr/*bin/nats-server out && out/nats-server --version
 }
 
 conda_create() {
@@ -176,7 +192,11 @@ for task in $tasks; do
         need chromium
         need chromedriver chromium-driver
         ;;
-    nats) need nats-server ;;
+    nats)
+        need nats-server
+        [[ -n ${NATS_REFERENCE:-} ]] || install='' download nats debian ||
+            echo "cannot download nats-server 2.15 for the differential test: set NATS_REFERENCE to its path" >&2
+        ;;
     monitoring)
         need prometheus
         need promtool prometheus

@@ -1,0 +1,1 @@
+"""Compares the NATS listener with nats-server. See `docs/internals/testing.md`."""
