@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use async_nats::{ConnectOptions, HeaderMap, StatusCode, jetstream};
 use futures_util::StreamExt as _;
-use mainstem::client::{Client, Consumer, Delivered, Message, Publisher, Start, StoredMessage, proto, reason};
+use mainstem::client::{
+    Client, Consumer, Delivered, Expectations, Message, Publisher, Start, StoredMessage, proto, reason,
+};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::case::{Case, Protocol, Shards};
-use super::deployment::Route;
+use super::case::{Case, Feature, Protocol, Shards};
+use super::deployment::{Route, password};
 use crate::harness::setting;
 
 pub const CONSUMER: &str = "c";
@@ -92,14 +94,18 @@ impl App {
             options = options.add_root_certificates(ca.clone());
         }
         if let Some(key) = &self.route.key {
-            options = options.token(key.expose().to_owned());
+            options = if self.case.feature == Feature::Password {
+                options.user_and_password("app".into(), password(key))
+            } else {
+                options.token(key.expose().to_owned())
+            };
         }
         let client = options.connect(self.route.nats[0].clone()).await?;
         Ok(self.nats.insert(client).clone())
     }
 
     /// NATS clients can publish to a stream with several shards, but cannot read it.
-    fn read_protocol(&self) -> Protocol {
+    pub fn read_protocol(&self) -> Protocol {
         if self.case.protocol == Protocol::Nats && self.case.shards == Shards::Several {
             Protocol::Unary
         } else {
@@ -127,22 +133,58 @@ impl App {
                 Ok(ack.sequence)
             }
             Protocol::Unary => Ok(self.client.publish(stream, vec![message.clone()], None).await?[0].sequence),
-            Protocol::Nats => {
-                let mut headers = HeaderMap::new();
-                headers.insert("Nats-Msg-Id", message.message_id.as_deref().unwrap());
-                for (name, value) in &message.headers {
-                    headers.insert(name.as_str(), str::from_utf8(value)?);
-                }
-                let (nats, subject) = (self.nats().await?, message.subject.clone());
-                let response = nats
-                    .request_with_headers(subject, headers, message.payload.clone())
-                    .await?;
-                ensure!(response.status.is_none(), "{response:?}");
-                let ack: Value = serde_json::from_slice(&response.payload)?;
-                ensure!(ack["error"].is_null(), "{ack}");
-                Ok(ack["seq"].as_u64())
-            }
+            Protocol::Nats => self.publish_over_nats(message).await,
         }
+    }
+
+    async fn publish_over_nats(&mut self, message: &Message) -> Result<Option<u64>> {
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Msg-Id", message.message_id.as_deref().unwrap());
+        for (name, value) in &message.headers {
+            headers.insert(name.as_str(), str::from_utf8(value)?);
+        }
+        let (nats, subject) = (self.nats().await?, message.subject.clone());
+        let response = nats
+            .request_with_headers(subject, headers, message.payload.clone())
+            .await?;
+        ensure!(response.status.is_none(), "{response:?}");
+        // Only the last message of a batch has an ack.
+        if response.payload.is_empty() {
+            return Ok(None);
+        }
+        let ack: Value = serde_json::from_slice(&response.payload)?;
+        ensure!(ack["error"].is_null(), "{ack}");
+        Ok(ack["seq"].as_u64())
+    }
+
+    /// Enables atomic batches for NATS clients.
+    pub async fn allow_atomic(&mut self) -> Result<()> {
+        let (api, stream) = (jetstream::new(self.nats().await?), self.case.stream());
+        let mut info: Value = api.request(format!("STREAM.INFO.{stream}"), &json!({})).await?;
+        info["config"]["allow_atomic"] = true.into();
+        let updated: Value = api.request(format!("STREAM.UPDATE.{stream}"), &info["config"]).await?;
+        ensure!(updated["error"].is_null(), "{updated}");
+        Ok(())
+    }
+
+    pub async fn publish_atomic(&mut self, messages: Vec<Message>) -> Result<()> {
+        if self.read_protocol() != Protocol::Nats {
+            self.client
+                .publish_atomic(self.case.stream(), messages, Expectations::default())
+                .await?;
+            return Ok(());
+        }
+        let (id, count) = (messages[0].message_id.clone().unwrap(), messages.len());
+        for (number, message) in (1..=count).zip(messages) {
+            let mut message = message
+                .with_header("Nats-Batch-Id", id.clone())
+                .with_header("Nats-Batch-Sequence", number.to_string());
+            if number == count {
+                message = message.with_header("Nats-Batch-Commit", "1");
+            }
+            self.publish_over_nats(&message).await?;
+        }
+        Ok(())
     }
 
     /// Reads the whole stream.

@@ -74,6 +74,14 @@ dimensions! {
         SharedNames = "shared-names",
         Protected = "protected",
     }
+    feature: Feature {
+        Plain = "plain",
+        LongSubjects = "long-subjects",
+        Edits = "edits",
+        AtomicBatches = "atomic-batches",
+        Advisories = "advisories",
+        Password = "password",
+    }
     event: Event {
         Restore = "restore",
         Purge = "purge",
@@ -97,7 +105,12 @@ impl Case {
         let no_link = self.link != Link::Separate && !self.has_two_regions();
         let no_policy = self.link != Link::Protected && matches!(self.event, Event::Failover | Event::RegionLoss);
         let no_quorum = self.entry == Entry::Standalone && matches!(self.event, Event::FrozenNode | Event::HungDisk);
-        !no_link && !no_policy && !no_quorum
+        let no_login =
+            self.feature == Feature::Password && (self.protocol != Protocol::Nats || self.security == Security::Open);
+        // The batches do not expire, so they would fill the stream.
+        let no_space =
+            self.feature == Feature::AtomicBatches && self.kind == Kind::Ttl && self.fill == Fill::NearlyFull;
+        !no_link && !no_policy && !no_quorum && !no_login && !no_space
     }
 
     pub fn has_two_regions(self) -> bool {
@@ -115,9 +128,15 @@ impl Case {
         if self.kind == Kind::Bucket { "KV_s" } else { "s" }
     }
 
+    pub fn subject_prefix(self) -> &'static str {
+        if self.kind == Kind::Bucket { "$KV.s" } else { "s" }
+    }
+
+    /// Long subjects alternate with short ones, and differ only in their last bytes.
     pub fn subject(self, key: usize) -> String {
-        let prefix = if self.kind == Kind::Bucket { "$KV.s" } else { "s" };
-        format!("{prefix}.{key}")
+        let is_long = self.feature == Feature::LongSubjects && key.is_multiple_of(2);
+        let width = if is_long { 1024 } else { 0 };
+        format!("{}.{key:0width$}", self.subject_prefix())
     }
 
     pub fn shard_count(self) -> usize {

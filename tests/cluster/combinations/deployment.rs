@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use mainstem::client::{ApiKey, Client, ClientConfig, Start, TlsConfig, proto};
 use tempfile::TempDir;
 
-use super::case::{Case, Entry, Event, Link, Protocol, Security};
+use super::case::{Case, Entry, Event, Feature, Link, Protocol, Security};
 use crate::harness::ports::ANY_PORT;
 use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
 
@@ -26,6 +26,11 @@ pub async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> T {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+}
+
+/// Derives the application's password from its key, so that a recreated user has a new one.
+pub fn password(key: &ApiKey) -> String {
+    xxhash_rust::xxh3::xxh3_64(key.expose().as_bytes()).to_string()
 }
 
 fn address(node: &Node, listener: &str) -> String {
@@ -63,8 +68,9 @@ pub struct Region {
     pub name: &'static str,
     pub cluster: Cluster,
     pub admin: Client,
-    admin_route: Route,
+    pub admin_route: Route,
     app_key: Option<ApiKey>,
+    uses_password: bool,
     dir: PathBuf,
 }
 
@@ -141,6 +147,7 @@ impl Region {
             admin,
             admin_route,
             app_key: None,
+            uses_password: case.feature == Feature::Password,
             dir,
         }
     }
@@ -183,6 +190,10 @@ impl Region {
         let mut user = app_user("app", stream);
         user.credentials.push((&key).into());
         self.admin.create_user(user).await.unwrap();
+        if self.uses_password {
+            std::fs::write(self.dir.join("password"), password(&key)).unwrap();
+            self.run("user edit app --password-file password").await;
+        }
         self.app_key = Some(key);
     }
 

@@ -4,6 +4,7 @@ mod app;
 mod case;
 mod deployment;
 mod events;
+mod features;
 mod model;
 mod workload;
 
@@ -20,6 +21,7 @@ async fn run_case(case: Case, seed: u64) {
     let start = Instant::now();
     let mut workload = Workload::start(case, seed).await;
     println!("  {:.1?}: the stream is ready", start.elapsed());
+    Box::pin(features::before_event(&mut workload)).await;
     events::run(&mut workload).await;
     println!("  {:.1?}: the event is over", start.elapsed());
     workload.finish().await;
@@ -53,20 +55,20 @@ async fn every_pair_of_choices() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_of_a_busy_bucket() {
-    run("bucket,one-shard,unlimited,nats,open,standalone,restore").await;
+    run("bucket,one-shard,unlimited,nats,open,standalone,long-subjects,restore").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_over_a_damaged_batch() {
-    run("limits,one-shard,nearly-full,session,open,standalone,damaged-disk").await;
+    run("limits,one-shard,nearly-full,session,open,standalone,atomic-batches,damaged-disk").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_ack_in_a_reset_work_queue() {
-    run("work-queue,sharded,nearly-full,unary,open,standalone,reset").await;
+    run("work-queue,sharded,nearly-full,unary,open,standalone,edits,reset").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_leader_with_tls() {
-    run("counters,one-shard,unlimited,session,closed-tls,leader,frozen-node").await;
+    run("counters,one-shard,unlimited,session,closed-tls,leader,advisories,frozen-node").await;
 }

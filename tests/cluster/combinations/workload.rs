@@ -11,6 +11,7 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use super::app::{App, CONSUMER, Delivery, bounded};
 use super::case::{Case, Event, Fill, Kind, Link};
 use super::deployment::{Deployment, eventually};
+use super::features;
 use super::model::{Ack, Draft, Model, Position, position};
 use crate::harness::TIMEOUT;
 
@@ -77,7 +78,7 @@ impl Workload {
     }
 
     /// Creates a stream at home. With shared names, the same command in the other region must give that stream.
-    async fn declare(&self, stream: &str, command: &str) {
+    pub async fn declare(&self, stream: &str, command: &str) {
         let home = &self.deployment.home;
         let command = format!("{command} --replicas {}", home.cluster.nodes.len().min(3));
         home.run(&command).await;
@@ -144,7 +145,7 @@ impl Workload {
         }
     }
 
-    fn draft(&mut self, subject: String, expires: bool) -> Draft {
+    pub fn draft(&mut self, subject: String, expires: bool) -> Draft {
         let created = Instant::now();
         let mut message = if self.case.kind == Kind::Counters {
             // An increment has no payload. The padding makes its batch large enough for a blob or payload file.
@@ -309,6 +310,8 @@ impl Workload {
     /// Checks that the stream behaves normally after the event.
     pub async fn finish(&mut self) {
         self.round().await;
+        self.drain().await;
+        Box::pin(features::after_event(self)).await;
         self.drain().await;
         self.check_limit().await;
         self.check_bystander().await;
