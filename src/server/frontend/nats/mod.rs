@@ -114,7 +114,7 @@ impl Nats {
             names::NATS_SLOW_CONSUMERS_TOTAL,
             names::NATS_DROPPED_MESSAGES_TOTAL,
             names::NATS_REJECTED_PUBLISHES_TOTAL,
-names::NATS_UNSTORED_MESSAGES_TOTAL,
+            names::NATS_UNSTORED_MESSAGES_TOTAL,
         ] {
             metrics::counter!(name).increment(0);
         }
@@ -148,7 +148,8 @@ names::NATS_UNSTORED_MESSAGES_TOTAL,
             .spawn_cancellable("audience queries", jetstream::serve_audience_queries(nats.clone()));
         nats.tasks
             .spawn_cancellable("system requests", monitor::serve_system_requests(nats.clone()));
-nats.tasks.spawn_cancellable("advisories and republishing", jetstream::serve_events(nats.clone()));
+        nats.tasks
+            .spawn_cancellable("advisories and republishing", jetstream::serve_events(nats.clone()));
         nats
     }
 
