@@ -395,7 +395,7 @@ mod tests {
         assert!(containment.is_stuck_at(&seen));
         assert!(containment.take_step(&seen, ResolutionStep::Execute(pb::Resolution::default())));
         assert!(!containment.is_stuck_at(&seen));
-        assert!(!containment.is_stuck_at(&containment.blocked().unwrap()));
+        assert!(!containment.is_stuck_at(&containment.blocked().expect("blocked")));
     }
 
     #[tokio::test(start_paused = true)]
