@@ -22,7 +22,7 @@ use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, ses
 use crate::connection::redirect::{Redirects, STREAM_IS_MIRROR};
 use crate::connection::{Connection, Idempotency, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
-use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US, DELIVERY_TIME_MIN_US};
 use crate::reader::MessageBatch;
 use crate::wire::v1::{self, consume_session_request::Frame as Out, consume_session_response::Frame as In};
 
@@ -199,7 +199,7 @@ impl Session {
             v1::AckPolicy::None => Duration::MAX,
             v1::AckPolicy::Unspecified | v1::AckPolicy::Explicit | v1::AckPolicy::All => {
                 // Stay below the server's ack wait, which started before the messages were sent.
-                Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US)).mul_f64(0.9)
+                Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US).max(DELIVERY_TIME_MIN_US)).mul_f64(0.9)
             }
         };
         outbox.set_ack_wait(self.ack_wait);

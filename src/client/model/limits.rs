@@ -108,6 +108,8 @@ limits! {
     ACK_PENDING_MAX: u64 = 1_000_000, "ack_pending_max", "A consumer's unacknowledged messages per shard, even if `max_ack_pending` is higher. They are tracked in memory.";
     ACK_WAIT_MIN_US: u64 = 1_000, "ack_wait_min_us", "Shortest ack wait or backoff step (1 ms), which is the resolution of timers.";
     ACK_WAIT_DEFAULT_US: u64 = 30_000_000, "ack_wait_default_us", "Default ack wait (30 seconds).";
+    DELIVERY_TIME_MIN_US: u64 = 100_000, "delivery_time_min_us", "Time that a message has to reach the application \
+        (100 ms), even if its ack wait is shorter. An ack wait below the commit latency would otherwise deliver nothing.";
     DEAD_REASON_BYTES_MAX: usize = 256, "dead_reason_bytes_max", "Length of the reason that a client attaches to a dead letter. Longer reasons are truncated.";
     DEAD_REASONS_MAX: usize = 1_000, "dead_reasons_max", "Dead letter reasons that a consumer keeps in memory per shard. Those of the latest messages are kept.";
     BACKOFF_MAX: usize = 256, "backoff_max", "Steps in a consumer's backoff list, which has one ack wait per delivery attempt.";

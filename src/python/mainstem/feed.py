@@ -33,6 +33,8 @@ IDLE_TIMEOUT = 6.0
 _LEAVE_TIMEOUT = 1.0
 _RETRY_FOR_DEFAULT = 60.0
 _CREDIT_BYTES = 8 << 20
+# The time that a message has to reach the application, even if its ack wait is shorter.
+_DELIVERY_TIME_MIN_US = 100_000
 
 
 @dataclass(frozen=True)
@@ -202,7 +204,8 @@ class Feed(Generic[D]):
         self._session_ids.add(self._session_id)
         spec = self._spec = consumer.spec
         if spec.ack != wire.ACK_POLICY_NONE:
-            self.buffer.ack_wait = min(spec.backoff_us or [spec.ack_wait_us or ACK_WAIT_US]) / 1e6
+            shortest_us = min(spec.backoff_us or [spec.ack_wait_us or ACK_WAIT_US])
+            self.buffer.ack_wait = max(shortest_us, _DELIVERY_TIME_MIN_US) / 1e6
             ordered = (wire.CONSUMER_SHARING_EXCLUSIVE, wire.CONSUMER_SHARING_KEYED)
             self.buffer.in_order = spec.sharing in ordered or spec.ack == wire.ACK_POLICY_ALL
             if spec.sharing == wire.CONSUMER_SHARING_KEYED:
