@@ -1,6 +1,7 @@
 //! Moves advisories from the replicated queues of the shards that this node leads to the streams that store them.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -12,8 +13,8 @@ use super::store::{EventAppender, EventReceipt, append};
 use crate::base::reason;
 use crate::model::ShardId;
 use crate::nats::Nats;
-use crate::service::ServiceError;
 use crate::service::events::PendingAdvisories;
+use crate::service::{ServiceError, StreamView};
 
 /// Maximum number of shards whose advisories are in flight.
 const SHARDS_MAX: usize = 32;
@@ -29,6 +30,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 struct Progress {
     /// The IDs of the stored advisories. They are not resent, because an outage can outlast the duplicate window.
     stored: HashSet<u128>,
+    /// Set from the first failure.
     last_warning: Option<Instant>,
 }
 
@@ -77,7 +79,7 @@ async fn round(
     mut progress: Progress,
 ) -> (ShardId, Option<Progress>) {
     let started = Instant::now();
-    let Err(error) = transfer(nats, appender, shard, &pending, &mut progress.stored).await else {
+    let Err(error) = transfer(nats, appender, shard, &pending, &mut progress).await else {
         sleep_until(started + ROUND_INTERVAL).await;
         return (shard, None);
     };
@@ -103,25 +105,43 @@ async fn transfer(
     appender: &EventAppender,
     shard: ShardId,
     pending: &PendingAdvisories,
-    stored: &mut HashSet<u128>,
+    progress: &mut Progress,
 ) -> Result<(), ServiceError> {
     let PendingAdvisories { stream, advisories } = pending;
     let Some(last) = advisories.last() else { return Ok(()) };
     // A stale view could miss the stream that stores the advisories.
     nats.service.catch_up().await?;
-    let (mut messages, mut outcomes) = (Vec::new(), Vec::new());
+    let mut missing = Vec::new();
     for record in advisories {
         let subject = delivery_subject(stream, record);
         let Some(target) = nats.service.advisory_stream(&stream.spec.namespace, &subject) else {
             continue;
         };
         for advisory in Advisory::of_deliveries(stream, shard, record) {
-            if !stored.contains(&advisory.id) {
-                let (sender, outcome) = oneshot::channel();
-                outcomes.push((advisory.id, outcome));
-                messages.push((target.clone(), advisory.into_message(), EventReceipt::Retried(sender)));
+            if !progress.stored.contains(&advisory.id) {
+                missing.push((target.clone(), advisory));
             }
         }
+    }
+    // A full stream rejects each message in a log entry of its own, so a retry starts with one message.
+    if progress.last_warning.is_some() && !missing.is_empty() {
+        store(appender, vec![missing.remove(0)], &mut progress.stored).await?;
+    }
+    store(appender, missing, &mut progress.stored).await?;
+    nats.service.acknowledge_advisories(shard, last.number).await
+}
+
+/// Adds the IDs of the advisories that need no retry to `stored`, and fails if any others remain.
+async fn store(
+    appender: &EventAppender,
+    advisories: Vec<(Arc<StreamView>, Advisory)>,
+    stored: &mut HashSet<u128>,
+) -> Result<(), ServiceError> {
+    let (mut messages, mut outcomes) = (Vec::new(), Vec::new());
+    for (target, advisory) in advisories {
+        let (sender, outcome) = oneshot::channel();
+        outcomes.push((advisory.id, outcome));
+        messages.push((target, advisory.into_message(), EventReceipt::Retried(sender)));
     }
     append(appender, messages).await;
     let mut result = Ok(());
@@ -134,6 +154,5 @@ async fn transfer(
             Err(_) => result = Err(ServiceError::new(reason::STOPPING, "the node is stopping")),
         }
     }
-    result?;
-    nats.service.acknowledge_advisories(shard, last.number).await
+    result
 }
