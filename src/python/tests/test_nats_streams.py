@@ -89,13 +89,16 @@ async def test_filtered_mirror_skips_long_gaps_and_resumes(tmp_path: Path) -> No
         async with await nats.connect(server.nats) as nc:
             js = nc.jetstream(timeout=TIMEOUT)
             await create(nc, "all", subjects=["a", "b", "c"])
-            await create(nc, "some", mirror={"name": "all", "subject_transforms": transforms})
+            mirror = {"name": "all", "subject_transforms": transforms}
+            await create(nc, "some", mirror=mirror, republish={"src": ">", "dest": "seen.>"})
+            seen = await nc.subscribe("seen.>")
             await js.add_consumer("some", durable_name="reader")
             for subject in "cbca" + "c" * 60_000:
                 await nc.publish(subject)
             await js.publish("b")
             await reaches(nc, "some", 60_005)
             assert (await js.consumer_info("some", "reader")).num_pending == 3
+            assert [(await seen.next_msg(TIMEOUT)).subject for _ in range(3)] == ["seen.y", "seen.x", "seen.y"]
         server.kill()
         server.start()
         async with await nats.connect(server.nats) as nc:

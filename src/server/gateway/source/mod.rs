@@ -400,12 +400,16 @@ impl Sources {
         at = at.max(selection.start_sequence);
         // A start position is stored immediately, because its key names the source as only this cluster does.
         let has_start = selection.start_sequence > 0 || selection.start_time_us > 0;
+        let own_tail = accesses.first().map_or(0, |access| access.positions().tail.get());
         let mut feed = self.open_source(task, id, shard, at).await?;
         loop {
             let part = feed.next().await?;
             if !part.epochs.starts().iter().any(|other| other.mark == epoch.mark) {
                 // A failover has discarded this epoch. The source's messages now belong to other epochs.
                 return Ok(part.epochs);
+            }
+            if selection.is_mirror && part.tail < own_tail {
+                return Err(SourceError::Diverged);
             }
             let end = part.epochs.end(epoch.mark);
             let is_of_epoch = |batch: &&pb::MirroredBatch| end.is_none_or(|end| batch.base < end);
