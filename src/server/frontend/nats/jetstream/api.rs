@@ -157,7 +157,13 @@ impl Account<'_> {
             return ("system", Err(error));
         }
         match *tokens {
-            ["INFO"] => ("account_info", Ok(self.account_info().await)),
+            ["INFO"] => {
+                let mut info = self.account_info().await;
+                if has_domain {
+                    info["domain"] = json!(self.nats.bus.hello().cluster);
+                }
+                ("account_info", Ok(info))
+            }
             ["STREAM", "CREATE", stream] => ("stream_create", self.create_stream(stream, body).await),
             ["STREAM", "UPDATE", stream] => ("stream_update", self.update_stream(stream, body).await),
             ["STREAM", "INFO", stream] => ("stream_info", self.stream_info(stream, body).await),

@@ -63,8 +63,28 @@ struct DeleteMessageRequest {
     unknown: Unknown,
 }
 
+/// Returns the error for a negative value of an unsigned setting.
+fn negative_setting(body: &[u8]) -> Option<ApiError> {
+    let config: Value = parse(body).ok()?;
+    let fields = [
+        "num_replicas",
+        "max_age",
+        "duplicate_window",
+        "subject_delete_marker_ttl",
+    ];
+    let field = fields
+        .into_iter()
+        .find(|field| config[*field].as_i64().is_some_and(i64::is_negative))?;
+    let why = format!("{field} cannot be negative");
+    Some(if field == "num_replicas" {
+        ApiError::new(400, 10133, why)
+    } else {
+        ApiError::bad_stream(why)
+    })
+}
+
 fn parse_config(name: &str, body: &[u8]) -> ApiResult<StreamConfig> {
-    let config: StreamConfig = parse(body)?;
+    let config: StreamConfig = parse(body).map_err(|error| negative_setting(body).unwrap_or(error))?;
     if config.name != name {
         return Err(ApiError::new(
             400,
@@ -222,7 +242,7 @@ impl Account<'_> {
         let (mut total, mut limit) = (0, 0);
         if !request.subjects_filter.is_empty() {
             let (subjects, count) = self.subjects(name, &request.subjects_filter, request.offset).await?;
-            (total, limit) = (count, SUBJECTS_MAX);
+            (total, limit) = (count, if count > 0 { SUBJECTS_MAX } else { 0 });
             if !subjects.is_empty() {
                 info["state"]["subjects"] = json!(subjects);
             }
