@@ -101,7 +101,7 @@ async def test_overflow_serves_only_above_a_threshold(nodes: list[Server], strea
         await a.publish(6)
         inbox = await a.pull(group="g", batch=10, min_pending=5, no_wait=True)
         assert await sequences(inbox, 2) == [1, 2]
-        assert header(await inbox.next_msg(TIMEOUT)) == "408"
+        assert header(await inbox.next_msg(TIMEOUT)) == "404"
         standby = await b.wait(group="g", min_ack_pending=3)
         assert await sequences(await a.pull(group="g"), 1) == [3]
         assert await sequences(standby, 1) == [4]

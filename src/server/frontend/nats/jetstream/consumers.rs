@@ -528,7 +528,12 @@ impl Account<'_> {
             info["priority_groups"] = self.describe_groups(&spec, &config).await?;
         }
         let unacknowledged = sum(|shard| shard.pending.saturating_sub(shard.undelivered));
-        if first.acknowledged == 0 && first.dead_letters == 0 && consumer.reset_revision == 0 {
+        // The native ack floor also moves past messages that do not match the filters.
+        if !spec.filters.is_empty()
+            && first.acknowledged == 0
+            && first.dead_letters == 0
+            && consumer.reset_revision == 0
+        {
             info["ack_floor"] = json!({ "consumer_seq": 0, "stream_seq": 0 });
         } else if unacknowledged > 0 {
             let floor = first.ack_floor.saturating_sub(1);
