@@ -232,7 +232,8 @@ async def test_large_settings_and_error_codes(nodes: list[Server], stream: str) 
         assert await a.create() == 10099
         assert await a.create(filter_subject=filters[0]) == 10100
         assert await a.create(deliver_policy="new") == 10101
-        assert await a.create(filter_subjects=["a.*", "a.b"]) == 10138
+        assert await a.create(filter_subjects=["a.*", "a.b"], pedantic=True) == 10138
+        assert not await a.create(filter_subjects=["a.*", "a.b"])
         assert await a.create(sample_freq="often") == 10095
         assert await a.create(priority_policy="overflow") == 10159
 

@@ -224,7 +224,6 @@ impl Account<'_> {
                     start = self.stored_start(&view, start).await?;
                 }
                 let spec = config.to_spec(&self.access.namespace, stream, start)?;
-                config.check_overlap()?;
                 // Reading must not let another cluster send messages to this cluster's subjects.
                 if !is_ordered || (is_push && !is_inbox(&config.deliver_subject)) {
                     self.check_link(LinkOperation::DeclareConsumer)?;
@@ -364,9 +363,6 @@ impl Account<'_> {
             }
         }
         let edited = config.to_spec(&spec.namespace, &spec.stream, spec.start.and_then(|start| start.at))?;
-        if edited.filters != spec.filters {
-            config.check_overlap()?;
-        }
         self.update(edited, consumer_spec::UPDATABLE).await
     }
 

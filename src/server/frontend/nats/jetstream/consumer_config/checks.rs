@@ -2,7 +2,7 @@
 
 use super::{AckPolicy, ConsumerConfig, DeliverPolicy, HEARTBEAT_MIN_NS, PriorityPolicy};
 use crate::model::Filter;
-use crate::model::limits::{ACK_WAIT_DEFAULT_US, DESCRIPTION_BYTES_MAX};
+use crate::model::limits::{ACK_WAIT_DEFAULT_US, DESCRIPTION_BYTES_MAX, READ_FILTERS_MAX};
 use crate::model::subject::validate_subject;
 use crate::nats::jetstream::error::{ApiError, ApiResult};
 use crate::nats::jetstream::json::{parse_time, to_nanos};
@@ -36,7 +36,7 @@ pub(super) fn spec_error(error: SpecError) -> ApiError {
 }
 
 impl ConsumerConfig {
-    /// Rejects a configuration in which the server would replace a value.
+    /// Rejects a configuration in which the server would replace a value, or that has a redundant filter.
     pub fn check_pedantic(&self, limits: &ConsumerLimits) -> ApiResult<()> {
         let ack_wait = if self.ack_wait == 0 {
             to_nanos(ACK_WAIT_DEFAULT_US)
@@ -54,7 +54,7 @@ impl ConsumerConfig {
         } else if self.inactive_threshold == 0 && limits.inactive_threshold > 0 {
             "inactive_threshold is required by the stream's consumer_limits"
         } else {
-            return Ok(());
+            return self.check_overlap();
         };
         Err(ApiError::new(400, 10157, format!("pedantic mode: {why}")))
     }
@@ -79,14 +79,10 @@ impl ConsumerConfig {
         Ok(())
     }
 
-    /// Rejects a filter that another one covers. This applies only to new filters, because native consumers and those of
-    /// earlier releases may have such filters. The caller must have limited their number.
-    pub fn check_overlap(&self) -> ApiResult<()> {
-        let filters: Vec<_> = self
-            .filter_subjects
-            .iter()
-            .filter_map(|text| Filter::parse(text).ok())
-            .collect();
+    /// Rejects a filter that another one covers. An excessive number of filters is rejected later.
+    fn check_overlap(&self) -> ApiResult<()> {
+        let texts = self.filter_subjects.iter().take(READ_FILTERS_MAX);
+        let filters: Vec<_> = texts.filter_map(|text| Filter::parse(text).ok()).collect();
         for (index, filter) in filters.iter().enumerate() {
             if filters[..index]
                 .iter()

@@ -231,9 +231,9 @@ impl Pull {
     /// Returns the final status if the request is over. `is_drained` means that the consumer has nothing to deliver.
     pub fn end(&self, now: Instant, is_drained: bool) -> Option<HeaderBlock> {
         let stops_early = is_drained && self.no_wait;
-        if stops_early && self.deadline.is_none() {
+        if stops_early && (self.deadline.is_none() || self.has_received) {
             Some(HeaderBlock::status("404 No Messages"))
-        } else if self.deadline.is_some_and(|deadline| deadline <= now) || (stops_early && self.has_received) {
+        } else if self.deadline.is_some_and(|deadline| deadline <= now) {
             Some(self.expired())
         } else {
             None
