@@ -18,7 +18,7 @@ use crate::broker::error::ReadError;
 use crate::broker::read::reader::{Delivery, ShardReader, Step};
 use crate::broker::{Broker, ShardAccess};
 use crate::machine::Claimed;
-use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US, DELIVERY_TIME_MIN_US};
 use crate::model::{Sequence, micros};
 use crate::read::filters_of;
 use crate::wire::{internal as pb, v1};
@@ -32,6 +32,8 @@ const WINDOW_MIN: u64 = 1_024;
 const WINDOW_MAX: u64 = 1 << 20;
 /// Two assigned ranges of sequences are read in one pass if the gap between them is at most this many sequences.
 const GAP_MAX: u64 = 4_096;
+/// After this many consecutive deleted messages, the claims of an unfiltered consumer grow with the gap.
+const LONG_GAP: u64 = 16;
 /// Time to wait for the replica to apply the messages that the leader has assigned.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for scanning the assigned sequences for messages that match the filters.
@@ -47,11 +49,11 @@ pub(super) enum ClaimError {
     Read(ReadError),
 }
 
-/// Returns the shortest time after which an unacknowledged message is redelivered.
+/// Returns how long a claimed message may still be sent: the shortest ack wait, or [`DELIVERY_TIME_MIN_US`] if longer.
 pub(super) fn ack_wait(spec: &v1::ConsumerSpec) -> Duration {
     let waits = spec.backoff_us.iter().copied();
     let shortest = waits.min().or(spec.ack_wait_us).unwrap_or(ACK_WAIT_DEFAULT_US);
-    Duration::from_micros(shortest)
+    Duration::from_micros(shortest.max(DELIVERY_TIME_MIN_US))
 }
 
 impl From<ReadError> for ClaimError {
@@ -81,6 +83,8 @@ pub(super) struct Claimer {
     number: u64,
     has_filters: bool,
     window: u64,
+    /// Number of sequences that were skipped since the last delivery.
+    gap: u64,
     claimed: VecDeque<Claimed>,
     /// Earliest time at which the ack wait of the most recently assigned messages can have started.
     pub claimed_at: Instant,
@@ -147,6 +151,7 @@ impl Claimer {
             number: 0,
             has_filters,
             window: if has_filters { WINDOW_MIN } else { 0 },
+            gap: 0,
             claimed: VecDeque::new(),
             claimed_at: Instant::now(),
             ack_wait: ack_wait(&spec),
@@ -293,6 +298,8 @@ impl Claimer {
             number,
             max: if self.has_filters || self.reader.may_skip_scheduled() {
                 self.window.max(messages).min(WINDOW_MAX)
+            } else if self.gap >= LONG_GAP {
+                messages.max(self.gap.min(WINDOW_MAX))
             } else {
                 messages
             },
@@ -474,6 +481,7 @@ impl Claimer {
             let next = self.reader.next().min(end);
             match step {
                 Step::Deliver(delivery) => {
+                    self.gap = 0;
                     self.record_skipped(&ranges, next, &delivery.ranges());
                     self.advance(ranges.len(), next);
                     if next < end {
@@ -499,6 +507,7 @@ impl Claimer {
                     return Ok(Some(ClaimedBatch { delivery, attempt }));
                 }
                 Step::Skipped | Step::Truncated { .. } => {
+                    self.gap += next.get().saturating_sub(run.first.get()).min(run.count);
                     self.record_skipped(&ranges, next, &[]);
                     self.advance(ranges.len(), next);
                     if self.claimed_at.elapsed() >= self.scan_time_limit() {
