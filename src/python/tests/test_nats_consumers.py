@@ -258,3 +258,13 @@ async def test_small_byte_limit_holds_as_many_messages_as_in_nats(nodes: list[Se
         for _ in range(3):
             await b.nc.request((await inbox.next_msg(TIMEOUT)).reply, b"+ACK", timeout=TIMEOUT)
         assert (await a.info())["num_ack_pending"] == 0
+
+
+@pytest.mark.parametrize("call", ["CONSUMER.DELETE.{}.c", "STREAM.DELETE.{}"])
+@run
+async def test_deletion_ends_a_waiting_pull(nodes: list[Server], stream: str, call: str) -> None:
+    async with workers(nodes, stream) as (a, b):
+        assert not await a.create()
+        inbox = await b.wait()
+        assert not code(await a.api(call))
+        assert header(await inbox.next_msg(TIMEOUT)) == "409"

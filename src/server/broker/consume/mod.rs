@@ -271,6 +271,7 @@ impl Consumers {
                 }));
             }
         }
+        let shard = shared.shard;
         let response = match what {
             What::Consume(consume) if consume.pin.is_some() => {
                 return Box::pin(self.serve_pin(&group, &shared, consume))
@@ -339,12 +340,12 @@ impl Consumers {
                 let consumer = set.consumer.as_ref().map_or(0, |consumer| consumer.id);
                 // Creating, editing and resetting a consumer all count as use.
                 self.last_used.lock().insert(consumer, Instant::now());
-                self.change_consumer(&group, consumer, pb::group_command::Op::SetConsumer(set))
+                self.change_consumer(&group, shard, consumer, pb::group_command::Op::SetConsumer(set))
                     .await
             }
             What::Remove(remove) => {
                 let consumer = remove.consumer;
-                self.change_consumer(&group, consumer, pb::group_command::Op::RemoveConsumer(remove))
+                self.change_consumer(&group, shard, consumer, pb::group_command::Op::RemoveConsumer(remove))
                     .await
             }
         };
@@ -373,11 +374,13 @@ impl Consumers {
     async fn change_consumer(
         &self,
         group: &Group,
+        shard: ShardId,
         consumer: u64,
         op: pb::group_command::Op,
     ) -> Result<ConsumerResponse, ProposeError> {
         let (_, applied) = group.execute(self.view.feature_level(), op).await?;
         self.changes.notify(consumer);
+        self.wake_dispatcher(shard, consumer);
         let not_here = ProposeError::NotLeader {
             group: group.id,
             leader: None,
@@ -393,6 +396,20 @@ impl Consumers {
             Applied::Command(GroupOutcome::Standby) => Ok(standby()),
             // The shard has moved.
             Applied::Command(_) | Applied::Done => Err(not_here),
+        }
+    }
+
+    /// Makes a running dispatcher notice a change before its next tick. It discards the empty call.
+    fn wake_dispatcher(&self, shard: ShardId, consumer: u64) {
+        if let Some(dispatcher) = self.dispatchers.lock().get(&(shard, consumer)) {
+            let now = Instant::now();
+            let _ = dispatcher.try_send(Call {
+                consume: pb::RelayConsume::default(),
+                received: now,
+                waited: Duration::ZERO,
+                deadline: now,
+                reply: oneshot::channel().0,
+            });
         }
     }
 

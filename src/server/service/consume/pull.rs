@@ -70,6 +70,22 @@ impl DeliveryHandler {
         Ok(starts[0].get())
     }
 
+    /// Counts a stream's consumers without listing them. Returns `None` if that is not possible.
+    pub async fn count_consumers(&self, stream: &StreamView) -> Option<u64> {
+        if self.broker.view().feature_level() < 3 {
+            return None;
+        }
+        let shards = self.broker.shards_of(stream, &[0]).ok()?;
+        let summary = self
+            .broker
+            .consumers()
+            .consumer_summary(shards.first()?, false)
+            .await
+            .ok()?;
+        // A mirror's summary omits its own consumers.
+        (!summary.follows).then_some(summary.consumers.into())
+    }
+
     /// Returns the active consumers of the shards that this node leads, filtered by `is_wanted`.
     pub fn led_consumers(
         &self,

@@ -204,12 +204,13 @@ impl ConsumerConfig {
             ("deliver_policy", self.deliver_policy != new.deliver_policy),
             ("opt_start_seq", self.opt_start_seq != new.opt_start_seq),
             ("opt_start_time", start_time(self) != start_time(new)),
-            ("ack_policy", self.ack_policy != new.ack_policy),
+            // Clients compare this text.
+            ("ack policy", self.ack_policy != new.ack_policy),
             ("the choice between push and pull", self.is_push() != new.is_push()),
         ];
         match changes.into_iter().find(|(_, is_changed)| *is_changed) {
             Some((name, _)) => Err(ApiError::bad_consumer(format!(
-                "{name} cannot be updated; create another consumer"
+                "{name} can not be updated; create another consumer"
             ))),
             None => Ok(()),
         }

@@ -28,13 +28,19 @@ impl Account<'_> {
         let (deliveries, system) = (&self.nats.deliveries, RequestContext::system());
         let locks = &deliveries.creations.0;
         let guard = locks[xxh3_64(stream.as_bytes()) as usize % locks.len()].lock().await;
+        let ordered = deliveries.ordered_names(&self.key(stream, "", Owner::Ordered));
+        let view = self.stream(stream).await?;
+        let stored = self.service().delivery.count_consumers(&view).await;
+        if stored.is_some_and(|stored| stored + (ordered.len() as u64) < max) {
+            return Ok(Some(guard));
+        }
         // The consumers that this user cannot see count too.
         let mut names = self
             .service()
             .consumers
             .consumer_names(&system, &self.access.namespace, stream)
             .await?;
-        names.extend(deliveries.ordered_names(&self.key(stream, "", Owner::Ordered)));
+        names.extend(ordered);
         if names.iter().filter(|other| *other != name).count() as u64 >= max {
             return Err(ApiError::new(400, 10026, "maximum consumers limit reached"));
         }

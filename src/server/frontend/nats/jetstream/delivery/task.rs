@@ -254,7 +254,11 @@ impl Task {
     async fn bind(&mut self) -> Result<(), ServiceError> {
         let Some(context) = &self.context else { return Ok(()) };
         let is_rejected = |pull: &Pull| !pull.is_established && pull.rejection(&self.config).is_some();
-        let is_current = self.source.as_ref().is_some_and(|source| !source.is_outdated())
+        let is_removed = self.stream.as_ref().is_some_and(|stream| stream.removal.is_cancelled());
+        let is_current = self
+            .source
+            .as_ref()
+            .is_some_and(|source| !source.is_outdated() && !is_removed)
             && !self.pulls.iter().any(|pull| is_rejected(pull));
         if is_current || (self.pulls.is_empty() && self.key.owner != Owner::Push) {
             return Ok(());

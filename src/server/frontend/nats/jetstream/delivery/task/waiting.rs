@@ -43,7 +43,11 @@ impl Task {
         let started = Instant::now();
         self.progress.waiting = self.pulls.len();
         *self.handle.progress.lock() = self.progress;
-        let filled = puller.fill_until(demand, wait, self.demand_changed(wait)).await;
+        let stream = puller.consumer.stream().clone();
+        let interrupt = async {
+            stream.removal.run_until_cancelled(self.demand_changed(wait)).await;
+        };
+        let filled = puller.fill_until(demand, wait, interrupt).await;
         if filled.is_err() && started.elapsed() > PROMPT_FAILURE_LIMIT {
             self.pulls.iter_mut().for_each(|pull| pull.has_waited = true);
         }
