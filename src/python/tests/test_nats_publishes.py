@@ -198,7 +198,8 @@ async def test_batches_work_from_another_region(regions: tuple[Server, Server]) 
         assert "error" not in await send(nc, "$JS.API.STREAM.UPDATE.orders", data=json.dumps(config).encode())
     async with await nats.connect(us.nats, token=(eu.folder.parent / "shop.key").read_text().strip()) as nc:
         assert (await commit(nc, ("orders", {}), ("orders", {"Nats-Expected-Stream": "x"})))["code"] == 10060
-        assert (await commit(nc, ("orders", {}), ("orders", {})))["seq"] == 2
+        ack = await commit(nc, ("orders", {}), ("orders", {}))
+        assert (ack["seq"], ack["domain"]) == (2, "eu")
         for key in "abc":
             await send(nc, f"$KV.state.{key}")
         assert (await get(nc, "KV_state", seq=1, batch=9))[0] == [1, 2, 3]

@@ -35,6 +35,8 @@ const OPEN_BATCHES_MAX: usize = 50;
 const BATCH_ID_BYTES_MAX: usize = 64;
 /// Time without a message after which a batch is abandoned.
 const BATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default cluster name. Acks omit it, like those of a nats-server without a domain.
+const DEFAULT_DOMAIN: &str = "mainstem";
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts a failed publish. Also logs it if the publisher receives no error.
@@ -168,10 +170,20 @@ impl Receipt for PublishReceipt {
             fields += &format!(r#","batch":{},"count":{count}"#, json!(id));
         }
         let end = if ack.duplicate { r#","duplicate":true}"# } else { "}" };
+        let (before_domain, domain) = match self.caller.nats.bus.hello().cluster.as_str() {
+            DEFAULT_DOMAIN => ("", ""),
+            name if name.contains(['"', '\\']) => {
+                fields += &format!(r#","domain":{}"#, json!(name));
+                ("", "")
+            }
+            name => (r#"","domain":""#, name),
+        };
         // Stream names need no escaping.
         let response = [
             r#"{"stream":""#,
             &stream.spec.name,
+            before_domain,
+            domain,
             r#"","seq":"#,
             itoa::Buffer::new().format(ack.sequence),
             &fields,
