@@ -376,8 +376,11 @@ impl Sources {
     }
 
     async fn source_epochs(&self, task: &SourceTask, id: &str, shard: u32) -> Result<Epochs, SourceError> {
-        let mut feed = self.open_source(task, id, shard, BEYOND_TAIL).await?;
-        Ok(feed.next().await?.epochs)
+        match self.open_source(task, id, shard, BEYOND_TAIL).await? {
+            // `Feed::next` would wait for messages.
+            Feed::Local(mut parts, _) => Ok(parts.next().await?.epochs),
+            mut feed @ Feed::Remote(_) => Ok(feed.next().await?.epochs),
+        }
     }
 
     /// Copies the messages of one writer epoch until a failover ends that epoch. Returns the source's list of epochs at
