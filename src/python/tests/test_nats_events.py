@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -216,3 +217,25 @@ async def test_closed_cluster_guards_advisories_and_destinations(tmp_path: Path)
                     app.publish(f"{ADVISORY}.STREAM.UPDATED.other", "{}")
                 app.publish("own_log", "note")
                 until(lambda: app.stream("own_log").messages == 2)
+
+
+def test_advisories_wait_for_the_promotion_of_a_mirror(tmp_path: Path) -> None:
+    with (
+        listener(tmp_path / "eu", "--cluster-name", "eu", "--gateway-listen", ANY_PORT) as eu,
+        listener(tmp_path / "us", "--cluster-name", "us", "--gateway-listen", ANY_PORT) as us,
+        Client(eu.address) as origin,
+        Client(us.address) as client,
+    ):
+        cli(eu.address, "gateway", "add", "us", "--url", us.gateway, "--allow", "read,mirror,take-over")
+        cli(us.address, "gateway", "add", "eu", "--url", eu.gateway, "--allow", "read,mirror,take-over")
+        origin.create_stream("dead", subjects=failures_of("jobs"))
+        cli(us.address, "mirror", "create", "dead", "--from", "eu")
+        client.create_stream("jobs")
+        client.create_consumer("jobs", "c")
+        client.publish("jobs", "poison")
+        with client.consumer("jobs", "c") as consumer:
+            consumer.fetch(1, wait=TIMEOUT)[0].term("unreadable")
+        # Let the mirror reject the first attempt.
+        time.sleep(0.5)
+        cli(us.address, "mirror", "promote", "dead", "--yes")
+        until(lambda: client.stream("dead").messages == 1)

@@ -27,13 +27,7 @@ pub(super) enum EventReceipt {
 
 /// Returns `true` if repeating a message would only block the messages after it.
 fn is_final(error: &ServiceError) -> bool {
-    [
-        reason::STREAM_SEALED,
-        reason::STREAM_IS_MIRROR,
-        reason::MESSAGE_TOO_LARGE,
-        reason::BAD_MESSAGE,
-    ]
-    .contains(&error.reason)
+    [reason::STREAM_SEALED, reason::MESSAGE_TOO_LARGE, reason::BAD_MESSAGE].contains(&error.reason)
 }
 
 impl Receipt for EventReceipt {
