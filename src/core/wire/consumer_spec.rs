@@ -12,6 +12,9 @@ use crate::model::limits::{
 /// Minimum inactivity timeout of a consumer. It must not be shorter, because active clients contact the server only
 /// every few seconds.
 pub const INACTIVE_MIN_US: u64 = 10_000_000;
+/// Number of consumers to request from a shard at once. A record can exceed 40 KiB, and the response must fit in one
+/// frame between nodes.
+pub const RECORDS_PER_QUERY: u32 = 250;
 
 fn bounded(spec: &ConsumerSpec) -> Vec<Bounded> {
     vec![

@@ -7,12 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import grpc
 import nats
 import pytest
 from nats.js.api import ConsumerConfig
 
 from mainstem import Client, MainstemError, Message
 from mainstem.session import Session
+from mainstem.v1.consumer_pb2 import ListConsumersRequest, ListConsumersResponse
 
 from .conftest import ANY_PORT, Server, cli, program, until
 from .nats_support import TIMEOUT, listener, run
@@ -219,3 +221,29 @@ def test_older_clusters_copy_long_subjects_after_their_upgrade(node: Server, old
         assert "cluster version 4" in subprocess.run(restore, capture_output=True, text=True, check=False).stderr
         cli(older.address, "cluster", "upgrade", "--finish")
         until(lambda: subjects_of(client, "far") == subjects_of(client, "sourced") == subjects)
+
+
+def test_consumer_lists_exceed_one_response(own_server: Server) -> None:
+    filters = [padded(f"s.{n}", 2_000) for n in range(16)]
+    names = [f"c{n:03}" for n in range(400)]
+    with Client(own_server.address) as client:
+        client.create_stream("s")
+        for index, name in enumerate(names):
+            client.create_consumer("s", name, filters=filters if index >= 260 else [])
+        assert [consumer.name for consumer in client.consumers("s")] == names
+    # A channel accepts 4 MiB by default.
+    with grpc.insecure_channel(own_server.address) as channel:
+        call: Any = channel.unary_unary("/mainstem.v1.ConsumerService/ListConsumers")
+        page = ListConsumersResponse.FromString(call(ListConsumersRequest(stream="s").SerializeToString(), TIMEOUT))
+    assert page.next == page.consumers[-1].spec.name > names[260]
+
+
+def test_restored_jetstream_rules_need_cluster_version_4(older: Server, tmp_path: Path) -> None:
+    vault = str(tmp_path / "rules")
+    with listener(tmp_path / "origin") as origin, Client(origin.address) as client:
+        client.create_stream("ruled", metadata={"mainstem.jetstream": "true"})
+        cli(origin.address, "backup", "run", "b", "--to", vault)
+    restore = [program(), "-s", older.address, "backup", "restore", "ruled", "--from", vault]
+    assert "cluster version 4" in subprocess.run(restore, capture_output=True, text=True, check=False).stderr
+    cli(older.address, "cluster", "upgrade", "--finish")
+    subprocess.run(restore, check=True)

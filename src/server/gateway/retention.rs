@@ -28,7 +28,7 @@ use pb::relay_consumer_answer::Result as Response;
 
 /// Timeout for fetching one page of the origin cluster's consumer list.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
-const PAGE_SIZE: u32 = 500;
+const PAGE_SIZE: u32 = crate::wire::consumer_spec::RECORDS_PER_QUERY;
 /// Maximum number of consumers that an error message lists.
 const LISTED_MAX: usize = 5;
 

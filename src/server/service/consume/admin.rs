@@ -12,7 +12,9 @@ use crate::broker::Broker;
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
 use crate::model::limits::PAGE_SIZE_MAX;
+use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::resolver::StreamResolver;
+use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::v1::{self, Action, ConsumerSharing};
 use crate::wire::{consumer_spec, internal as pb};
 use crate::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
@@ -25,6 +27,8 @@ use pb::relay_consumer_set::Conflict;
 const CREATE_RETRIES_MAX: usize = 5;
 /// Maximum number of sequences that a consumer of a work queue revisits in a shard. One log entry queues them all.
 const REVISIT_MAX: u64 = 1 << 24;
+/// Space in a list response for the next page token.
+const PAGE_OVERHEAD: usize = 1 << 10;
 
 /// The actions that allow creating a consumer, and those that allow viewing one.
 const CREATE_ACTIONS: &[Action] = &[Action::Consume, Action::Manage];
@@ -144,7 +148,7 @@ impl ConsumerHandler {
     pub async fn list_consumers(
         &self,
         context: &RequestContext,
-        request: v1::ListConsumersRequest,
+        mut request: v1::ListConsumersRequest,
     ) -> Result<v1::ListConsumersResponse, ServiceError> {
         let permission = Permission::any_of(VIEW_ACTIONS, &request.namespace, &request.stream);
         self.admission.ensure_member(context, permission)?;
@@ -152,8 +156,41 @@ impl ConsumerHandler {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
         };
+        let (mut consumers, mut bytes) = (Vec::<v1::Consumer>::new(), PAGE_OVERHEAD);
+        loop {
+            let count = RECORDS_PER_QUERY.min(max - consumers.len() as u32);
+            let part = self.list_part(context, &request, count).await?;
+            for consumer in part.consumers {
+                let size = prost::Message::encoded_len(&consumer);
+                bytes += 1 + prost::length_delimiter_len(size) + size;
+                if bytes > RESPONSE_BYTES_MAX
+                    && let Some(last) = consumers.last().and_then(|last| last.spec.as_ref())
+                {
+                    let next = last.name.clone();
+                    return Ok(v1::ListConsumersResponse { consumers, next });
+                }
+                consumers.push(consumer);
+            }
+            // A short query ends the page, so that hidden consumers cannot cause many small queries.
+            if part.next.is_empty() || count < RECORDS_PER_QUERY || consumers.len() >= max as usize {
+                return Ok(v1::ListConsumersResponse {
+                    consumers,
+                    next: part.next,
+                });
+            }
+            request.after = part.next;
+        }
+    }
+
+    /// Describes up to `max` consumers that the caller may see, starting after `request.after`.
+    async fn list_part(
+        &self,
+        context: &RequestContext,
+        request: &v1::ListConsumersRequest,
+        max: u32,
+    ) -> Result<v1::ListConsumersResponse, ServiceError> {
         let mut look = pb::RelayConsumerLook {
-            after: request.after,
+            after: request.after.clone(),
             count_backlog: true,
             max,
             ..pb::RelayConsumerLook::default()
@@ -230,7 +267,7 @@ impl ConsumerHandler {
         let (mut names, mut query) = (
             Vec::new(),
             pb::RelayConsumerLook {
-                max: PAGE_SIZE_MAX,
+                max: RECORDS_PER_QUERY,
                 ..Default::default()
             },
         );
@@ -239,7 +276,7 @@ impl ConsumerHandler {
                 .directory
                 .query_first_shard((namespace, stream), query.clone())
                 .await?;
-            let is_last = page.len() < PAGE_SIZE_MAX as usize;
+            let is_last = page.len() < RECORDS_PER_QUERY as usize;
             for spec in page.into_iter().filter_map(|report| report.consumer?.spec) {
                 query.after.clone_from(&spec.name);
                 if context.may_see_consumer(namespace, stream, &spec.filters) {

@@ -12,7 +12,7 @@ use super::BackupHandler;
 use crate::ServiceError;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
-use crate::model::limits::PAGE_SIZE_MAX;
+use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::internal as pb;
 
 const CONCURRENT_SHARDS_MAX: usize = 16;
@@ -72,7 +72,7 @@ impl BackupHandler {
     async fn consumers_of(&self, access: &ShardAccess) -> Result<Consumers, ServiceError> {
         let mut all = Consumers::new();
         let mut query = pb::RelayConsumerLook {
-            max: PAGE_SIZE_MAX,
+            max: RECORDS_PER_QUERY,
             ..pb::RelayConsumerLook::default()
         };
         loop {
