@@ -239,3 +239,15 @@ def test_advisories_wait_for_the_promotion_of_a_mirror(tmp_path: Path) -> None:
         time.sleep(0.5)
         cli(us.address, "mirror", "promote", "dead", "--yes")
         until(lambda: client.stream("dead").messages == 1)
+
+
+@run
+async def test_only_attempt_expires_without_a_further_pull(node: Server, stream: str) -> None:
+    async with await nats.connect(node.nats) as nc:
+        js = nc.jetstream(timeout=TIMEOUT)
+        await js.add_stream(name=stream)
+        await js.add_consumer(stream, durable_name="c", max_deliver=1, ack_wait=0.5)
+        await js.publish(stream)
+        live = await nc.subscribe(failures_of(stream)[0])
+        await nc.request(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.c", b"1", TIMEOUT, old_style=True)
+        assert (await bodies(live, 1))[0]["stream_seq"] == 1

@@ -37,6 +37,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const ENTRIES_IN_FLIGHT: usize = 3;
 /// The dispatcher exits after this long without a request from any session.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay between an ack deadline and the log entry that expires it. It also paces the retries of that entry.
+const EXPIRY_DELAY: Duration = Duration::from_millis(100);
 /// A session is considered dead after this long without a request. Another session may then take over an exclusive
 /// consumer.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,6 +66,23 @@ pub(super) struct Call {
     pub waited: Duration,
     pub deadline: Instant,
     pub reply: oneshot::Sender<CallOutcome>,
+}
+
+impl Call {
+    /// Returns a call with an empty settlement, whose log entry only expires overdue deliveries.
+    fn expiry() -> Self {
+        let now = Instant::now();
+        Self {
+            consume: pb::RelayConsume {
+                settled: vec![pb::Settled::default()],
+                ..pb::RelayConsume::default()
+            },
+            received: now,
+            waited: Duration::ZERO,
+            deadline: now,
+            reply: oneshot::channel().0,
+        }
+    }
 }
 
 pub(super) struct Dispatcher {
@@ -234,14 +253,38 @@ impl Dispatcher {
         }
     }
 
+    /// Returns the time until the last ack deadline of a consumer that delivers each message only once. nats-server
+    /// announces such messages without a further pull. The shard cannot do so for a filtered consumer, because it does
+    /// not know which messages match.
+    fn time_to_exhaustion(&self) -> Option<Duration> {
+        let status = self.shared.consumer(self.consumer)?;
+        let applies = status.consumer.spec.as_ref()?.max_deliver == 1
+            && status.filters().is_empty()
+            && status.sessions.iter().all(|(session, _)| *session == 0)
+            && !status.standby
+            && !self.shared.positions().closed;
+        let deadline = status.last_deadline.filter(|deadline| *deadline > status.time)?;
+        applies.then(|| Duration::from_micros(deadline.get().saturating_sub(self.now().get())))
+    }
+
+    fn idle_timeout(&self) -> Duration {
+        self.time_to_exhaustion()
+            .map_or(IDLE_TIMEOUT, |left| IDLE_TIMEOUT.min(left + EXPIRY_DELAY))
+    }
+
     /// Moves newly received requests to `waiting`. If the dispatcher is idle, waits for the first request, and returns
-    /// `None` if none arrives within the idle timeout.
+    /// `None` if none arrives within the idle timeout and no expiry is outstanding.
     async fn receive_calls(&mut self, waiting: &mut VecDeque<Call>, is_idle: bool) -> Option<()> {
         waiting.retain(|call| !call.reply.is_closed() || !call.consume.settled.is_empty());
         if waiting.is_empty() && is_idle {
-            let first = tokio::time::timeout(IDLE_TIMEOUT, self.calls.recv());
-            let first = self.stop.run_until_cancelled(first).await;
-            waiting.push_back(first?.ok()??);
+            let timeout = self.idle_timeout();
+            let first = tokio::time::timeout(timeout, self.calls.recv());
+            let first = self.stop.run_until_cancelled(first).await?;
+            if let Ok(call) = first {
+                waiting.push_back(call?);
+            } else if self.time_to_exhaustion()?.is_zero() {
+                waiting.push_back(Call::expiry());
+            }
         }
         while waiting.len() < CALLS_MAX
             && let Ok(call) = self.calls.try_recv()
@@ -437,9 +480,10 @@ impl Dispatcher {
             let _ = call.reply.send(CallOutcome::Consumed(self.response(false)));
         }
         if waiting.is_empty() {
+            let timeout = self.idle_timeout();
             tokio::select! {
                 call = self.calls.recv() => waiting.extend(call),
-                () = tokio::time::sleep(IDLE_TIMEOUT) => {}
+                () = tokio::time::sleep(timeout) => {}
                 () = self.stop.cancelled() => {}
             }
             return;
