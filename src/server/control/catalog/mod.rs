@@ -28,7 +28,7 @@ use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::{CallError, PeerMethod};
 use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
-use crate::wire::raised_limits;
+use crate::wire::{jetstream, raised_limits};
 
 /// Maximum time a catalog request waits for a catalog leader to be elected.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -156,6 +156,11 @@ impl Catalog {
         if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. })
         | pb::meta_command::Op::UpdateStream(pb::UpdateStream { spec: Some(spec), .. }) = op
             && let Err(error) = raised_limits::check_stream_filters(spec, view.feature_level())
+        {
+            return Err(MetaRejection::BadSpec { why: error.to_string() });
+        }
+        if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. }) = op
+            && let Err(error) = jetstream::check_version(spec, view.feature_level())
         {
             return Err(MetaRejection::BadSpec { why: error.to_string() });
         }
