@@ -14,7 +14,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
-use crate::model::limits::PAGE_SIZE_MAX;
+use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
@@ -93,7 +93,7 @@ impl ConsumerReconciler {
         let known = consumers.consumers_of(shard).into_iter();
         let known: BTreeSet<_> = known.map(|record| (record.id, record.revision)).collect();
         let mut query = pb::RelayConsumerLook {
-            max: PAGE_SIZE_MAX,
+            max: RECORDS_PER_QUERY,
             ..pb::RelayConsumerLook::default()
         };
         loop {
