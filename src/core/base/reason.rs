@@ -82,7 +82,7 @@ reasons! {
         disabled, or the client certificate matches more than one user.";
     BAD_CURSOR: InvalidArgument, CannotWork, "The cursor is malformed, or belongs to an earlier stream with the same name. Start again without it.";
     BAD_EXPECTATION: InvalidArgument, CannotWork, "The expectation is not valid for this stream, or names a subject that belongs to another shard.";
-    BAD_FILTER: InvalidArgument, CannotWork, "A subject filter is malformed, or there are more than 64 filters.";
+    BAD_FILTER: InvalidArgument, CannotWork, "A subject filter is malformed, or there are more than 1,024 filters.";
     BAD_GRANT: InvalidArgument, CannotWork, "The grant is invalid, or cannot be revoked because it is part of a broader grant. The error text says why.";
     BAD_MESSAGE: InvalidArgument, CannotWork, "The subject, key, message ID or headers are invalid. The error text says why.";
     BAD_NODE: InvalidArgument, CannotWork, "The node's name, zone or tags are invalid. The error text says why.";
