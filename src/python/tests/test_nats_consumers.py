@@ -249,15 +249,17 @@ async def test_pull_after_a_nak_receives_that_message(nodes: list[Server], strea
 
 
 @run
-async def test_small_byte_limit_holds_as_many_messages_as_in_nats(nodes: list[Server], stream: str) -> None:
-    async with workers(nodes, stream) as (a, b):
+async def test_long_ack_subject_does_not_block_a_tight_byte_limit(nodes: list[Server], stream: str) -> None:
+    async with workers(nodes, stream) as (a, _):
         assert not await a.create()
-        await a.publish(3)
+        await a.publish(4)
         size = len(f"{stream}.a") + len(f"$JS.ACK.{stream}.c.1.1.1.{10**18}.2") + 1
-        inbox = await a.pull(batch=10, max_bytes=3 * size)
-        for _ in range(3):
-            await b.nc.request((await inbox.next_msg(TIMEOUT)).reply, b"+ACK", timeout=TIMEOUT)
-        assert (await a.info())["num_ack_pending"] == 0
+        assert header(await a.next(max_bytes=size - 1)) == "409"
+        assert (await a.next(max_bytes=size)).reply.startswith("$JS.ACK._.")
+        for limit in (size + 1, 2 * size):
+            inbox = await a.pull(batch=10, max_bytes=limit)
+            assert (await inbox.next_msg(TIMEOUT)).data == b"x"
+            assert header(await inbox.next_msg(TIMEOUT)) == "409"
 
 
 @pytest.mark.parametrize("call", ["CONSUMER.DELETE.{}.c", "STREAM.DELETE.{}"])

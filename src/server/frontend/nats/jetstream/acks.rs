@@ -6,9 +6,6 @@
 //! nats-py fails on a heartbeat of a push consumer that uses this long form. Such consumers use the short form, without
 //! the third, fourth and last tokens, and put a weaker tag into the nanoseconds of `TIME` and the number of leading
 //! zeros of `ATTEMPT`, `SEQUENCE` and `PENDING`. `DELIVERY` is not padded, because nats.go compares it as text.
-//!
-//! Clients count the ack subject towards a pull's `max_bytes`. Under a very small limit, the short form is therefore used
-//! without leading zeros, which makes it as long as the subject of nats-server.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,8 +32,6 @@ const CONSUMERS_MAX: usize = 1_024;
 const COMMIT_ACKS_MAX: usize = 16_384;
 /// More acks than this justify a replication round of their own.
 const DEFERRED_ACKS_MAX: usize = 64;
-/// The highest `max_bytes` of a pull request that selects the shortest ack subject.
-const COMPACT_BYTES_MAX: u64 = 1_024;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -45,10 +40,8 @@ pub(super) struct AckSubject {
     prefix: String,
     /// `None` for the long form.
     tag: Option<u64>,
-    /// The prefix and tag of the shortest form. `None` for a mirrored stream, because that tag is too weak to detect
-    /// every region failover.
-    compact: Option<(String, u64)>,
-    is_compact: bool,
+    /// The number of bytes by which the long form exceeds the subject of nats-server.
+    pub extra_bytes: u64,
 }
 
 /// Returns one of about a million tags. It changes when the consumer is reset, and almost always when it is recreated.
@@ -71,8 +64,7 @@ impl AckSubject {
         Self {
             prefix: format!("$JS.ACK.{stream}.{name}"),
             tag: Some(0),
-            compact: None,
-            is_compact: false,
+            extra_bytes: 0,
         }
     }
 
@@ -84,35 +76,18 @@ impl AckSubject {
                 ..Self::ordered(&stream, &name)
             };
         }
+        let version = format!("_.{:x}-{}.", consumer.instance(), consumer.revision());
         Self {
-            prefix: format!(
-                "$JS.ACK._.{:x}-{}.{stream}.{name}",
-                consumer.instance(),
-                consumer.revision()
-            ),
+            prefix: format!("$JS.ACK.{version}{stream}.{name}"),
             tag: None,
-            compact: consumer
-                .stream()
-                .copy
-                .is_none()
-                .then(|| (Self::ordered(&stream, &name).prefix, tag_of(consumer) % 1_000)),
-            is_compact: false,
+            extra_bytes: (version.len() + "._".len()) as u64,
         }
-    }
-
-    /// Selects the form for the lowest byte limit among the waiting pull requests.
-    pub fn fit(&mut self, max_bytes: Option<u64>) {
-        self.is_compact = max_bytes.is_some_and(|bytes| bytes <= COMPACT_BYTES_MAX);
     }
 
     /// Replaces `out` with the subject for a message.
     pub fn write(&self, out: &mut String, message: &v1::StoredMessage, attempt: u32, delivery: u64, pending: u64) {
-        let (prefix, tag) = match &self.compact {
-            Some((prefix, tag)) if self.is_compact => (prefix, Some(*tag)),
-            Some(_) | None => (&self.prefix, self.tag),
-        };
-        out.clone_from(prefix);
-        let (is_long, tag) = (tag.is_none(), tag.unwrap_or(0));
+        out.clone_from(&self.prefix);
+        let (is_long, tag) = (self.tag.is_none(), self.tag.unwrap_or(0));
         let (time, padding) = (to_nanos(message.append_time_us) + tag % 1_000, (tag / 1_000) as usize);
         for (zeros, number) in [
             (padding / 100, u64::from(attempt)),

@@ -79,8 +79,6 @@ pub(in crate::nats::jetstream) struct Pull {
     /// The messages and bytes that may still be sent.
     pub messages: u64,
     pub bytes: Option<u64>,
-    /// The initial value of `bytes`.
-    pub max_bytes: Option<u64>,
     pub deadline: Option<Instant>,
     pub(super) heartbeat: Heartbeat,
     pub has_received: bool,
@@ -123,7 +121,6 @@ impl Pull {
             no_wait: request.no_wait,
             messages: request.batch.max(1),
             bytes: request.max_bytes,
-            max_bytes: request.max_bytes,
             deadline: (expires_ns > 0).then(|| Instant::now() + Duration::from_nanos(expires_ns)),
             heartbeat: Heartbeat::new(request.idle_heartbeat),
             has_received: false,
@@ -215,6 +212,19 @@ impl Pull {
     /// Returns `true` if the request can receive a message while the consumer has this pin.
     pub fn is_ready(&self, pin: u64) -> bool {
         self.pin == pin && !self.publisher.is_congested()
+    }
+
+    /// Returns how much of the byte limit a message uses. `size` includes the `extra_bytes` of a long ack subject.
+    ///
+    /// Clients count the whole ack subject and stop reading at their limit, so a general discount would send messages
+    /// that they drop. Only a first message that would not fit is discounted, because it would block the client forever.
+    /// The remainder is then too small for another message.
+    pub fn cost(&self, size: u64, extra_bytes: u64) -> u64 {
+        if !self.has_received && self.bytes.is_some_and(|bytes| bytes < size) {
+            size - extra_bytes
+        } else {
+            size
+        }
     }
 
     /// Returns a final status with the unused part of the request, which clients need for their flow control.

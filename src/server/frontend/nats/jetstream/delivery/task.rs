@@ -379,8 +379,6 @@ impl Task {
         self.end_pulls(|pull| pull.end(now, false));
         let time_us = now_us();
         let sampler = Sampler::of(source, &self.config);
-        self.ack_subject
-            .fit(self.pulls.iter().filter_map(|pull| pull.max_bytes).min());
         while let Some(v1::Delivery {
             message: Some(stored),
             attempt,
@@ -468,6 +466,7 @@ impl Task {
             if !pull.has_subscriber(&self.nats.bus, message.namespace) {
                 continue;
             }
+            let size = pull.cost(size, self.ack_subject.extra_bytes);
             if pull.bytes.is_some_and(|bytes| bytes < size) {
                 end(&pull, "409 Message Size Exceeds MaxBytes");
             } else if self.nats.bus.publish_in_cluster(
