@@ -262,6 +262,35 @@ async def test_long_ack_subject_does_not_block_a_tight_byte_limit(nodes: list[Se
             assert header(await inbox.next_msg(TIMEOUT)) == "409"
 
 
+@run
+async def test_account_info_reports_usage_and_quota(nodes: list[Server], stream: str) -> None:
+    cli(nodes[0].address, "quota", "set", "default", "--streams=1000", "--bytes=1GiB")
+    async with workers(nodes, stream) as (a, _):
+        assert not await a.create()
+        await a.publish(1)
+        info = await a.api("INFO")
+        states = [listed["state"] for listed in (await a.api("STREAM.LIST"))["streams"]]
+        assert info["streams"] == len(states)
+        assert info["storage"] == sum(state["bytes"] for state in states)
+        # The ephemeral consumers of other tests can expire between the two requests.
+        assert info["consumers"] >= sum(state["consumer_count"] for state in states) > 0
+        assert (info["limits"]["max_streams"], info["limits"]["max_storage"]) == (1000, 2**30)
+
+
+@run
+async def test_replicated_consumer_reports_its_election(nodes: list[Server], stream: str) -> None:
+    async with workers(nodes, stream, num_replicas=3) as (a, _):
+        assert not await a.create()
+        assert (await a.info())["cluster"]["leader_since"].endswith("Z")
+
+
+@run
+async def test_update_without_first_seq_keeps_it(nodes: list[Server], stream: str) -> None:
+    async with workers(nodes, stream, first_seq=22) as (a, _):
+        assert (await a.api("STREAM.UPDATE.{}", name=stream))["config"]["first_seq"] == 22
+        assert code(await a.api("STREAM.UPDATE.{}", name=stream, first_seq=23))
+
+
 @pytest.mark.parametrize("call", ["CONSUMER.DELETE.{}.c", "STREAM.DELETE.{}"])
 @run
 async def test_deletion_ends_a_waiting_pull(nodes: list[Server], stream: str, call: str) -> None:

@@ -173,6 +173,11 @@ impl Operations {
     /// Collects the state of these shards and their groups. Returns as soon as every group's leader has responded, or
     /// with the available responses after a short timeout.
     pub async fn gather_shards(&self, places: &[ShardPlace]) -> NodeReports {
+        self.gather_positions(places, false).await
+    }
+
+    /// Like [`gather_shards`](Self::gather_shards), optionally with the positions of the shards' consumers.
+    pub async fn gather_positions(&self, places: &[ShardPlace], consumers: bool) -> NodeReports {
         let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
         let nodes: BTreeSet<NodeId> = groups
             .iter()
@@ -188,6 +193,7 @@ impl Operations {
         let call = pb::NodeReportCall {
             groups: groups.iter().map(|group| group.get()).collect(),
             shards: true,
+            consumers,
             shard_ids: places.iter().map(|place| place.shard.get()).collect(),
             ..pb::NodeReportCall::default()
         };

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use super::access::VIEW_QUOTA_ACTIONS;
 use super::stream_access::is_visible;
+use crate::control::reports::ClusterState;
 use crate::control::view::StreamView;
 use crate::wire::{jetstream, v1};
-use crate::{RequestContext, Service};
+use crate::{Permission, RequestContext, Service};
 
 impl Service {
     /// Returns `true` if streams can have the settings in [`jetstream`].
@@ -21,6 +23,47 @@ impl Service {
             described.pop().unwrap_or_default(),
             group.and_then(|group| group.leader_since_us),
         )
+    }
+
+    /// Returns the total size of streams that the caller has looked up, and the number of visible consumers of each,
+    /// with one request per node. A number is `None` if the report omits it. Shards without a report count as empty.
+    pub async fn measure_streams(
+        &self,
+        context: &RequestContext,
+        streams: &[Arc<StreamView>],
+    ) -> (u64, Vec<Option<usize>>) {
+        let places: Vec<_> = streams.iter().flat_map(|stream| &stream.shards).copied().collect();
+        if places.is_empty() {
+            return (0, Vec::new());
+        }
+        let reports = self.streams.operations.gather_positions(&places, true).await;
+        let cluster = ClusterState::new(&reports);
+        let states = places
+            .iter()
+            .filter_map(|place| cluster.shard(place.group, place.shard.get()));
+        let bytes: u64 = states.map(|state| state.bytes).sum();
+        // Older nodes may not report consumers.
+        let reports_consumers = self.supports_jetstream_rules();
+        let count = |stream: &Arc<StreamView>| {
+            let (place, spec) = (stream.shards.first()?, &stream.spec);
+            let Some(state) = cluster.shard(place.group, place.shard.get()) else {
+                return Some(0);
+            };
+            let visible = state
+                .consumers
+                .iter()
+                .filter(|consumer| context.may_see_consumer(&spec.namespace, &spec.name, &consumer.filters));
+            (reports_consumers && !state.consumers_omitted).then(|| visible.count())
+        };
+        (bytes, streams.iter().map(count).collect())
+    }
+
+    /// Returns a namespace's quota, if it has one and the caller may see it.
+    pub fn visible_quota(&self, context: &RequestContext, namespace: &str) -> Option<v1::NamespaceQuota> {
+        let quota = self.broker.view().access().quota(namespace)?.clone();
+        context
+            .allows(Permission::any_of(VIEW_QUOTA_ACTIONS, namespace, "*"))
+            .then_some(quota)
     }
 
     /// Returns the streams of this cluster that mirror `origin` and that the caller may see.

@@ -456,8 +456,12 @@ impl Account<'_> {
         if stream.spec.replicas <= 1 && self.nats.bus.links().is_empty() {
             return Ok(None);
         }
-        let described = self.service().describe_streams(&[stream]).await.pop();
-        Ok(described.and_then(|stream| stream.shards.first().map(|shard| self.describe_replicas(shard))))
+        let (described, elected_us) = self.service().describe_with_election(&stream).await;
+        let mut cluster = described.shards.first().map(|shard| self.describe_replicas(shard));
+        if let (Some(cluster), Some(elected_us), 2..) = (&mut cluster, elected_us, stream.spec.replicas) {
+            cluster["leader_since"] = json!(format_time(elected_us));
+        }
+        Ok(cluster)
     }
 
     fn describe_ordered(&self, stream: &str, ordered: &Ordered, progress: &Progress) -> Value {
@@ -543,12 +547,17 @@ impl Account<'_> {
         Ok(info)
     }
 
-    pub async fn consumer_names(&self, stream: &str) -> ApiResult<Vec<String>> {
+    pub(super) fn ordered_names(&self, stream: &str) -> Vec<String> {
         let mut names = self
             .nats
             .deliveries
             .ordered_names(&self.key(stream, "", Owner::Ordered));
         names.retain(|name| self.ordered(stream, name).is_some());
+        names
+    }
+
+    pub async fn consumer_names(&self, stream: &str) -> ApiResult<Vec<String>> {
+        let mut names = self.ordered_names(stream);
         names.extend(
             self.service()
                 .consumers

@@ -150,11 +150,14 @@ impl Account<'_> {
         if let Some(info) = self.admit_declaration(name, body).await? {
             return Ok(info);
         }
-        let config = parse_config(name, body)?;
+        let mut config = parse_config(name, body)?;
         self.service().catch_up().await?;
         let current = self.stream(name).await?;
         let old = &current.spec;
         let previous = StreamConfig::of(old);
+        if config.first_seq == 0 {
+            config.first_seq = previous.first_seq;
+        }
         if config.consumer_limits != previous.consumer_limits {
             self.check_consumer_limits(name, &config.consumer_limits).await?;
         }
@@ -472,25 +475,47 @@ impl Account<'_> {
         Ok(response)
     }
 
-    pub(super) async fn account_info(&self) -> Value {
-        let (streams, totals) = (self.describe_streams(&self.streams()).await, &self.nats.totals);
-        let sum = |field: &str| {
-            streams
-                .iter()
-                .filter_map(|info| info["state"][field].as_u64())
-                .sum::<u64>()
+    /// Returns the total size of the streams, and the number of their consumers.
+    async fn usage(&self, streams: &[Arc<StreamView>]) -> (u64, usize) {
+        let access = &self.access.uncounted();
+        let optional = Account {
+            nats: self.nats,
+            access,
         };
+        let (bytes, counts) = self.service().measure_streams(optional.context(), streams).await;
+        let (mut consumers, mut unreported) = (0, Vec::new());
+        for (stream, count) in streams.iter().zip(counts) {
+            match count {
+                Some(stored) => consumers += stored + optional.ordered_names(&stream.spec.name).len(),
+                None => unreported.push(stream.clone()),
+            }
+        }
+        for info in self.describe_streams(&unreported).await {
+            consumers += info["state"]["consumer_count"].as_u64().unwrap_or(0) as usize;
+        }
+        (bytes, consumers)
+    }
+
+    /// Clients request this before they create a bucket, so it must not query each stream.
+    pub(super) async fn account_info(&self) -> Value {
+        let (streams, totals) = (self.streams(), &self.nats.totals);
+        let (bytes, consumers) = self.usage(&streams).await;
+        let quota = self
+            .service()
+            .visible_quota(self.context(), &self.access.namespace)
+            .unwrap_or_default();
+        let limit = |max: u64| i64::try_from(max).ok().filter(|max| *max > 0).unwrap_or(-1);
         json!({
             "memory": 0,
-            "storage": sum("bytes"),
+            "storage": bytes,
             "reserved_memory": 0,
             "reserved_storage": 0,
             "streams": streams.len(),
-            "consumers": sum("consumer_count"),
+            "consumers": consumers,
             "limits": {
-                "max_memory": -1,
-                "max_storage": -1,
-                "max_streams": -1,
+                "max_memory": limit(quota.bytes),
+                "max_storage": limit(quota.bytes),
+                "max_streams": limit(quota.streams.into()),
                 "max_consumers": -1,
                 "max_ack_pending": -1,
                 "memory_max_stream_bytes": -1,

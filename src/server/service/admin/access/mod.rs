@@ -25,7 +25,7 @@ use crate::{Permission, RequestContext, ServiceError};
 /// Maximum time that a change of the mode waits for the audit stream to be created.
 const AUDIT_STREAM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Either action on all streams of a namespace allows viewing its quota.
-const VIEW_QUOTA_ACTIONS: &[v1::Action] = &[v1::Action::Observe, v1::Action::Manage];
+pub(super) const VIEW_QUOTA_ACTIONS: &[v1::Action] = &[v1::Action::Observe, v1::Action::Manage];
 
 fn required<T>(field: Option<T>, name: &str) -> Result<T, ServiceError> {
     field.ok_or_else(|| ServiceError::new(reason::BAD_REQUEST, format!("the request has no `{name}`")))
