@@ -220,3 +220,22 @@ async def test_mirror_and_source_in_another_domain(tmp_path: Path) -> None:
             assert (await reaches(here, "mirrored", 3))["state"]["first_seq"] == 2
             await reaches(here, "sourced", 2)
             assert "sources" not in (await ok(here, "STREAM.UPDATE.sourced", name="sourced"))["config"]
+
+
+@run
+async def test_recreated_source_is_copied_from_its_beginning(tmp_path: Path) -> None:
+    with listener(tmp_path) as server:
+        async with await nats.connect(server.nats) as nc:
+            await create(nc, "log")
+            await create(nc, "copy", sources=[{"name": "log", "opt_start_seq": 3}])
+            for _ in range(3):
+                await nc.request("log", b"old", TIMEOUT)
+            await reaches(nc, "copy", 1)
+            await ok(nc, "STREAM.DELETE.log")
+        server.kill()
+        server.start()
+        async with await nats.connect(server.nats) as nc:
+            await reaches(nc, "copy", 1)
+            await create(nc, "log")
+            await nc.request("log", b"new", TIMEOUT)
+            await reaches(nc, "copy", 2)

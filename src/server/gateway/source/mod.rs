@@ -7,6 +7,7 @@
 pub(super) mod distributor;
 mod error;
 mod selection;
+mod start;
 mod store;
 
 use std::collections::BTreeMap;
@@ -393,7 +394,8 @@ impl Sources {
         epoch: Epoch,
     ) -> Result<Epochs, SourceError> {
         let (stream, source) = (&*task.stream, &task.source);
-        let selection = Selection::new(&stream.spec, source)?;
+        let start = start::start_sequence(&self.local.broker, task, accesses, id).await?;
+        let selection = Selection::new(&stream.spec, source, start)?;
         let Epoch {
             epoch,
             position_key: mark,

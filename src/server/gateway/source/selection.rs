@@ -18,7 +18,11 @@ pub(crate) struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn new(spec: &v1::StreamSpec, source: &'a v1::StreamSource) -> Result<Self, TransformError> {
+    pub(super) fn new(
+        spec: &v1::StreamSpec,
+        source: &'a v1::StreamSource,
+        start_sequence: u64,
+    ) -> Result<Self, TransformError> {
         let is_mirror = jetstream::is_mirror(spec);
         let sources = if is_mirror {
             &spec.sources[..]
@@ -31,7 +35,7 @@ impl<'a> Selection<'a> {
         Ok(Self {
             source,
             transforms: transforms.collect::<Result<_, _>>()?,
-            start_sequence: Start::Sequence.get(spec, source).max(Start::Resume.get(spec, source)),
+            start_sequence,
             start_time_us: Start::Time.get(spec, source),
             is_mirror,
             is_jetstream_source: jetstream::has_rules(spec) && !is_mirror,
