@@ -14,6 +14,8 @@ use crate::model::transform::{Transform, TransformError};
 pub const RULES_KEY: &str = "mainstem.jetstream";
 /// If this key is present, sourced messages keep their sequences and timestamps. All sources must name the same stream.
 pub const MIRROR_KEY: &str = "mainstem.jetstream.mirror";
+/// The metadata key under which a stream or consumer stores the settings that only the NATS frontend knows.
+pub const CONFIG_KEY: &str = "nats.config";
 /// The first cluster version that supports these settings.
 pub const SINCE_VERSION: u32 = 4;
 
@@ -75,6 +77,12 @@ pub fn enable_rules(spec: &mut StreamSpec) {
 /// Returns `true` if the stream has a source and [`MIRROR_KEY`].
 pub fn is_mirror(spec: &StreamSpec) -> bool {
     !spec.sources.is_empty() && spec.metadata.contains_key(MIRROR_KEY)
+}
+
+/// Returns the JSON under [`CONFIG_KEY`] if it has the field `republish`. No other spelling of that field has an effect.
+pub fn republish_config(spec: &StreamSpec) -> Option<&str> {
+    let config = spec.metadata.get(CONFIG_KEY)?;
+    config.contains("\"republish\":").then_some(config.as_str())
 }
 
 /// Parses a transform of the stream or of one of its sources.

@@ -353,6 +353,9 @@ impl MetaMachine {
         if now < CHECKED_FROM && set.version >= CHECKED_FROM {
             self.close_removed(sink);
         }
+        if now < 4 && set.version >= 4 {
+            self.remove_unchecked_republish(sink);
+        }
         cluster.cluster_version = set.version;
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }

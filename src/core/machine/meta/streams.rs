@@ -10,8 +10,8 @@ use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::STREAMS_MAX;
 use crate::model::{GroupId, Revision, ShardMap, StreamId};
 use crate::wire::internal::v1 as pb;
-use crate::wire::spec;
 use crate::wire::v1::{StreamSpec, StreamState};
+use crate::wire::{jetstream, spec};
 
 type Outcome = Result<MetaOutcome, MetaRejection>;
 
@@ -189,6 +189,23 @@ impl MetaMachine {
         );
         self.raise_revision(sink);
         Ok(MetaOutcome::StreamUpdated(stream))
+    }
+
+    /// Removes the NATS settings that contain `republish` before cluster version 4 gives it an effect. Earlier releases
+    /// stored it only as a client's own metadata, without checking the client's rights on the destination.
+    pub(super) fn remove_unchecked_republish(&mut self, sink: &mut dyn ShardSink) {
+        let has_republish = |stream: &&Arc<pb::StreamRecord>| jetstream::republish_config(spec_of(stream)).is_some();
+        let streams: Vec<_> = self.streams.values().filter(has_republish).cloned().collect();
+        for stream in streams {
+            let mut changed = pb::StreamRecord::clone(&stream);
+            changed.revision = stream.next_revision();
+            changed
+                .spec
+                .get_or_insert_default()
+                .metadata
+                .remove(jetstream::CONFIG_KEY);
+            self.put_stream(sink, changed);
+        }
     }
 
     /// Updates the desired replica count and placement of the stream's dedicated groups. Shared groups are left

@@ -6,6 +6,7 @@ mod access;
 mod directory;
 mod feature_level;
 mod mirrors;
+mod republish;
 mod shape;
 mod stream;
 

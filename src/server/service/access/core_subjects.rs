@@ -16,7 +16,7 @@ use crate::{Service, ServiceError};
 pub(super) type IsSubscribed = Box<dyn Fn(&str, &str) -> Option<bool> + Send + Sync>;
 
 /// The metadata key under which a stream or consumer stores the settings that only the NATS frontend knows.
-pub const NATS_CONFIG_KEY: &str = "nats.config";
+pub const NATS_CONFIG_KEY: &str = crate::wire::jetstream::CONFIG_KEY;
 
 /// Returns `true` for a filter that matches only one client's randomly named inbox.
 pub fn is_inbox(filter: &str) -> bool {

@@ -145,7 +145,7 @@ impl Observer {
         if change.batches.is_empty() || change.after.follows() {
             return None;
         }
-        let stream = self.broker.view().stream_of(change.before.shard)?;
+        let stream = self.broker.view().republishing_stream(change.before.shard)?;
         let republish = Republish::of(&stream.spec).ok()??;
         let messages = republish.select(&stream, self.broker.groups().state(), change);
         (!messages.is_empty()).then_some(Event::Stored {

@@ -18,9 +18,9 @@ use crate::model::transform::{Transform, is_function};
 use crate::model::{Sequence, StoredBatch};
 use crate::raft::ShardChange;
 use crate::read::message_of;
-use crate::wire::jetstream::is_mirror;
+use crate::wire::jetstream::{is_mirror, republish_config};
 use crate::wire::v1::{self, Action};
-use crate::{NATS_CONFIG_KEY, Permission, RequestContext, ServiceError, StreamHandler, StreamView, Subjects};
+use crate::{Permission, RequestContext, ServiceError, StreamHandler, StreamView, Subjects};
 
 /// The prefixes of the subjects that have a meaning for the server.
 const RESERVED_PREFIXES: [&str; 3] = ["$JS.", "$SYS.", "_GR_."];
@@ -91,12 +91,7 @@ fn messages_of(shard: u32, batch: &StoredBatch) -> Result<Vec<v1::StoredMessage>
 impl Republish {
     /// Parses and validates the setting in a stream's metadata.
     pub fn of(spec: &v1::StreamSpec) -> Result<Option<Self>, ServiceError> {
-        // This runs for every log entry with messages, so other streams must not pay for parsing JSON.
-        let Some(text) = spec
-            .metadata
-            .get(NATS_CONFIG_KEY)
-            .filter(|text| text.contains("\"republish\""))
-        else {
+        let Some(text) = republish_config(spec) else {
             return Ok(None);
         };
         let Some((setting, _)) = serde_json::from_str::<Overrides>(text).map_err(invalid)?.republish else {

@@ -160,6 +160,9 @@ impl StreamConfig {
     /// Returns the configuration that NATS clients see.
     pub fn of(spec: &v1::StreamSpec) -> Self {
         let mut config = apply_overrides(Self::derive(spec), &spec.metadata);
+        if jetstream::republish_config(spec).is_none() {
+            config.republish = None;
+        }
         // A native edit of the placement cancels the override.
         config
             .placement
