@@ -251,3 +251,16 @@ async def test_only_attempt_expires_without_a_further_pull(node: Server, stream:
         live = await nc.subscribe(failures_of(stream)[0])
         await nc.request(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.c", b"1", TIMEOUT, old_style=True)
         assert (await bodies(live, 1))[0]["stream_seq"] == 1
+
+
+@run
+async def test_republishing_follows_edits(node: Server, stream: str) -> None:
+    async with await nats.connect(node.nats) as nc:
+        copies = await nc.subscribe("edited.*")
+        await nc.flush()
+        with Client(node.address) as client:
+            client.create_stream(stream)
+            for metadata in (republishing("edited.a"), republishing("edited.b"), {"a": "b"}, republishing("edited.c")):
+                client.update_stream(stream, metadata=metadata)
+                client.publish(stream, "x")
+        assert [(await copies.next_msg(TIMEOUT)).subject for _ in range(3)] == ["edited.a", "edited.b", "edited.c"]

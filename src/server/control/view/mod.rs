@@ -23,7 +23,7 @@ use crate::machine::placement::is_lost;
 use crate::model::subject::Filter;
 use crate::model::{GroupId, NodeId, ReplicaId, Revision, ShardId, StreamId};
 use crate::raft::{MetaChange, MetaObserver};
-use crate::wire::{internal as pb, v1};
+use crate::wire::{internal as pb, jetstream, v1};
 pub use directory::{Directory, ListedStream, RemoteStream};
 pub use stream::{ShardPlace, StreamView};
 
@@ -57,6 +57,8 @@ struct Inner {
     copies: BTreeSet<StreamId>,
     /// Active streams with a planned region failover in progress.
     failing_over: BTreeSet<StreamId>,
+    /// Streams with the NATS setting `republish`.
+    republishing: BTreeSet<StreamId>,
     /// The unparsed catalog record of each stream.
     stream_records: HashMap<StreamId, Arc<pb::StreamRecord>>,
     /// The stream and the owning group of each shard.
@@ -127,6 +129,7 @@ impl Inner {
     }
 
     fn unindex(&mut self, stream: &StreamView) {
+        self.republishing.remove(&stream.id);
         if self.names.get(&stream.key()) == Some(&stream.id) {
             self.names.remove(&stream.key());
         }
@@ -156,6 +159,9 @@ impl Inner {
         if stream.state == v1::StreamState::Removed {
             return;
         }
+        if jetstream::republish_config(&stream.spec).is_some() {
+            self.republishing.insert(stream.id);
+        }
         self.names.insert(stream.key(), stream.id);
         let subjects = self.subjects.entry(stream.spec.namespace.clone()).or_default();
         filters(stream).for_each(|filter| subjects.insert(&filter, stream.id));
@@ -177,6 +183,8 @@ pub struct View {
     access_revision: watch::Sender<u64>,
     /// Set once the view is at least as recent as the creation of this node's catalog replica.
     replayed: std::sync::atomic::AtomicBool,
+    /// Set while any stream republishes its messages.
+    has_republishing: std::sync::atomic::AtomicBool,
     /// The highest active feature level reported by another node.
     peer_feature_level: std::sync::atomic::AtomicU32,
 }
@@ -191,6 +199,7 @@ impl Default for View {
             addresses: watch::Sender::new(0),
             access_revision: watch::Sender::new(0),
             replayed: false.into(),
+            has_republishing: false.into(),
             peer_feature_level: 0.into(),
         }
     }
@@ -522,6 +531,7 @@ impl MetaObserver for View {
                     }
                 }
             }
+            self.update_has_republishing(&inner);
         }
         self.directory.changed(&changes);
         if let Some(revision) = access_revision {

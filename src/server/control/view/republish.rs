@@ -1,26 +1,28 @@
 //! Finds the streams that republish their messages.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::{Inner, StreamView, View};
 use crate::model::ShardId;
 use crate::wire::jetstream::SINCE_VERSION;
 
-impl Inner {
-    /// Below cluster version 4, the catalog can contain settings whose author's rights were never checked.
-    pub(super) fn may_republish(&self) -> bool {
-        self.cluster.as_ref().map_or(0, |cluster| cluster.cluster_version) >= SINCE_VERSION
-    }
-}
-
 impl View {
-    /// Returns the shard's stream if it may republish its messages.
+    pub(super) fn update_has_republishing(&self, inner: &Inner) {
+        // Below cluster version 4, the catalog can contain settings whose author's rights were never checked.
+        let version = inner.cluster.as_ref().map_or(0, |cluster| cluster.cluster_version);
+        let has_republishing = version >= SINCE_VERSION && !inner.republishing.is_empty();
+        self.has_republishing.store(has_republishing, Ordering::Release);
+    }
+
+    /// Returns the shard's stream if it may republish its messages. This runs for every log entry with messages, so it
+    /// takes no lock unless some stream republishes.
     pub fn republishing_stream(&self, shard: ShardId) -> Option<Arc<StreamView>> {
-        let inner = self.inner.read();
-        if !inner.may_republish() {
+        if !self.has_republishing.load(Ordering::Acquire) {
             return None;
         }
+        let inner = self.inner.read();
         let (stream, _) = inner.owners.get(&shard)?;
-        inner.streams.get(stream).cloned()
+        inner.streams.get(inner.republishing.get(stream)?).cloned()
     }
 }

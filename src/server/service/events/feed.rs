@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::republish::{Republish, Republished};
+use super::republish::{RepublishCache, Republished};
 use crate::base::metric_names::NATS_DROPPED_EVENTS_TOTAL;
 use crate::broker::Broker;
 use crate::machine::advisories::ADVISORY_QUEUE_ID;
@@ -99,6 +99,7 @@ impl Service {
         let (sender, events) = mpsc::channel(QUEUED_BYTES_MAX / ITEM_BYTES);
         let observer: Arc<dyn EntryObserver> = Arc::new(Observer {
             broker: self.broker.clone(),
+            republish: RepublishCache::default(),
             sender,
             memory: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
         });
@@ -112,6 +113,7 @@ impl Service {
 
 struct Observer {
     broker: Arc<Broker>,
+    republish: RepublishCache,
     sender: mpsc::Sender<Queued>,
     memory: Arc<Semaphore>,
 }
@@ -146,7 +148,7 @@ impl Observer {
             return None;
         }
         let stream = self.broker.view().republishing_stream(change.before.shard)?;
-        let republish = Republish::of(&stream.spec).ok()??;
+        let republish = self.republish.get(&stream)?;
         let messages = republish.select(&stream, self.broker.groups().state(), change);
         (!messages.is_empty()).then_some(Event::Stored {
             stream,

@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::fmt::Display;
+use std::sync::{Arc, Weak};
 
+use parking_lot::RwLock;
 use serde::Deserialize;
 
 use super::record_dropped;
@@ -15,7 +17,7 @@ use crate::machine::shard::last_of_subject_now;
 use crate::model::schedule::SCHEDULE;
 use crate::model::subject::texts_overlap;
 use crate::model::transform::{Transform, is_function};
-use crate::model::{Sequence, StoredBatch};
+use crate::model::{Sequence, StoredBatch, StreamId};
 use crate::raft::ShardChange;
 use crate::read::message_of;
 use crate::wire::jetstream::{is_mirror, republish_config};
@@ -171,6 +173,30 @@ impl Republish {
             Err(error) => record_dropped(stream, 1, error),
         }
         None
+    }
+}
+
+/// A version of a stream, and its setting if that is valid.
+type Parsed = (Weak<StreamView>, Option<Arc<Republish>>);
+
+/// Parses the setting once for each version of a stream.
+#[derive(Default)]
+pub(super) struct RepublishCache(RwLock<HashMap<StreamId, Parsed>>);
+
+impl RepublishCache {
+    pub fn get(&self, stream: &Arc<StreamView>) -> Option<Arc<Republish>> {
+        if let Some((version, setting)) = self.0.read().get(&stream.id)
+            && std::ptr::eq(version.as_ptr(), Arc::as_ptr(stream))
+        {
+            return setting.clone();
+        }
+        let setting = Republish::of(&stream.spec).ok().flatten().map(Arc::new);
+        let mut cache = self.0.write();
+        if cache.len() == cache.capacity() {
+            cache.retain(|_, (version, _)| version.strong_count() > 0);
+        }
+        cache.insert(stream.id, (Arc::downgrade(stream), setting.clone()));
+        setting
     }
 }
 
