@@ -242,3 +242,26 @@ def test_restored_jetstream_rules_need_cluster_version_4(older: Server, tmp_path
     assert "cluster version 4" in subprocess.run(restore, capture_output=True, text=True, check=False).stderr
     cli(older.address, "cluster", "upgrade", "--finish")
     subprocess.run(restore, check=True)
+
+
+def test_edits_wait_for_the_upgrade_of_a_mirror(older: Server, tmp_path: Path) -> None:
+    with (
+        listener(tmp_path / "eu", "--cluster-name", "eu", "--gateway-listen", ANY_PORT) as origin,
+        Client(origin.address) as client,
+    ):
+        cli(origin.address, "gateway", "add", "golden", "--url", older.gateway, "--allow", "read,mirror")
+        cli(older.address, "gateway", "add", "eu", "--url", origin.gateway)
+        for name in ("mirrored", "local"):
+            client.create_stream(name, max_per_subject=1)
+        cli(older.address, "mirror", "create", "mirrored", "--from", "eu")
+        client.update_stream("mirrored", description="edited")
+        edits: dict[str, Any] = {"max_per_subject": 5, "duplicate_window": WEEK}
+        with pytest.raises(MainstemError, match="no such mirror"):
+            client.update_stream("local", **edits)
+        cli(older.address, "gateway", "add", "eu", "--url", origin.gateway, "--allow", "mirror")
+        client.update_stream("local", **edits)
+        for name, value in edits.items():
+            with pytest.raises(MainstemError, match='mirror in cluster "golden"'):
+                client.update_stream("mirrored", **{name: value})
+        cli(older.address, "cluster", "upgrade", "--finish")
+        client.update_stream("mirrored", **edits)

@@ -206,6 +206,7 @@ impl AccessControl {
             refused: rejection.unwrap_or_default(),
             cut_off: self.local.control.is_partitioned(),
             enforces_users: record.cluster_version >= USERS_CLUSTER_VERSION,
+            feature_level: self.local.control.view().feature_level(),
         }
     }
 

@@ -197,6 +197,10 @@ impl Links for Gateway {
         self.uncommitted_writer(stream)
     }
 
+    fn older_copies<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, Vec<(String, Option<pb::CopyState>)>> {
+        Box::pin(self.query_older_copies(stream))
+    }
+
     fn declare<'a>(
         &'a self,
         cluster: &'a str,

@@ -36,6 +36,9 @@ pub trait Links: Send + Sync + 'static {
     /// in the catalog yet.
     fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
 
+    /// Returns the linked clusters below version 4 that may have a copy of the stream, with its state if that is known.
+    fn older_copies<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, Vec<(String, Option<pb::CopyState>)>>;
+
     /// Asks a linked cluster whether a name is free, or announces a new stream to it.
     fn declare<'a>(
         &'a self,
@@ -143,6 +146,14 @@ impl Operations {
 
     pub(super) fn links(&self) -> Result<&Arc<dyn Links>, LinkError> {
         self.reporter.links.get().ok_or_else(|| GatewayNotStarted.into())
+    }
+
+    /// See [`Links::older_copies`].
+    pub async fn older_copies(&self, stream: &StreamView) -> Vec<(String, Option<pb::CopyState>)> {
+        match self.reporter.links.get() {
+            Some(links) => links.older_copies(stream).await,
+            None => Vec::new(),
+        }
     }
 
     /// See [`Links::taken_over_by`].

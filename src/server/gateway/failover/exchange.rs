@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -20,6 +21,8 @@ use crate::wire::{internal as pb, v1};
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a response from another cluster.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a response from another cluster while a client is waiting.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the read barrier that precedes sending stream settings.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time spent processing the stream roles that another cluster has announced, before responding to that
@@ -49,6 +52,7 @@ impl Gateway {
     fn announced_state(&self, stream: &StreamView) -> pb::CopyState {
         pb::CopyState {
             mirrors_consumers: mirrors_consumers(&self.local.broker),
+            feature_level: self.local.broker.view().feature_level(),
             ..failover::copy_state(&stream.id.to_string(), stream.copy.as_ref())
         }
     }
@@ -108,6 +112,39 @@ impl Gateway {
         futures_util::stream::iter(notices)
             .for_each_concurrent(MAX_CONCURRENT_APPLIES, send)
             .await;
+    }
+
+    /// Returns the linked clusters below version 4 that have a copy of the stream, with its state. The state is `None`
+    /// for a cluster that has the right to mirror, but does not respond or rejects the query.
+    pub(crate) async fn query_older_copies(&self, stream: &StreamView) -> Vec<(String, Option<pb::CopyState>)> {
+        let own = &self.announced_state(stream);
+        if !own.exists {
+            return Vec::new();
+        }
+        let query = |cluster: String| async move {
+            let copy = self.query_copy(&cluster, own).await;
+            let is_older = match &copy {
+                Some(copy) => copy.exists && copy.feature_level < 4,
+                None => {
+                    self.links.get(&cluster)?.is_older.load(Ordering::Acquire)
+                        && self.access.allows(&cluster, v1::RemoteRight::Mirror)
+                }
+            };
+            is_older.then_some((cluster, copy))
+        };
+        let queries: Vec<_> = self.links.names().into_iter().map(query).collect();
+        let copies = futures_util::future::join_all(queries).await;
+        copies.into_iter().flatten().collect()
+    }
+
+    async fn query_copy(&self, cluster: &str, own: &pb::CopyState) -> Option<pb::CopyState> {
+        let mut client = self.links.client(cluster).ok()?;
+        let request = self.local.as_cluster(pb::CompareCopiesRequest {
+            copies: vec![own.clone()],
+            protection_version: None,
+        });
+        let response = tokio::time::timeout(QUERY_TIMEOUT, client.compare_copies(request)).await;
+        response.ok()?.ok()?.into_inner().copies.into_iter().next()
     }
 
     async fn exchange_states(&self, cluster: &str, copies: &[Arc<StreamView>]) {

@@ -136,6 +136,8 @@ pub(super) struct Link {
     calls: AtomicU64,
     /// Set once the other cluster has reported that it checks the grants of forwarded users.
     enforces_users: AtomicBool,
+    /// Set if the other cluster was below version 4 at the last contact.
+    pub(super) is_older: AtomicBool,
     /// The last time that any mirrored shard on this link received more data than a heartbeat.
     last_bulk: LastReceived,
 }
@@ -159,6 +161,7 @@ impl Link {
             lanes: Lanes::new(),
             calls: AtomicU64::new(0),
             enforces_users: AtomicBool::new(false),
+            is_older: AtomicBool::new(false),
             last_bulk: LastReceived::default(),
         })
     }
@@ -563,6 +566,7 @@ impl Link {
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
             let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, links.local.control.remotes().pin(pin)).await;
         }
+        self.is_older.store(answer.feature_level < 4, Ordering::Release);
         self.enforces_users.fetch_or(answer.enforces_users, Ordering::AcqRel);
         Ok(Welcome {
             round_trip,

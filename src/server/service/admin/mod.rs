@@ -6,6 +6,7 @@ pub(super) mod cluster;
 mod declare;
 pub(super) mod integrity;
 pub(super) mod mirrors;
+mod older_mirrors;
 pub(super) mod quarantine;
 mod region;
 pub(super) mod remotes;

@@ -160,6 +160,7 @@ impl StreamHandler {
         self.admission.ensure_accepting_changes(context, permission)?;
         let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
         self.require_update(context, &spec, &paths).await?;
+        self.check_older_mirrors(&spec, &paths).await?;
         if self
             .broker
             .stream(&spec.namespace, &spec.name)

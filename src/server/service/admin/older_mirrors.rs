@@ -1,0 +1,69 @@
+//! Rejects edits that a mirror below cluster version 4 cannot apply. Such a mirror would keep or misread its settings,
+//! and could delete messages after a forced promotion.
+
+use super::streams::StreamHandler;
+use crate::ServiceError;
+use crate::base::reason;
+use crate::broker::namespace_or_default;
+use crate::wire::jetstream::{self, SINCE_VERSION};
+use crate::wire::v1::StreamSpec;
+use crate::wire::{raised_limits, spec};
+
+/// Returns the name of a setting that needs cluster version 4.
+fn newer_setting(settings: &StreamSpec) -> Option<String> {
+    // JetStream's rules matter only if the other settings are invalid without them.
+    let mut native = settings.clone();
+    native.metadata.remove(jetstream::RULES_KEY);
+    if let Err(error) = raised_limits::check_stream(settings, SINCE_VERSION - 1) {
+        Some(error.field)
+    } else if spec::normalise(&native).is_err() {
+        Some("sources, transform or allow_rollup".to_owned())
+    } else {
+        jetstream::republish_config(settings).map(|_| "republish".to_owned())
+    }
+}
+
+/// Returns the name of a setting whose change needs cluster version 4.
+fn newer_change(old: &StreamSpec, new: &StreamSpec) -> Option<String> {
+    if old.max_per_subject != new.max_per_subject {
+        return Some("max_per_subject".to_owned());
+    }
+    newer_setting(new).filter(|setting| newer_setting(old).as_ref() != Some(setting))
+}
+
+impl StreamHandler {
+    /// Checks an update against the stream's mirrors. The update itself reports all other errors.
+    pub(super) async fn check_older_mirrors(&self, wanted: &StreamSpec, paths: &[String]) -> Result<(), ServiceError> {
+        let view = self.broker.view();
+        if view.feature_level() < SINCE_VERSION || view.cluster().is_none_or(|cluster| cluster.remotes.is_empty()) {
+            return Ok(());
+        }
+        self.control.catch_up().await?;
+        let Some(stream) = view.stream(namespace_or_default(&wanted.namespace), &wanted.name) else {
+            return Ok(());
+        };
+        let Ok(updated) = spec::apply_mask(&stream.spec, wanted, paths) else {
+            return Ok(());
+        };
+        if stream.written_elsewhere().is_some() || newer_change(&stream.spec, &updated).is_none() {
+            return Ok(());
+        }
+        for (cluster, copy) in self.operations.older_copies(&stream).await {
+            // Comparing with the mirror's own settings allows reverting an edit that it could not apply.
+            let theirs = copy.as_ref().and_then(|copy| copy.spec.as_ref());
+            if let Some(setting) = newer_change(theirs.unwrap_or(&stream.spec), &updated) {
+                let alternative = if copy.is_some() {
+                    "remove the mirror"
+                } else {
+                    "let this cluster confirm that there is no such mirror, which needs a connection and the `mirror` right there"
+                };
+                let message = format!(
+                    "{setting}: a mirror in cluster {cluster:?} cannot apply this change; upgrade that cluster to \
+                     cluster version 4, or {alternative}"
+                );
+                return Err(ServiceError::new(reason::BAD_SPEC, message));
+            }
+        }
+        Ok(())
+    }
+}
