@@ -111,4 +111,5 @@ fn full_queue_counts_dropped_advisories() {
     replica.restart();
     let counters = replica.shard().advisories().counters();
     assert_eq!((counters.last, counters.dropped), (16, 4));
+    assert_eq!(replica.store.0.borrow().overflow, [17, 18, 19, 20]);
 }

@@ -147,6 +147,8 @@ metric_table! {
         "Connected NATS clients.";
     NATS_SLOW_CONSUMERS_TOTAL = "nats_slow_consumers_total", Counter, "consumers", [],
         "NATS clients that were disconnected because they read too slowly.";
+    NATS_ADVISORY_RETRIES_TOTAL = "nats_advisory_retries_total", Counter, "retries", [],
+        "Failed attempts to store queued advisories, for example because their stream is full, unavailable or a mirror.";
     NATS_DROPPED_EVENTS_TOTAL = "nats_dropped_events_total", Counter, "events", [],
         "Advisories and republished messages that were dropped because a queue was full or a stream rejected them.";
     NATS_DROPPED_MESSAGES_TOTAL = "nats_dropped_messages_total", Counter, "messages", [],

@@ -79,6 +79,7 @@ impl AdvisoryQueue {
         for mut advisory in advisories {
             if self.bytes >= QUEUE_BYTES_MAX {
                 self.counters.dropped += advisory.count;
+                sink.report_overflow(advisory);
                 continue;
             }
             self.counters.last += 1;

@@ -13,6 +13,7 @@
 use bytes::Bytes;
 
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
+use crate::wire::internal::v1::DeliveryAdvisory;
 
 /// A failed read of applied state. It aborts the apply, because continuing without the data could make replicas
 /// diverge.
@@ -181,6 +182,8 @@ pub trait ShardSink {
     fn put_consumer(&mut self, shard: ShardId, consumer: u64, part: u64, record: Option<&[u8]>);
     /// Deletes all records of a consumer.
     fn drop_consumer(&mut self, shard: ShardId, consumer: u64);
+    /// Reports an advisory that does not fit in the shard's queue, so that subscribers still receive it. Writes nothing.
+    fn report_overflow(&mut self, _: DeliveryAdvisory) {}
     /// Writes a timer of type `kind`, or deletes it if `record` is `None`. A timer is identified by its deadline `at`
     /// and the sequence of its first message.
     fn put_due(&mut self, shard: ShardId, kind: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>);

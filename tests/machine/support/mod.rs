@@ -18,6 +18,7 @@ use mainstem::machine::port::{
 };
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView};
 use mainstem::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
+use mainstem::wire::internal::v1::DeliveryAdvisory;
 
 pub const SHARD: ShardId = ShardId::new(7);
 pub const GROUP: GroupId = GroupId::new(3);
@@ -38,6 +39,8 @@ pub struct State {
     /// The group that owns the shard.
     pub group: Option<GroupId>,
     pub meta: BTreeMap<(MetaKind, Vec<u8>), Vec<u8>>,
+    /// The first sequence of each advisory that did not fit in the queue.
+    pub overflow: Vec<u64>,
     /// Every write, in order.
     pub writes: Vec<String>,
     /// Whether to skip recording `writes`, which costs more than the writes themselves.
@@ -419,6 +422,9 @@ impl Deferred {
 }
 
 impl ShardSink for Deferred {
+    fn report_overflow(&mut self, advisory: DeliveryAdvisory) {
+        self.push(move |store| store.0.borrow_mut().overflow.push(advisory.first));
+    }
     fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         let batch = batch.clone();
         self.push(move |store| store.put_batch(shard, &batch));

@@ -378,6 +378,7 @@ impl GroupStateMachine {
             batches: &mut entry_changes.batches,
             holes: &mut entry_changes.holes,
             consumers: &mut entry_changes.consumers,
+            overflow: &mut entry_changes.overflow,
         };
         let view = self.context.state.apply_view();
         let outcome = self.machine.apply(&view, &mut sink, term, command);

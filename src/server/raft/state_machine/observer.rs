@@ -6,6 +6,7 @@ use super::recording::EntryChanges;
 use crate::machine::ShardMachine;
 use crate::model::StoredBatch;
 use crate::shard::ShardHandle;
+use crate::wire::internal as pb;
 
 /// Runs when the changes of a log entry have become visible to readers. It must not block.
 pub type Notification = Box<dyn FnOnce()>;
@@ -18,6 +19,8 @@ pub struct ShardChange<'a> {
     pub batches: &'a [StoredBatch],
     /// The IDs of the consumers that were changed or removed.
     pub consumers: &'a [u64],
+    /// The advisories that did not fit in the shard's queue.
+    pub overflow: &'a [pb::DeliveryAdvisory],
 }
 
 /// Called while the state database and the view of the catalog still show the state before the entry.
@@ -43,6 +46,7 @@ impl GroupStateMachine {
                 after: self.machine.shard(shard)?,
                 batches: &changes.batches,
                 consumers: &changes.consumers,
+                overflow: &changes.overflow,
             })
         };
         all_changes.iter().filter_map(observe).collect()

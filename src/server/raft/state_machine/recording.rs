@@ -39,6 +39,8 @@ pub(crate) struct EntryChanges {
     pub batches: Vec<StoredBatch>,
     /// IDs of the consumers that were changed or removed.
     pub consumers: Vec<u64>,
+    /// The advisories that did not fit in the shard's queue.
+    pub overflow: Vec<pb::DeliveryAdvisory>,
     /// Whether this group took over the shard from another group.
     pub is_adopted: bool,
     pub meta: Vec<MetaChange>,
@@ -54,6 +56,7 @@ impl EntryChanges {
         earlier.batches.extend(self.batches);
         earlier.consumers.extend(self.consumers);
         earlier.consumers.dedup();
+        earlier.overflow.extend(self.overflow);
     }
 }
 
@@ -63,6 +66,7 @@ pub(crate) struct RecordingSink<'a> {
     pub batches: &'a mut Vec<StoredBatch>,
     pub holes: &'a mut bool,
     pub consumers: &'a mut Vec<u64>,
+    pub overflow: &'a mut Vec<pb::DeliveryAdvisory>,
 }
 
 impl ShardSink for RecordingSink<'_> {
@@ -109,6 +113,9 @@ impl ShardSink for RecordingSink<'_> {
     fn drop_consumer(&mut self, shard: ShardId, consumer: u64) {
         self.consumers.push(consumer);
         self.inner.drop_consumer(shard, consumer);
+    }
+    fn report_overflow(&mut self, advisory: pb::DeliveryAdvisory) {
+        self.overflow.push(advisory);
     }
     fn put_due(&mut self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
         self.inner.put_due(shard, what, at, first, record);

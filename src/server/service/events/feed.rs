@@ -37,7 +37,7 @@ pub enum Event {
         consumer: Option<String>,
         change: Change,
     },
-    /// A shard has queued advisories.
+    /// A shard has new advisories.
     Advised {
         stream: Arc<StreamView>,
         shard: ShardId,
@@ -174,6 +174,7 @@ impl Observer {
         let advisories: Vec<_> = queue
             .after(before.last)
             .filter_map(|record| pb::DeliveryAdvisory::decode(record.clone()).ok())
+            .chain(change.overflow.iter().cloned())
             .collect();
         (!advisories.is_empty()).then_some(Event::Advised {
             stream,

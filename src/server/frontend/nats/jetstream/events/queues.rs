@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::advisory::{Advisory, delivery_subject};
 use super::store::{EventAppender, EventReceipt, append};
+use crate::base::metric_names::NATS_ADVISORY_RETRIES_TOTAL;
 use crate::base::reason;
 use crate::model::ShardId;
 use crate::nats::Nats;
@@ -35,6 +36,7 @@ struct Progress {
 }
 
 pub(super) async fn drain(nats: &Nats, appender: &EventAppender) {
+    metrics::counter!(NATS_ADVISORY_RETRIES_TOTAL).increment(0);
     let (mut rounds, mut running) = (FuturesUnordered::new(), BTreeSet::new());
     let (mut failed, mut last_started) = (BTreeMap::<ShardId, Progress>::new(), ShardId::new(0));
     loop {
@@ -83,6 +85,7 @@ async fn round(
         sleep_until(started + ROUND_INTERVAL).await;
         return (shard, None);
     };
+    metrics::counter!(NATS_ADVISORY_RETRIES_TOTAL).increment(1);
     if progress
         .last_warning
         .is_none_or(|last| last.elapsed() >= WARNING_INTERVAL)
