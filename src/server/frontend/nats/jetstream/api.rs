@@ -159,7 +159,7 @@ impl Account<'_> {
         match *tokens {
             ["INFO"] => {
                 let mut info = self.account_info().await;
-                if has_domain {
+                if has_domain || self.nats.bus.hello().cluster != super::publish::DEFAULT_DOMAIN {
                     info["domain"] = json!(self.nats.bus.hello().cluster);
                 }
                 ("account_info", Ok(info))

@@ -36,7 +36,7 @@ const BATCH_ID_BYTES_MAX: usize = 64;
 /// Time without a message after which a batch is abandoned.
 const BATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default cluster name. Acks omit it, like those of a nats-server without a domain.
-const DEFAULT_DOMAIN: &str = "mainstem";
+pub(super) const DEFAULT_DOMAIN: &str = "mainstem";
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts a failed publish. Also logs it if the publisher receives no error.
