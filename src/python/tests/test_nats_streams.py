@@ -14,7 +14,9 @@ import nats
 import pytest
 from nats.aio.client import Client
 
-from .conftest import ANY_PORT, Server, cli, program
+import mainstem
+
+from .conftest import ANY_PORT, Server, cli, program, until
 from .nats_support import TIMEOUT, listener, run
 
 Json = dict[str, Any]
@@ -239,3 +241,31 @@ async def test_recreated_source_is_copied_from_its_beginning(tmp_path: Path) -> 
             await create(nc, "log")
             await nc.request("log", b"new", TIMEOUT)
             await reaches(nc, "copy", 2)
+
+
+@run
+async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
+    with (
+        listener(tmp_path / "eu", "--cluster-name", "eu", "--gateway-listen", ANY_PORT) as eu,
+        listener(tmp_path / "us", "--cluster-name", "us", "--gateway-listen", ANY_PORT) as us,
+    ):
+        cli(eu.address, "gateway", "add", "us", "--url", us.gateway, "--allow", "read,mirror")
+        cli(us.address, "gateway", "add", "eu", "--url", eu.gateway)
+        async with await nats.connect(eu.nats) as nc:
+            await create(nc, "log")
+            await create(nc, "sourced", sources=[{"name": "log"}])
+            await create(nc, "mirrored", mirror={"name": "log"})
+            await nc.request("log", b"one", TIMEOUT)
+        names = ("sourced", "mirrored", "log")
+        for name in names:
+            cli(us.address, "mirror", "create", name, "--from", "eu")
+        with mainstem.Client(us.address) as client:
+            until(lambda: all(client.stream(name).messages == 1 for name in names))
+        eu.kill()
+        for name in names:
+            cli(us.address, "mirror", "promote", name, "--force", "--yes")
+        async with await nats.connect(us.nats) as nc:
+            await nc.request("log", b"two", TIMEOUT)
+            for name in names:
+                await reaches(nc, name, 2)
+                assert (await nc.jetstream(timeout=TIMEOUT).get_msg(name, 2)).data == b"two"

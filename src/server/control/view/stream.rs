@@ -157,6 +157,13 @@ impl StreamView {
         self.copy.as_ref().filter(|copy| !accepts_publishes(Some(copy)))
     }
 
+    /// Returns the cluster in which the stream was written before it failed over to this cluster.
+    pub fn moved_from(&self) -> Option<&str> {
+        let copy = self.copy.as_ref()?;
+        let has_moved = accepts_publishes(Some(copy)) && !copy.detached && !copy.first_origin.is_empty();
+        has_moved.then_some(copy.first_origin.as_str())
+    }
+
     /// Returns the new writer if the stream has failed over to another cluster and the local copy has not become its
     /// mirror yet. Until then, the local copy receives no messages.
     pub fn taken_over_by(&self) -> Option<&str> {

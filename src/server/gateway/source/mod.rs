@@ -56,6 +56,7 @@ struct SourceKey {
     index: usize,
     /// An upgrade restarts the task, so that it registers its source by the rules of the new feature level.
     level: u32,
+    is_local: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +71,8 @@ struct Progress {
 struct SourceTask {
     stream: Arc<StreamView>,
     source: v1::StreamSource,
+    /// The source is read in this cluster.
+    is_local: bool,
     progress: Mutex<Progress>,
     ended: CancellationToken,
 }
@@ -218,6 +221,7 @@ impl Sources {
                     revision: stream.revision,
                     index: place,
                     level: self.local.control.view().feature_level(),
+                    is_local: !self.is_remote(source) || self.moved_together(&stream, source),
                 };
                 wanted.insert(key, (stream.clone(), source.clone()));
             }
@@ -240,10 +244,11 @@ impl Sources {
             stays
         });
         for (key, (stream, source)) in wanted {
-            running.entry(key).or_insert_with(|| {
+            running.entry(key).or_insert_with_key(|key| {
                 let task = Arc::new(SourceTask {
                     stream,
                     source,
+                    is_local: key.is_local,
                     progress: Mutex::default(),
                     ended: token.child_token(),
                 });
@@ -285,10 +290,20 @@ impl Sources {
         !source.cluster.is_empty() && source.cluster != self.local.cluster_name
     }
 
+    /// Returns true if both a stream and its source have failed over from the source's cluster to this one.
+    fn moved_together(&self, stream: &StreamView, source: &v1::StreamSource) -> bool {
+        let has_moved = |stream: &StreamView| stream.moved_from() == Some(source.cluster.as_str());
+        let view = self.local.control.view();
+        has_moved(stream)
+            && view
+                .stream(&stream.spec.namespace, &source.stream)
+                .is_some_and(|own| has_moved(&own))
+    }
+
     /// Returns a source's stream id and shard count.
     async fn find_source(&self, task: &SourceTask) -> Result<(String, u32), SourceError> {
         let (source, namespace) = (&task.source, &task.stream.spec.namespace);
-        if self.is_remote(source) {
+        if !task.is_local {
             let found = self.links.describe(&source.cluster, namespace, &source.stream).await?;
             return Ok((found.stream_id, found.spec.unwrap_or_default().shards));
         }
@@ -298,7 +313,7 @@ impl Sources {
 
     async fn open_source(&self, task: &SourceTask, id: &str, shard: u32, from: u64) -> Result<Feed, SourceError> {
         let source = &task.source;
-        if self.is_remote(source) {
+        if !task.is_local {
             let request = pb::FollowRequest {
                 stream_id: id.to_owned(),
                 shard,
