@@ -156,6 +156,18 @@ impl Source {
         }
     }
 
+    /// Returns `true` if a region failover turns this source into `moved`. It names the former cluster in `external`, and
+    /// replaces the start with a stored position.
+    pub fn is_before_failover(&self, moved: &Self) -> bool {
+        let expected = Self {
+            external: moved.external.clone(),
+            opt_start_seq: 0,
+            opt_start_time: String::new(),
+            ..self.clone()
+        };
+        self.external.is_none() && expected == *moved
+    }
+
     /// Returns `true` if `native` is one of the native sources that implement this source.
     pub fn includes(&self, native: &v1::StreamSource) -> bool {
         let has_filter = if self.subject_transforms.is_empty() {
