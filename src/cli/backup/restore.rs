@@ -229,6 +229,12 @@ fn describe(restored: &RestoredStream, warnings: &[String]) {
 
 fn warn_of_disabled_settings(plan: &StreamPlan, restored: &RestoredStream) {
     let (name, spec) = (qualified(&restored.namespace, &restored.stream), &plan.spec);
+    if !spec.sources.is_empty() {
+        output::warning(format_args!(
+            "{name}: copying resumes only from sources that were not restored. A restored source is a new stream: its \
+             messages are copied again, and a NATS mirror of it stops"
+        ));
+    }
     let duration = |us: Option<u64>| show_duration_us(us.unwrap_or(0)).replace(' ', "");
     let flags = restored.disabled_settings.iter().map(|path| match path.as_str() {
         "limits.max_age_us" => format!("--max-age {}", duration(spec.limits.and_then(|l| l.max_age_us))),
