@@ -160,6 +160,13 @@ impl Receipt for PublishReceipt {
         let ack = match outcome {
             Ok(ack) if ack.duplicate && self.batch.is_some() => return self.reject(stream, &atomic::duplicate()),
             Ok(ack) => ack,
+            Err(error) if self.batch.is_some() && error.reason == reason::STREAM_IS_MIRROR => {
+                let why = format!(
+                    "{}; if the stream has just failed over, send the batch again",
+                    error.message
+                );
+                return self.reject(stream, &ApiError::new(503, 10008, why));
+            }
             Err(error) => return self.reject(stream, &store_error(stream, error)),
         };
         let mut fields = String::new();

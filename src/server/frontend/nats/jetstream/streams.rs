@@ -161,6 +161,12 @@ impl Account<'_> {
         if config.consumer_limits != previous.consumer_limits {
             self.check_consumer_limits(name, &config.consumer_limits).await?;
         }
+        if let (Some(wanted), Some(moved)) = (&mut config.mirror, &previous.mirror)
+            && moved.cluster() == current.moved_from()
+            && wanted.is_before_failover(moved)
+        {
+            wanted.clone_from(moved);
+        }
         if config.mirror.is_some() && config.mirror != previous.mirror {
             return Err(ApiError::new(
                 400,
