@@ -269,4 +269,5 @@ async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
             for name in names:
                 await reaches(nc, name, 2)
                 assert (await nc.jetstream(timeout=TIMEOUT).get_msg(name, 2)).data == b"two"
+            await ok(nc, "STREAM.CREATE.mirrored", name="mirrored", mirror={"name": "log"})
             await ok(nc, "STREAM.UPDATE.mirrored", name="mirrored", mirror={"name": "log"}, description="edited")

@@ -95,7 +95,31 @@ fn parse_config(name: &str, body: &[u8]) -> ApiResult<StreamConfig> {
     Ok(config)
 }
 
+/// Replaces a `mirror` from before the stream's failover with its current form. Returns `true` if it was replaced.
+fn follow_failover(config: &mut StreamConfig, current: &StreamView) -> bool {
+    let stored = StreamConfig::of(&current.spec);
+    let (Some(wanted), Some(moved)) = (&config.mirror, &stored.mirror) else {
+        return false;
+    };
+    let has_moved = moved.cluster() == current.moved_from() && wanted.is_before_failover(moved);
+    if has_moved {
+        config.mirror_direct = stored.mirror_direct;
+        config.mirror = stored.mirror;
+    }
+    has_moved
+}
+
 impl Account<'_> {
+    /// Returns `true` if the stream already has the settings in `config`.
+    fn has_config(&self, current: &StreamView, mut config: StreamConfig) -> ApiResult<bool> {
+        follow_failover(&mut config, current);
+        let mut spec = self.resolve_config(config, current.spec.clone(), Some(&current.spec))?;
+        if spec.replicas == 0 {
+            spec.replicas = current.spec.replicas;
+        }
+        Ok(json!(StreamConfig::of(&spec)) == json!(StreamConfig::of(&current.spec)))
+    }
+
     /// Denies a change before its body is parsed. In a watched cluster, the service counts the request later.
     fn admit_change(&self, name: &str) -> Result<(), ServiceError> {
         let permission = Permission::stream(v1::Action::Manage, &self.access.namespace, name);
@@ -111,14 +135,9 @@ impl Account<'_> {
     async fn admit_declaration(&self, name: &str, body: &[u8]) -> ApiResult<Option<Value>> {
         if self.access.link.is_some()
             && let Ok(current) = self.stream(name).await
+            && self.has_config(&current, parse_config(name, body)?)?
         {
-            let mut spec = self.resolve_config(parse_config(name, body)?, current.spec.clone(), Some(&current.spec))?;
-            if spec.replicas == 0 {
-                spec.replicas = current.spec.replicas;
-            }
-            if json!(StreamConfig::of(&spec)) == json!(StreamConfig::of(&current.spec)) {
-                return self.stream_info(name, &[]).await.map(Some);
-            }
+            return self.stream_info(name, &[]).await.map(Some);
         }
         self.check_link(LINK_ADMIN)?;
         self.admit_change(name)?;
@@ -134,9 +153,16 @@ impl Account<'_> {
             ..v1::StreamSpec::default()
         };
         let current = self.service().stream_for_name(&self.access.namespace, name);
+        let mut config = parse_config(name, body)?;
+        if let Some(current) = &current
+            && follow_failover(&mut config, current)
+            && self.has_config(current, config.clone())?
+        {
+            return self.stream_info(name, &[]).await;
+        }
         let current = current.as_ref().map(|current| &current.spec);
         let request = v1::CreateStreamRequest {
-            spec: Some(self.resolve_config(parse_config(name, body)?, base, current)?),
+            spec: Some(self.resolve_config(config, base, current)?),
             ..Default::default()
         };
         let created = self.service().streams.create_stream(self.context(), request).await?;
@@ -161,12 +187,7 @@ impl Account<'_> {
         if config.consumer_limits != previous.consumer_limits {
             self.check_consumer_limits(name, &config.consumer_limits).await?;
         }
-        if let (Some(wanted), Some(moved)) = (&mut config.mirror, &previous.mirror)
-            && moved.cluster() == current.moved_from()
-            && wanted.is_before_failover(moved)
-        {
-            wanted.clone_from(moved);
-        }
+        follow_failover(&mut config, &current);
         if config.mirror.is_some() && config.mirror != previous.mirror {
             return Err(ApiError::new(
                 400,
