@@ -61,6 +61,11 @@ pub async fn other_namespaces(client: &Client, current: &str) -> Result<BTreeSet
         .collect())
 }
 
+fn is_nats_mirror(stream: &Stream) -> bool {
+    let spec = stream.spec.as_ref();
+    spec.is_some_and(|spec| spec.metadata.contains_key("mainstem.jetstream.mirror"))
+}
+
 impl Backup {
     /// Creates an incremental backup of all streams in `namespace`.
     pub fn new(name: &str, namespace: &str) -> Result<Self, Error> {
@@ -210,7 +215,11 @@ impl Backup {
     ) -> Result<Vec<StreamBackup>, Error> {
         let mut backups = Vec::new();
         for _ in 0..COPIES_MAX {
-            backups.extend(Self::copy_streams(exporter, &streams, previous).await?);
+            // A NATS mirror cannot resume if it is ahead of its restored source, so mirrors are copied first.
+            let (mirrors, others): (Vec<Stream>, Vec<Stream>) = streams.iter().cloned().partition(is_nats_mirror);
+            for group in [mirrors, others] {
+                backups.extend(Self::copy_streams(exporter, &group, previous).await?);
+            }
             let copied: BTreeMap<_, _> = streams.into_iter().map(|s| (s.stream_id, s.spec)).collect();
             streams = self.list_streams(exporter.client, exporter.store).await?;
             streams.retain(|now| copied.get(&now.stream_id).is_some_and(|spec| *spec != now.spec));

@@ -231,8 +231,8 @@ fn warn_of_disabled_settings(plan: &StreamPlan, restored: &RestoredStream) {
     let (name, spec) = (qualified(&restored.namespace, &restored.stream), &plan.spec);
     if !spec.sources.is_empty() {
         output::warning(format_args!(
-            "{name}: copying resumes only from sources that were not restored. A restored source is a new stream: its \
-             messages are copied again, and a NATS mirror of it stops"
+            "{name}: copying resumes at the run's source positions. With --at, or if a source was recreated or restored \
+             from an earlier release's run, messages can be copied twice and a NATS mirror can stop"
         ));
     }
     let duration = |us: Option<u64>| show_duration_us(us.unwrap_or(0)).replace(' ', "");

@@ -3,6 +3,7 @@
 //! The public protocol is defined in the client crate and re-exported here.
 
 pub mod access;
+pub mod ancestor;
 pub mod consumer_spec;
 pub mod jetstream;
 pub mod raised_limits;

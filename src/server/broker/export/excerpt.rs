@@ -54,6 +54,8 @@ pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<p
                 state.ids = Some(known_ids(&blocks, Sequence::new(record.tail), record.ids_purged).map_err(damaged)?);
             }
             state.expired_marker = record.expired_marker;
+            let epoch = record.epochs.iter().rfind(|epoch| epoch.start < record.tail);
+            state.epoch_mark = Some(epoch.map_or(0, |epoch| epoch.mark));
             (state.gathered, state.gathered_at) = (record.sources, record.tail);
         }
         Some(Part::Batches(range)) => {

@@ -53,7 +53,7 @@ impl<'a> Pipeline<'a> {
         }
         let only_adds = !frame.batches.is_empty()
             && frame.deleted.is_empty()
-            && frame.gathered.is_empty()
+            && (frame.gathered.is_empty() || frame.gathered[..] == shared.source_positions()[..])
             && frame.ids.is_none()
             && frame.deletions_sent.is_none()
             && frame.floor < frame.tail

@@ -18,7 +18,7 @@ pub(super) enum SourceError {
     Removed,
     #[error("cannot distinguish the source's writer epochs")]
     AmbiguousEpochs,
-    #[error("the mirror is ahead of its source; if the source was recreated, recreate the mirror")]
+    #[error("the mirror is ahead of its source; if the source was recreated or restored, recreate the mirror")]
     Diverged,
     #[error("a mirror needs a source with one shard")]
     SeveralShards,

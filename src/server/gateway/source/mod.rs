@@ -6,6 +6,7 @@
 
 pub(super) mod distributor;
 mod error;
+mod restored;
 mod selection;
 mod start;
 mod store;
@@ -35,6 +36,7 @@ use crate::broker::mirror::ChunkReader;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::model::{Revision, Sequence, StreamId};
+use crate::wire::ancestor::Ancestor;
 use crate::wire::{internal as pb, jetstream, v1};
 use distributor::{Distributor, Skipped};
 
@@ -350,7 +352,10 @@ impl Sources {
     /// refer to different messages in different epochs.
     async fn read_shard(&self, task: &SourceTask, id: &str, shard: u32) -> Result<(), SourceError> {
         let accesses = self.local.broker.shards_of(&task.stream, &[])?;
-        let mut epochs = self.source_epochs(task, id, shard).await?;
+        let (mut epochs, ancestor) = self.source_history(task, id, shard).await?;
+        if let Some(ancestor) = ancestor {
+            self.inherit_positions(task, id, shard, &accesses, ancestor).await?;
+        }
         loop {
             let mut unread = None;
             for epoch in epochs.starts() {
@@ -391,12 +396,25 @@ impl Sources {
         }
     }
 
-    async fn source_epochs(&self, task: &SourceTask, id: &str, shard: u32) -> Result<Epochs, SourceError> {
-        match self.open_source(task, id, shard, BEYOND_TAIL).await? {
+    /// Returns a source shard's writer epochs, and its ancestor if the shard was restored.
+    async fn source_history(
+        &self,
+        task: &SourceTask,
+        id: &str,
+        shard: u32,
+    ) -> Result<(Epochs, Option<Ancestor>), SourceError> {
+        let (epochs, stamps) = match self.open_source(task, id, shard, BEYOND_TAIL).await? {
             // `Feed::next` would wait for messages.
-            Feed::Local(mut parts, _) => Ok(parts.next().await?.epochs),
-            mut feed @ Feed::Remote(_) => Ok(feed.next().await?.epochs),
-        }
+            Feed::Local(mut parts, _) => {
+                let epochs = parts.next().await?.epochs;
+                (epochs, parts.source_progress().0.to_vec())
+            }
+            Feed::Remote(mut frames) => {
+                let frame = frames.next().await?;
+                (Epochs::of(frame.epochs), frame.gathered)
+            }
+        };
+        Ok((epochs, StreamId::parse(id).and_then(|id| Ancestor::find(id, &stamps))))
     }
 
     /// Copies the messages of one writer epoch until a failover ends that epoch. Returns the source's list of epochs at

@@ -261,6 +261,8 @@ impl Export<'_> {
         let state = pb::PieceState {
             floor,
             is_empty: floor == tail,
+            stream_id: self.stream.id.to_string(),
+            stream_name: self.stream.spec.name.clone(),
             ..at.state.unwrap_or_default()
         };
         Ok(self.piece(Content::State(state), None))

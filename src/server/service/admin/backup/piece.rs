@@ -12,9 +12,10 @@ use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
 use crate::control::view::StreamView;
 use crate::machine::shard::{is_valid_id_page, select_ids};
-use crate::model::OF_SCHEDULE;
 use crate::model::batch::{BatchError, BatchView};
 use crate::model::limits::ENTRY_BYTES_MAX;
+use crate::model::{OF_SCHEDULE, StreamId};
+use crate::wire::ancestor::Ancestor;
 use crate::wire::internal as pb;
 use crate::wire::internal::shard_piece::Content;
 
@@ -332,9 +333,24 @@ impl<'a> Planner<'a> {
         self.steps.push(Step::Consumers(changes));
     }
 
-    fn add_state(&mut self, state: pb::PieceState) -> Result<(), PieceError> {
+    fn add_state(&mut self, mut state: pb::PieceState) -> Result<(), PieceError> {
         if state.floor >= NUMBER_MAX || state.gathered.len() > SOURCE_POSITIONS_MAX {
             return Err(PieceError::Invalid("a state that is out of range"));
+        }
+        if let Some(stream) = StreamId::parse(&state.stream_id) {
+            let obsolete = Ancestor::keys(stream);
+            state.gathered.retain(|stamp| !obsolete.contains(&stamp.source));
+            // A stream with another name does not replace the exported one.
+            if let Some(epoch_mark) = state.epoch_mark
+                && state.stream_name == self.stream.spec.name
+            {
+                let ancestor = Ancestor {
+                    stream,
+                    epoch_mark,
+                    tail: state.gathered_at,
+                };
+                state.gathered.extend(ancestor.to_stamps(self.stream.id));
+            }
         }
         if state.is_empty {
             self.tail = self.tail.max(state.floor);
