@@ -37,11 +37,7 @@ async fn killed_leader_is_replaced_before_its_lease_expires() {
             ack
         };
         let before = publish().await;
-        let report = client.cluster_report(Some("s"), Vec::new()).await.unwrap();
-        let leader = report.shards[0].leader_node.unwrap();
-        let nodes = client.nodes(false).await.unwrap();
-        let name = &nodes.iter().find(|node| node.node_id == leader).unwrap().name;
-        let at = name.strip_prefix("node-").unwrap().parse::<usize>().unwrap() - 1;
+        let at = cluster.wait().leader("s").await;
         let begun = Instant::now();
         cluster[at].kill9().await;
         let mut ack = publish().await;
