@@ -231,6 +231,11 @@ def test_consumer_lists_exceed_one_response(own_server: Server) -> None:
         for index, name in enumerate(names):
             client.create_consumer("s", name, filters=filters if index >= 260 else [])
         assert [consumer.name for consumer in client.consumers("s")] == names
+    # A channel accepts 4 MiB by default.
+    with grpc.insecure_channel(own_server.address) as channel:
+        call: Any = channel.unary_unary("/mainstem.v1.ConsumerService/ListConsumers")
+        page = ListConsumersResponse.FromString(call(ListConsumersRequest(stream="s").SerializeToString(), TIMEOUT))
+    assert page.next == page.consumers[-1].spec.name > names[260]
 
 
 def test_restored_jetstream_rules_need_cluster_version_4(older: Server, tmp_path: Path) -> None:
