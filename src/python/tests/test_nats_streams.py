@@ -271,3 +271,8 @@ async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
                 assert (await nc.jetstream(timeout=TIMEOUT).get_msg(name, 2)).data == b"two"
             await ok(nc, "STREAM.CREATE.mirrored", name="mirrored", mirror={"name": "log"})
             await ok(nc, "STREAM.UPDATE.mirrored", name="mirrored", mirror={"name": "log"}, description="edited")
+            await ok(nc, "STREAM.CREATE.sourced", name="sourced", sources=[{"name": "log"}])
+            await ok(nc, "STREAM.UPDATE.sourced", name="sourced", sources=[{"name": "log"}], description="edited")
+            await nc.request("log", b"three", TIMEOUT)
+            await reaches(nc, "sourced", 3)
+            assert (await nc.jetstream(timeout=TIMEOUT).get_msg("sourced", 3)).data == b"three"

@@ -95,16 +95,22 @@ fn parse_config(name: &str, body: &[u8]) -> ApiResult<StreamConfig> {
     Ok(config)
 }
 
-/// Replaces a `mirror` from before the stream's failover with its current form. Returns `true` if it was replaced.
+/// Replaces a `mirror` or `sources` from before the stream's failover with their current form. Returns `true` if any was
+/// replaced.
 fn follow_failover(config: &mut StreamConfig, current: &StreamView) -> bool {
     let stored = StreamConfig::of(&current.spec);
-    let (Some(wanted), Some(moved)) = (&config.mirror, &stored.mirror) else {
-        return false;
-    };
-    let has_moved = moved.cluster() == current.moved_from() && wanted.is_before_failover(moved);
-    if has_moved {
+    let mut has_moved = false;
+    for wanted in config.mirror.iter_mut().chain(&mut config.sources) {
+        let moved = stored
+            .origins()
+            .find(|moved| moved.cluster() == current.moved_from() && wanted.is_before_failover(moved));
+        if let Some(moved) = moved {
+            wanted.clone_from(moved);
+            has_moved = true;
+        }
+    }
+    if has_moved && config.mirror.is_some() {
         config.mirror_direct = stored.mirror_direct;
-        config.mirror = stored.mirror;
     }
     has_moved
 }
