@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::failure::Failure;
-use super::{api_key, help, nats_hints, suggest};
+use super::{api_key, help, hints, suggest};
 use crate::client::model::access::contains_key;
 
 /// IDs of the arguments that accept an empty string, either as a valid value or because other code validates them.
@@ -38,8 +38,8 @@ pub fn with_shorthands(command: Command) -> Command {
         .mut_arg("format", |format| format.default_value_if("json", "true", "json"))
 }
 
-/// Prints a parse error, or the help or version. If an unknown flag or command exists in NATS, the error names its
-/// Mainstem equivalent.
+/// Prints a parse error, or the help or version. If an unknown flag or command exists in another tool, the error
+/// names its Mainstem equivalent.
 pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
     if matches!(
         error.kind(),
@@ -51,6 +51,15 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
     let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
     let unknown = context(ContextKind::InvalidArg).or_else(|| context(ContextKind::InvalidSubcommand));
     let suggested = context(ContextKind::SuggestedArg);
+    if error.kind() == ErrorKind::InvalidValue
+        && unknown.as_ref().is_some_and(|flag| flag.starts_with("--retention "))
+        && let Some(value) = context(ContextKind::InvalidValue)
+        && value.starts_with(|first: char| first.is_ascii_digit())
+    {
+        return Failure::usage("--retention must be limits, interest or work-queue")
+            .hint("to limit the age or size of a stream, use `--max-age 7d` or `--max-bytes 10GiB`")
+            .report();
+    }
     if is_unknown && let Some(unknown) = unknown {
         let (mut command, mut path) = (tree, Vec::new());
         for word in std::env::args_os().skip(1) {
@@ -59,7 +68,7 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
                 command = subcommand;
             }
         }
-        if let Some(advice) = nats_hints::advice(&path, &unknown) {
+        if let Some(advice) = hints::advice(&path, &unknown) {
             let command = [&["mainstem"], &path[..]].concat().join(" ");
             return Failure::usage(format!("`{command}` has no `{unknown}`"))
                 .hint(advice)

@@ -20,7 +20,10 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Access control commands",
         &["access", "user", "role", "grant", "revoke", "key", "quota"],
     ),
-    ("Other commands", &["context", "bench", "completions", "help"]),
+    (
+        "Other commands",
+        &["context", "bench", "completions", "version", "help"],
+    ),
 ];
 
 const DEV_EXAMPLES: &str = "  \

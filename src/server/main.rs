@@ -28,6 +28,8 @@ enum Command {
     Server(Box<ServerArgs>),
     /// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
     Rescue(RescueArgs),
+    /// Print the version of this binary
+    Version,
     #[command(flatten)]
     Client(Box<cli::Command>),
 }
@@ -41,7 +43,7 @@ fn main() -> ExitCode {
         Err(error) => return cli::report_parse_error(&tree, error),
     };
     let Mainstem { globals, command } = Mainstem::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let runs_a_node = !matches!(command, Command::Client(_));
+    let runs_a_node = !matches!(command, Command::Client(_) | Command::Version);
     if let Some(flag) = globals.given().filter(|_| runs_a_node) {
         let text = format!("{flag} applies only to client commands; set a node's address with --listen");
         Mainstem::command().error(ErrorKind::ArgumentConflict, text).exit();
@@ -50,6 +52,10 @@ fn main() -> ExitCode {
         Command::Dev(args) => node::dev(&args, cli::default_server_is_overridden()),
         Command::Server(args) => node::server(&args),
         Command::Rescue(args) => node::rescue(&args).into(),
+        Command::Version => {
+            print!("{}", tree.render_version());
+            ExitCode::SUCCESS
+        }
         Command::Client(command) => cli::run(*command, &globals, tree, &matches),
     }
 }

@@ -126,6 +126,7 @@ enum KvCommand {
     /// Print a value
     Get(GetArgs),
     /// Set a value and print its revision
+    #[command(visible_alias = "set")]
     Put(PutArgs),
     /// Set a value if the key is at the given revision, and print the new revision
     Update {

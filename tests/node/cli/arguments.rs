@@ -209,3 +209,29 @@ async fn errors_about_settings_name_flags_and_durations() {
         assert!(!error.contains("_us") && !error.contains("bytes_per_second"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn guessed_words_work_or_lead_to_the_command() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    for (line, hint) in [
+        ("status", "mainstem cluster health"),
+        ("tail s", "mainstem sub"),
+        ("produce s", "mainstem pub"),
+        ("send s", "mainstem pub"),
+        ("topic create s", "mainstem stream"),
+        ("queue", "--retention work-queue"),
+        ("login", "mainstem context add"),
+        ("consumer lag", "mainstem consumer ls"),
+        ("consume s --group g", "mainstem consumer create"),
+        ("stream ls -o json", "--format json"),
+        ("sub s -o json", "--jsonl"),
+        ("stream create s --retention 7d", "--max-age"),
+    ] {
+        assert_contains(&cli.error(2, line), hint);
+    }
+    assert_eq!(cli.stdout("version"), cli.stdout("--version"));
+    cli.stdout("kv create b");
+    cli.stdout("kv set b k hello");
+    assert_contains(&cli.stdout("kv get b k"), "hello");
+}

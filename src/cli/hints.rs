@@ -1,7 +1,7 @@
-//! Equivalents for NATS commands and flags that Mainstem does not have.
+//! Equivalents for the commands and flags of other tools, such as those of NATS and Kafka.
 
-/// Hints for NATS flags and subcommands. Each row has the Mainstem command that it applies to, the unsupported NATS
-/// words, and the hint. A hint about a flag also applies to the command's subcommands.
+/// Each row has the Mainstem command that it applies to, the unsupported flags or subcommands, and the hint.
+/// A hint about a flag also applies to the command's subcommands.
 const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     (
         "",
@@ -46,6 +46,42 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
         "`mainstem info --limits` shows the limits; --namespace, `mainstem grant` and `mainstem quota` separate tenants",
     ),
     ("", &["events"], "use `mainstem cluster events`"),
+    (
+        "",
+        &["status", "health"],
+        "use `mainstem cluster health` or `mainstem cluster info`",
+    ),
+    ("", &["tail", "read"], "use `mainstem sub STREAM --last 10 --follow`"),
+    ("", &["produce", "send"], "use `mainstem pub SUBJECT MESSAGE`"),
+    ("", &["topic", "topics"], "a topic is a stream; use `mainstem stream`"),
+    (
+        "",
+        &["queue"],
+        "use `mainstem stream create NAME --retention work-queue`, `mainstem consumer create` and `mainstem consume`",
+    ),
+    (
+        "",
+        &["login"],
+        "`mainstem context add NAME --server HOST:PORT --key-file FILE --use` saves an address and a key",
+    ),
+    (
+        "",
+        &["group", "groups", "--group"],
+        "workers share a consumer: use `mainstem consumer create STREAM NAME`, then `mainstem consume STREAM NAME`",
+    ),
+    ("sub", &["-o", "--output"], "use --jsonl or --raw"),
+    ("consume", &["-o", "--output"], "use --jsonl or --raw"),
+    (
+        "",
+        &["-o", "--output"],
+        "commands that print a report accept `--format json`",
+    ),
+    (
+        "consumer",
+        &["lag"],
+        "`mainstem consumer ls STREAM` shows the backlog of each consumer",
+    ),
+    ("stream", &["--partitions"], "a partition is a shard; use --shards"),
     (
         "cluster",
         &["status"],
