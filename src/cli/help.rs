@@ -22,7 +22,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Other commands",
-        &["context", "bench", "completions", "version", "help"],
+        &["context", "bench", "completions", "help"],
     ),
 ];
 

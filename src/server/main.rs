@@ -28,7 +28,8 @@ enum Command {
     Server(Box<ServerArgs>),
     /// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
     Rescue(RescueArgs),
-    /// Print the version of this binary
+    /// Same as --version
+    #[command(hide = true)]
     Version,
     #[command(flatten)]
     Client(Box<cli::Command>),
