@@ -20,10 +20,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Access control commands",
         &["access", "user", "role", "grant", "revoke", "key", "quota"],
     ),
-    (
-        "Other commands",
-        &["context", "bench", "completions", "help"],
-    ),
+    ("Other commands", &["context", "bench", "completions", "help"]),
 ];
 
 const DEV_EXAMPLES: &str = "  \
