@@ -5,11 +5,11 @@
 #   deploy/deps.sh --env          prints the `export` lines that cargo needs after the task `build`, if any
 #   deploy/deps.sh --pip-wheel    runs the task `python`, and prints the path of a wheel of pip
 #
-# The tasks are build (the default), python, deb, console, monitoring, nats, dist-test, network, helm and kubernetes. On Debian
-# and Ubuntu, --install installs the missing packages without starting their services. For build and python, root installs them
-# without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian has no Helm or Kubernetes servers, so those
-# come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a recent nats-server for
-# the differential test, unless NATS_REFERENCE names one.
+# The tasks are build (the default), python, deb, console, monitoring, nats, curl, go, dist-test, network, helm and kubernetes.
+# On Debian and Ubuntu, --install installs the missing packages without starting their services. For build and python, root
+# installs them without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian has no Helm or Kubernetes
+# servers, so those come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a recent
+# nats-server for the differential test, unless NATS_REFERENCE names one.
 set -euo pipefail
 
 if [[ "$(uname -s)" != Linux ]]; then
@@ -196,6 +196,14 @@ for task in $tasks; do
         need nats-server
         [[ -n ${NATS_REFERENCE:-} ]] || install='' download nats debian ||
             echo "cannot download nats-server 2.15 for the differential test: set NATS_REFERENCE to its path" >&2
+        ;;
+    curl) need curl ;;
+    go)
+        need go golang-go
+        need protoc protobuf-compiler
+        need protoc-gen-go
+        need protoc-gen-go-grpc
+        [[ -d /usr/share/gocode/src/google.golang.org/grpc ]] || packages+=(golang-google-grpc-dev)
         ;;
     monitoring)
         need prometheus
