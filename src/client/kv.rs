@@ -3,7 +3,8 @@
 //! The storage format is described in `docs/reference/buckets.md`.
 
 mod compact;
-mod names;
+pub mod format;
+pub mod names;
 mod settings;
 mod watch;
 
@@ -16,6 +17,7 @@ use futures_util::future::join_all;
 pub use settings::BucketSettings;
 pub use watch::{Watch, WatchEvent, WatchFrom};
 
+use self::format::is_delete_marker;
 use super::error::{ClientError, RetryClass, reason};
 use super::message::{Expect, Message, StoredMessage};
 use super::proto::get_request::By;
@@ -24,10 +26,8 @@ use super::reader::{Reader, Start};
 use super::{Client, Purge, proto};
 use crate::coalescer::Coalescer;
 use crate::idempotency::Idempotency;
-use crate::model::instruction::{KV_OPERATION, MARKER_REASON, TTL, span_us};
-use crate::model::rollup::Rollup;
+use crate::model::instruction::{TTL, span_us};
 
-const DELETED: &str = "DEL";
 /// Limits for coalescing concurrent calls into one request.
 const GET_BATCH_MAX: usize = 1_000;
 const PUT_BATCH_MAX: usize = 1_000;
@@ -84,12 +84,6 @@ pub struct Bucket {
     puts: Arc<Coalescer<Message, u64>>,
 }
 
-/// Returns whether the message is a delete marker, written by a client or on expiry.
-fn is_delete_marker(message: &StoredMessage) -> bool {
-    let mut headers = message.headers.iter();
-    headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
-}
-
 impl Client {
     /// Returns a handle to a bucket, without checking that the bucket exists.
     pub fn bucket(&self, name: &str) -> Bucket {
@@ -125,12 +119,7 @@ impl Bucket {
 
     /// Builds the message that stores a value.
     fn value_message(&self, key: &str, value: impl Into<Bytes>) -> Message {
-        let message = Message::new(self.subject(key), value);
-        match self.ttl {
-            // Roll up the subject, so that an older value cannot reappear when this one expires.
-            Some(ttl) => message.with_ttl(ttl).with_rollup(Rollup::Subject),
-            None => message,
-        }
+        format::value_message(self.subject(key), value.into(), self.ttl)
     }
 
     fn subject(&self, key: &str) -> String {
@@ -138,14 +127,7 @@ impl Bucket {
     }
 
     fn entry(&self, message: StoredMessage) -> Entry {
-        let is_deleted = is_delete_marker(&message);
-        let key = message.subject.strip_prefix(&self.prefix).unwrap_or(&message.subject);
-        Entry {
-            key: key.to_owned(),
-            value: (!is_deleted).then_some(message.payload),
-            revision: message.sequence,
-            time_us: message.append_time_us,
-        }
+        format::entry_of(&self.prefix, message)
     }
 
     fn explain(&self, error: ClientError) -> ClientError {
@@ -256,7 +238,7 @@ impl Bucket {
     }
 
     async fn mark_deleted(&self, key: &str, revision: Option<u64>) -> Result<u64, ClientError> {
-        let marker = Message::new(self.subject(key), Bytes::new()).with_header(KV_OPERATION, DELETED);
+        let marker = format::delete_marker(self.subject(key));
         self.write(key, marker, revision).await
     }
 
@@ -346,11 +328,8 @@ impl Bucket {
 }
 
 /// Returns the key's revision after a write, which is the sequence in the write's ack.
-///
-/// The ack of a retried write has no sequence if the first attempt was stored and has since been overwritten. This
-/// function then returns 1. Like the true revision, 1 is outdated, so a later conditional update fails in the same way.
 fn revision_of(ack: Option<&PubAck>) -> u64 {
-    ack.and_then(|ack| ack.sequence).unwrap_or(1)
+    ack.and_then(|ack| ack.sequence).unwrap_or(format::OUTDATED_REVISION)
 }
 
 /// Returns whether the error of a coalesced request may be caused by just one of its calls, so that the calls should be

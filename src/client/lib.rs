@@ -40,7 +40,8 @@ mod error_details;
 mod get;
 mod idempotency;
 mod integrity;
-mod kv;
+#[doc(hidden)]
+pub mod kv;
 mod links;
 mod lock;
 mod message;

@@ -8,17 +8,14 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Code;
 
 use super::error::{ClientError, RetryClass};
+use super::kv::format::{LEASE_MIN, LockValue, fencing_token};
 use super::kv::{Bucket, Entry};
 
-/// Minimum lease duration.
-const LEASE_MIN: Duration = Duration::from_millis(500);
 /// Number of times per lease period that a waiting client polls the lock.
 const POLLS_PER_LEASE: u32 = 20;
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Number of renewals per lease period.
 const RENEWALS_PER_LEASE: u32 = 5;
-/// The position of the bucket's epoch in a fencing token.
-const EPOCH_SHIFT: u32 = 22;
 
 /// A distributed lock, held until it is released, dropped or [lost](Lock::lost).
 ///
@@ -44,13 +41,11 @@ enum LeaseState {
 }
 
 fn lock_value(lease: Duration) -> Bytes {
-    format!("lease_ms={} by={:032x}", lease.as_millis(), rand::random::<u128>()).into()
+    LockValue::encode(lease, rand::random())
 }
 
 fn lease_of(entry: &Entry) -> Option<Duration> {
-    let text = std::str::from_utf8(entry.value.as_deref()?).ok()?;
-    let millis = text.strip_prefix("lease_ms=")?.split(' ').next()?.parse().ok()?;
-    Some(Duration::from_millis(millis))
+    Some(LockValue::decode(entry.value.as_deref()?)?.lease)
 }
 
 impl Bucket {
@@ -134,7 +129,7 @@ impl Bucket {
         };
         tokio::spawn(held.run(lose, released));
         Lock {
-            token: (epoch.saturating_sub(1) << EPOCH_SHIFT).saturating_add(revision),
+            token: fencing_token(epoch, revision),
             state,
             release: Some(release),
         }

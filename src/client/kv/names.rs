@@ -9,15 +9,15 @@ const KEY_SYNTAX: &str =
 const FILTER_SYNTAX: &str =
     "a filter is a key in which '*' stands for one token and a final '>' for all remaining tokens";
 
-pub(super) fn stream_of(bucket: &str) -> String {
+pub fn stream_of(bucket: &str) -> String {
     format!("KV_{bucket}")
 }
 
-pub(super) fn prefix_of(bucket: &str) -> String {
+pub fn prefix_of(bucket: &str) -> String {
     format!("$KV.{bucket}.")
 }
 
-pub(super) fn check_bucket(name: &str, reason: &str) -> Result<(), ClientError> {
+pub fn check_bucket(name: &str, reason: &str) -> Result<(), ClientError> {
     // Leaves room for the subject filter `$KV.NAME.>` in a grant.
     let max = SHORT_SUBJECT_BYTES_MAX - prefix_of("").len() - 1;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-';
@@ -28,7 +28,7 @@ pub(super) fn check_bucket(name: &str, reason: &str) -> Result<(), ClientError> 
     Err(ClientError::invalid(reason, message))
 }
 
-pub(super) fn check_key(prefix: &str, key: &str, reason: &str) -> Result<(), ClientError> {
+pub fn check_key(prefix: &str, key: &str, reason: &str) -> Result<(), ClientError> {
     let Some(problem) = problem(prefix, key, validate_subject(key).err()) else {
         return Ok(());
     };
@@ -36,7 +36,7 @@ pub(super) fn check_key(prefix: &str, key: &str, reason: &str) -> Result<(), Cli
     Err(ClientError::invalid(reason, message))
 }
 
-pub(super) fn check_filter(prefix: &str, filter: &str) -> Result<(), ClientError> {
+pub fn check_filter(prefix: &str, filter: &str) -> Result<(), ClientError> {
     let Some(problem) = problem(prefix, filter, Filter::parse(filter).err()) else {
         return Ok(());
     };
@@ -68,7 +68,7 @@ fn problem(prefix: &str, key: &str, error: Option<SubjectError>) -> Option<Strin
 }
 
 /// Rewrites the error message to refer to the bucket instead of its stream.
-pub(super) fn about_bucket(bucket: &str, mut error: ClientError) -> ClientError {
+pub fn about_bucket(bucket: &str, mut error: ClientError) -> ClientError {
     let stream = format!("stream {:?}", stream_of(bucket));
     error.message = error.message.replace(&stream, &format!("bucket {bucket:?}"));
     match error.reason.as_str() {
@@ -81,7 +81,7 @@ pub(super) fn about_bucket(bucket: &str, mut error: ClientError) -> ClientError 
 }
 
 /// Like [`about_bucket`], for an operation on one key.
-pub(super) fn about_key(bucket: &str, key: &str, error: ClientError) -> ClientError {
+pub fn about_key(bucket: &str, key: &str, error: ClientError) -> ClientError {
     let mut error = about_bucket(bucket, error);
     if error.is_expectation_failed() {
         match error.actual {

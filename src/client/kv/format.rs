@@ -1,0 +1,78 @@
+//! How values, delete markers and locks are stored as messages. See `docs/reference/buckets.md`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Entry;
+use crate::message::{Message, StoredMessage};
+use crate::model::instruction::{KV_OPERATION, MARKER_REASON};
+use crate::model::rollup::Rollup;
+
+const DELETED: &str = "DEL";
+/// Minimum lease of a lock.
+pub const LEASE_MIN: Duration = Duration::from_millis(500);
+/// The position of the bucket's epoch in a fencing token.
+const EPOCH_SHIFT: u32 = 22;
+
+/// The revision that is reported for a retried write whose first attempt was stored and has since been overwritten. The
+/// ack then has no sequence. Like the true revision, 1 is outdated, so a later conditional write fails in the same way.
+pub const OUTDATED_REVISION: u64 = 1;
+
+pub fn value_message(subject: String, value: Bytes, ttl: Option<Duration>) -> Message {
+    let message = Message::new(subject, value);
+    match ttl {
+        // Roll up the subject, so that an older value cannot reappear when this one expires.
+        Some(ttl) => message.with_ttl(ttl).with_rollup(Rollup::Subject),
+        None => message,
+    }
+}
+
+pub fn delete_marker(subject: String) -> Message {
+    Message::new(subject, Bytes::new()).with_header(KV_OPERATION, DELETED)
+}
+
+/// Returns whether the message is a delete marker, written by a client or on expiry.
+pub(super) fn is_delete_marker(message: &StoredMessage) -> bool {
+    let mut headers = message.headers.iter();
+    headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
+}
+
+/// Decodes a message of the bucket whose subjects begin with `prefix`.
+pub fn entry_of(prefix: &str, message: StoredMessage) -> Entry {
+    let is_deleted = is_delete_marker(&message);
+    let key = message.subject.strip_prefix(prefix).unwrap_or(&message.subject);
+    Entry {
+        key: key.to_owned(),
+        value: (!is_deleted).then_some(message.payload),
+        revision: message.sequence,
+        time_us: message.append_time_us,
+    }
+}
+
+/// The value of a lock that is held.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockValue {
+    pub lease: Duration,
+    /// Identifies one acquisition. `None` if another client wrote it in an unknown form.
+    pub holder: Option<u128>,
+}
+
+impl LockValue {
+    pub fn encode(lease: Duration, holder: u128) -> Bytes {
+        format!("lease_ms={} by={holder:032x}", lease.as_millis()).into()
+    }
+
+    /// Returns `None` if the value is not a lock.
+    pub fn decode(value: &[u8]) -> Option<Self> {
+        let mut fields = std::str::from_utf8(value).ok()?.split(' ');
+        let lease = Duration::from_millis(fields.next()?.strip_prefix("lease_ms=")?.parse().ok()?);
+        let holder = fields.find_map(|field| u128::from_str_radix(field.strip_prefix("by=")?, 16).ok());
+        Some(Self { lease, holder })
+    }
+}
+
+/// Returns the fencing token of the acquisition that was acknowledged with this epoch and revision.
+pub fn fencing_token(epoch: u64, revision: u64) -> u64 {
+    (epoch.saturating_sub(1) << EPOCH_SHIFT).saturating_add(revision)
+}
