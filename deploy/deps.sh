@@ -197,7 +197,10 @@ for task in $tasks; do
         [[ -n ${NATS_REFERENCE:-} ]] || install='' download nats debian ||
             echo "cannot download nats-server 2.15 for the differential test: set NATS_REFERENCE to its path" >&2
         ;;
-    curl) need curl ;;
+    curl)
+        need curl
+        need jq
+        ;;
     go)
         need go golang-go
         need protoc protobuf-compiler
