@@ -16,7 +16,9 @@ use crate::service::ServiceError;
 
 /// Returns true if the gRPC method at `path` is a session of the public protocol, as opposed to a unary call.
 pub(super) fn is_session(path: &str) -> bool {
-    path.ends_with("Session") || path.ends_with("/WatchEvents")
+    ["Session", "/Tail", "/Watch", "/WatchEvents"]
+        .iter()
+        .any(|end| path.ends_with(end))
 }
 
 /// The body of a forwarded request, which fails when `over` completes. Otherwise the HTTP/2 stream would stay open

@@ -28,13 +28,15 @@ pub(super) fn operation_of(path: &str) -> LinkOperation {
     let (service, method) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let right = match (service.rsplit('.').next().unwrap_or_default(), method) {
         ("PublishService", _) => RemoteRight::Publish,
+        ("KeyValueService", "Put" | "Delete" | "AcquireLock" | "RenewLock" | "ReleaseLock") => RemoteRight::Publish,
+        ("KeyValueService", "Get" | "Keys" | "Watch") => RemoteRight::Read,
         ("Gateway", "ListNames" | "Declare" | "ShareUsers") | ("AccessService", "WhoAmI") => RemoteRight::Read,
         ("Gateway", "Follow" | "CompareCopies") => RemoteRight::Mirror,
         ("Gateway", "HandOver") => RemoteRight::TakeOver,
         ("GatewayBus", "JetStreamSession") => return LinkOperation::Session,
         ("GatewayBus", "JetStreamSubjects") => RemoteRight::Read,
         ("GatewayBus", _) => RemoteRight::Messages,
-        ("DeliveryService", "Pull" | "Settle") => RemoteRight::Read,
+        ("DeliveryService", "Pull" | "Settle") | ("DecodedService", "Tail" | "ConsumeSession") => RemoteRight::Read,
         ("ConsumerService", "Consume" | "ConsumeSession" | "GetConsumer" | "ListConsumers") => RemoteRight::Read,
         ("ReadService", _) | ("StreamService", "GetStream" | "ListStreams") | ("ServerService", _) => RemoteRight::Read,
         ("ConsumerService", "CreateConsumer" | "UpdateConsumer" | "DeleteConsumer" | "ListDeadLetters") => {

@@ -317,6 +317,19 @@ impl<T> Drop for Sender<T> {
     }
 }
 
+impl<T> Frames<T> {
+    /// Returns `true` if the next frame was queued together with the previous frame and satisfies `predicate`.
+    pub(super) fn continues_with(&self, predicate: impl FnOnce(&T) -> bool) -> bool {
+        self.shared
+            .state
+            .lock()
+            .current
+            .as_slice()
+            .first()
+            .is_some_and(predicate)
+    }
+}
+
 impl<T> Stream for Frames<T> {
     type Item = T;
 

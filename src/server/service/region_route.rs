@@ -59,6 +59,14 @@ impl Service {
         }
     }
 
+    /// Returns the route to a cluster that the client has selected, or `None` if that is this cluster.
+    pub fn route_to_cluster(&self, cluster: &str) -> Option<RegionRoute> {
+        (self.broker.view().cluster()?.cluster_name != cluster).then(|| RegionRoute {
+            cluster: cluster.into(),
+            has_fallback: false,
+        })
+    }
+
     /// Reserves read memory for a response from another region. Hold the permit until the response has been sent.
     pub fn reserve_response(&self, response: &impl prost::Message) -> Result<BytePermit, ServiceError> {
         self.admission.reserve_memory(response.encoded_len())

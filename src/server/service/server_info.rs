@@ -41,6 +41,8 @@ const FEATURES: &[&str] = &[
     "local-reads",
     "leader-hints",
     "consumers",
+    "decoded-sessions",
+    "key-value",
     "access-control",
     LINKED_CLUSTERS,
     VERSION_2,

@@ -14,13 +14,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amainstem/v1/settings.proto\x12\x0bmainstem.v1\"\xe1\x01\n\rSettingValues\x12\x1c\n\x0fmeta_voters_max\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x1d\n\x10replace_after_us\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1f\n\x12moves_per_node_max\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x1d\n\x10\x64\x65\x66\x61ult_replicas\x18\x04 \x01(\rH\x03\x88\x01\x01\x42\x12\n\x10_meta_voters_maxB\x13\n\x11_replace_after_usB\x15\n\x13_moves_per_node_maxB\x13\n\x11_default_replicas\"\x14\n\x12GetSettingsRequest\"q\n\x13GetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12,\n\x08\x64\x65\x66\x61ults\x18\x02 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\"V\n\x12SetSettingsRequest\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"C\n\x13SetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues2\xb5\x01\n\x0fSettingsService\x12P\n\x0bGetSettings\x12\x1f.mainstem.v1.GetSettingsRequest\x1a .mainstem.v1.GetSettingsResponse\x12P\n\x0bSetSettings\x12\x1f.mainstem.v1.SetSettingsRequest\x1a .mainstem.v1.SetSettingsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amainstem/v1/settings.proto\x12\x0bmainstem.v1\"\xe1\x01\n\rSettingValues\x12\x1c\n\x0fmeta_voters_max\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x1d\n\x10replace_after_us\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1f\n\x12moves_per_node_max\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x1d\n\x10\x64\x65\x66\x61ult_replicas\x18\x04 \x01(\rH\x03\x88\x01\x01\x42\x12\n\x10_meta_voters_maxB\x13\n\x11_replace_after_usB\x15\n\x13_moves_per_node_maxB\x13\n\x11_default_replicas\"\x14\n\x12GetSettingsRequest\"q\n\x13GetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12,\n\x08\x64\x65\x66\x61ults\x18\x02 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\"V\n\x12SetSettingsRequest\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"C\n\x13SetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues2\xb5\x01\n\x0fSettingsService\x12P\n\x0bGetSettings\x12\x1f.mainstem.v1.GetSettingsRequest\x1a .mainstem.v1.GetSettingsResponse\x12P\n\x0bSetSettings\x12\x1f.mainstem.v1.SetSettingsRequest\x1a .mainstem.v1.SetSettingsResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mainstem.v1.settings_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
-  DESCRIPTOR._options = None
+  _globals['DESCRIPTOR']._options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
   _globals['_SETTINGVALUES']._serialized_start=44
   _globals['_SETTINGVALUES']._serialized_end=269
   _globals['_GETSETTINGSREQUEST']._serialized_start=271

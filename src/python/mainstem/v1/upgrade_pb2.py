@@ -14,13 +14,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mainstem/v1/upgrade.proto\x12\x0bmainstem.v1\"\x13\n\x11GetUpgradeRequest\";\n\x12GetUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"B\n\x14UpdateUpgradeRequest\x12*\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x1a.mainstem.v1.UpgradeAction\">\n\x15UpdateUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"\x9d\x01\n\x07Upgrade\x12\x17\n\x0f\x63luster_version\x18\x01 \x01(\r\x12\x16\n\x0enewest_version\x18\x02 \x01(\r\x12\x0c\n\x04held\x18\x03 \x01(\x08\x12\x19\n\x0c\x61\x63tivates_us\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\'\n\x05nodes\x18\x05 \x03(\x0b\x32\x18.mainstem.v1.UpgradeNodeB\x0f\n\r_activates_us\"W\n\x0bUpgradeNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x1b\n\x13\x63luster_version_max\x18\x03 \x01(\r\x12\x0c\n\x04live\x18\x04 \x01(\x08*\x7f\n\rUpgradeAction\x12\x1e\n\x1aUPGRADE_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13UPGRADE_ACTION_HOLD\x10\x01\x12\x1a\n\x16UPGRADE_ACTION_RELEASE\x10\x02\x12\x19\n\x15UPGRADE_ACTION_FINISH\x10\x03\x32\xb7\x01\n\x0eUpgradeService\x12M\n\nGetUpgrade\x12\x1e.mainstem.v1.GetUpgradeRequest\x1a\x1f.mainstem.v1.GetUpgradeResponse\x12V\n\rUpdateUpgrade\x12!.mainstem.v1.UpdateUpgradeRequest\x1a\".mainstem.v1.UpdateUpgradeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mainstem/v1/upgrade.proto\x12\x0bmainstem.v1\"\x13\n\x11GetUpgradeRequest\";\n\x12GetUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"B\n\x14UpdateUpgradeRequest\x12*\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x1a.mainstem.v1.UpgradeAction\">\n\x15UpdateUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"\x9d\x01\n\x07Upgrade\x12\x17\n\x0f\x63luster_version\x18\x01 \x01(\r\x12\x16\n\x0enewest_version\x18\x02 \x01(\r\x12\x0c\n\x04held\x18\x03 \x01(\x08\x12\x19\n\x0c\x61\x63tivates_us\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\'\n\x05nodes\x18\x05 \x03(\x0b\x32\x18.mainstem.v1.UpgradeNodeB\x0f\n\r_activates_us\"W\n\x0bUpgradeNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x1b\n\x13\x63luster_version_max\x18\x03 \x01(\r\x12\x0c\n\x04live\x18\x04 \x01(\x08*\x7f\n\rUpgradeAction\x12\x1e\n\x1aUPGRADE_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13UPGRADE_ACTION_HOLD\x10\x01\x12\x1a\n\x16UPGRADE_ACTION_RELEASE\x10\x02\x12\x19\n\x15UPGRADE_ACTION_FINISH\x10\x03\x32\xb7\x01\n\x0eUpgradeService\x12M\n\nGetUpgrade\x12\x1e.mainstem.v1.GetUpgradeRequest\x1a\x1f.mainstem.v1.GetUpgradeResponse\x12V\n\rUpdateUpgrade\x12!.mainstem.v1.UpdateUpgradeRequest\x1a\".mainstem.v1.UpdateUpgradeResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mainstem.v1.upgrade_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
-  DESCRIPTOR._options = None
+  _globals['DESCRIPTOR']._options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
   _globals['_UPGRADEACTION']._serialized_start=505
   _globals['_UPGRADEACTION']._serialized_end=632
   _globals['_GETUPGRADEREQUEST']._serialized_start=42

@@ -2,6 +2,7 @@
 
 mod authenticate;
 mod batch_version;
+mod decoded;
 mod regions;
 mod timeout;
 
@@ -12,6 +13,8 @@ use futures_util::{Stream, StreamExt as _};
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status, Streaming};
 
+pub(crate) use self::decoded::tail;
+pub(crate) use self::kv::watch;
 pub use self::regions::LinkedClusters;
 pub use self::timeout::timeout_of;
 pub use crate::service::grpc_errors::{grpc_code, transport as transport_errors};
@@ -28,9 +31,11 @@ use v1::access_service_server::{AccessService, AccessServiceServer};
 use v1::backup_service_server::{BackupService, BackupServiceServer};
 use v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use v1::consumer_service_server::{ConsumerService, ConsumerServiceServer};
+use v1::decoded_service_server::DecodedServiceServer;
 use v1::delivery_service_server::{DeliveryService, DeliveryServiceServer};
 use v1::gateway_service_server::{GatewayService, GatewayServiceServer};
 use v1::integrity_service_server::{IntegrityService, IntegrityServiceServer};
+use v1::key_value_service_server::KeyValueServiceServer;
 use v1::link_policy_service_server::{LinkPolicyService, LinkPolicyServiceServer};
 use v1::publish_service_server::{PublishService, PublishServiceServer};
 use v1::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
@@ -112,6 +117,9 @@ macro_rules! grpc {
         }
     };
 }
+
+// Declared after the macros that it uses.
+mod kv;
 
 fn fill_defaults(stream: &mut v1::Stream) {
     if let Some(spec) = &mut stream.spec {
@@ -404,7 +412,9 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
     tonic::service::Routes::new(served!(PublishServiceServer, grpc))
         .add_service(served!(ReadServiceServer, grpc))
         .add_service(served!(ConsumerServiceServer, grpc))
+        .add_service(served!(DecodedServiceServer, grpc))
         .add_service(served!(DeliveryServiceServer, grpc))
+        .add_service(served!(KeyValueServiceServer, grpc))
         .add_service(served!(StreamServiceServer, grpc))
         .add_service(served!(ClusterServiceServer, grpc))
         .add_service(served!(GatewayServiceServer, grpc))

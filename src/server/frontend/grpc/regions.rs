@@ -1,16 +1,19 @@
-//! Forwards a unary call to the region that has its stream, as if the client had selected that cluster.
+//! Forwards a call to the region that has its stream, as if the client had selected that cluster.
 //!
-//! Sessions are redirected instead, because their clients must know which cluster they use to resume after a failover.
+//! Sessions with binary batches are redirected instead, because the client libraries must know which cluster they use
+//! to resume after a failover.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::service::Routes;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::authenticate::context_of;
-use super::response_with_permit;
+use super::{Frames, response_with_permit};
 use crate::base::{Principal, reason};
 use crate::model::ack_token::AckToken;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
@@ -20,6 +23,7 @@ use crate::wire::{CLUSTER_HEADER, v1};
 
 use v1::consumer_service_client::ConsumerServiceClient;
 use v1::delivery_service_client::DeliveryServiceClient;
+use v1::key_value_service_client::KeyValueServiceClient;
 use v1::publish_service_client::PublishServiceClient;
 use v1::read_service_client::ReadServiceClient;
 use v1::stream_service_client::StreamServiceClient;
@@ -33,14 +37,28 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct LinkedClusters(pub Routes);
 
+/// Owns the names of a route target that are not fields of the request.
+#[derive(Default)]
+pub(super) struct DerivedNames {
+    token: Option<AckToken>,
+    stream: String,
+}
+
+impl DerivedNames {
+    fn bucket<'a>(&'a mut self, namespace: &'a str, bucket: &str, usage: Usage<'a>) -> Option<RouteTarget<'a>> {
+        self.stream = mainstem_client::kv::names::stream_of(bucket);
+        named(namespace, &self.stream, usage)
+    }
+}
+
 /// The request of a method that another region can serve.
 pub(super) trait Routable: Clone + Send + Sync + 'static {
     type Response: Send + 'static;
 
     fn send(routes: Routes, request: Request<Self>) -> BoxFuture<'static, Result<Response<Self::Response>, Status>>;
 
-    /// Returns the request's stream, or `None` if it is never routed. `token` stores the names of a decoded ack token.
-    fn target<'a>(&'a self, token: &'a mut Option<AckToken>) -> Option<RouteTarget<'a>>;
+    /// Returns the request's stream, or `None` if it is never routed.
+    fn target<'a>(&'a self, names: &'a mut DerivedNames) -> Option<RouteTarget<'a>>;
 
     /// Adapts the response of `cluster` for the client.
     fn finish(
@@ -52,34 +70,95 @@ pub(super) trait Routable: Clone + Send + Sync + 'static {
     }
 }
 
+/// The route of a call that another region serves.
+pub(super) struct Forward {
+    pub routes: Routes,
+    route: RegionRoute,
+}
+
+impl Forward {
+    /// Returns `None` if this cluster handles the request.
+    pub(super) async fn of<T: Sync>(
+        service: &Service,
+        request: &Request<T>,
+        target: Option<RouteTarget<'_>>,
+    ) -> Result<Option<Self>, Status> {
+        let (metadata, linked) = (request.metadata(), request.extensions().get::<LinkedClusters>());
+        if let (Some(LinkedClusters(routes)), Some(cluster)) = (linked, selected_cluster(metadata)) {
+            // Only an in-process call can name another cluster here, because it has not passed the gateway's layer.
+            return Ok(service.route_to_cluster(&cluster).map(|route| Self {
+                routes: routes.clone(),
+                route,
+            }));
+        }
+        let may_route = linked.is_some() || metadata.contains_key(ROUTED_HEADER);
+        let (Some(target), true) = (target, may_route) else {
+            return Ok(None);
+        };
+        let context = context_of(request)?;
+        let Some(route) = service.region_route(&context, target).await? else {
+            return Ok(None);
+        };
+        let Some(LinkedClusters(routes)) = linked.cloned() else {
+            let message = format!("cluster {:?} writes the stream", route.cluster);
+            return Err(ServiceError::new(reason::STREAM_IS_MIRROR, message).into());
+        };
+        Ok(Some(Self { routes, route }))
+    }
+
+    /// Addresses the client's request to the other region.
+    pub(super) fn request<T>(&self, mut request: Request<T>) -> Result<Request<T>, Status> {
+        let metadata = request.metadata_mut();
+        // The request is encoded again, without compression.
+        metadata.remove("grpc-encoding");
+        metadata.remove("content-length");
+        if selected_cluster(metadata).is_some() {
+            return Ok(request);
+        }
+        let name = self
+            .route
+            .cluster
+            .parse()
+            .map_err(|_| Status::internal("invalid cluster name"))?;
+        metadata.insert(CLUSTER_HEADER, name);
+        metadata.insert(ROUTED_HEADER, MetadataValue::from_static("1"));
+        Ok(request)
+    }
+
+    /// Adapts a streaming response of the other region for the client.
+    pub(super) fn responses<T: 'static>(
+        self,
+        response: Result<Response<Streaming<T>>, Status>,
+    ) -> Result<Frames<T>, Status> {
+        let cluster = self.route.cluster;
+        let for_client = move |status: Status| forwarded::for_client(&status, &cluster);
+        let responses = response.map_err(&for_client)?.into_inner();
+        Ok(Box::pin(responses.map_err(for_client)))
+    }
+}
+
+/// Returns the cluster that the client has selected.
+fn selected_cluster(metadata: &MetadataMap) -> Option<Cow<'_, str>> {
+    let name = metadata.get(CLUSTER_HEADER).filter(|name| !name.is_empty())?;
+    Some(String::from_utf8_lossy(name.as_bytes()))
+}
+
 /// Returns the response of another region, or `None` if this cluster handles the request.
 pub(super) async fn forward<Q: Routable>(
     service: &Service,
     request: &Request<Q>,
 ) -> Result<Option<Response<Q::Response>>, Status> {
-    let (metadata, linked) = (request.metadata(), request.extensions().get::<LinkedClusters>());
-    let is_explicit = match linked {
-        Some(_) => metadata.get(CLUSTER_HEADER).is_some_and(|name| !name.is_empty()),
-        None => !metadata.contains_key(ROUTED_HEADER),
-    };
-    if is_explicit {
-        return Ok(None);
-    }
-    let mut token = None;
-    let Some(target) = request.get_ref().target(&mut token) else {
+    let mut names = DerivedNames::default();
+    let Some(forward) = Forward::of(service, request, request.get_ref().target(&mut names)).await? else {
         return Ok(None);
     };
-    let context = context_of(request)?;
-    let Some(RegionRoute { cluster, has_fallback }) = service.region_route(&context, target).await? else {
-        return Ok(None);
-    };
-    let Some(LinkedClusters(routes)) = linked else {
-        let message = format!("cluster {cluster:?} writes the stream");
-        return Err(ServiceError::new(reason::STREAM_IS_MIRROR, message).into());
-    };
-    let metadata = metadata_for(metadata, &cluster)?;
-    let copy = Request::from_parts(metadata, request.extensions().clone(), request.get_ref().clone());
-    let call = Q::send(routes.clone(), copy);
+    let copy = Request::from_parts(
+        request.metadata().clone(),
+        request.extensions().clone(),
+        request.get_ref().clone(),
+    );
+    let call = Q::send(forward.routes.clone(), forward.request(copy)?);
+    let RegionRoute { cluster, has_fallback } = forward.route;
     let response = if has_fallback {
         match tokio::time::timeout(FALLBACK_TIMEOUT, call).await {
             Ok(response) if response.as_ref().err().is_none_or(forwarded::is_definitive) => response,
@@ -92,17 +171,6 @@ pub(super) async fn forward<Q: Routable>(
     Q::finish(response.into_inner(), service, &cluster).map(Some)
 }
 
-fn metadata_for(original: &MetadataMap, cluster: &str) -> Result<MetadataMap, Status> {
-    let mut metadata = original.clone();
-    // The request is encoded again, without compression.
-    metadata.remove("grpc-encoding");
-    metadata.remove("content-length");
-    let name = cluster.parse().map_err(|_| Status::internal("invalid cluster name"))?;
-    metadata.insert(CLUSTER_HEADER, name);
-    metadata.insert(ROUTED_HEADER, MetadataValue::from_static("1"));
-    Ok(metadata)
-}
-
 /// Checks a linked cluster's right to a purge. The gateway cannot, because it does not decode requests.
 pub(super) fn check_purge(service: &Service, request: &Request<v1::PurgeStreamRequest>) -> Result<(), ServiceError> {
     let Some(Principal::Cluster { name, .. }) = request.extensions().get::<Principal>() else {
@@ -112,7 +180,7 @@ pub(super) fn check_purge(service: &Service, request: &Request<v1::PurgeStreamRe
     service.check_link(name, LinkOperation::purge(&purge.name, &purge.filter))
 }
 
-fn named<'a>(namespace: &'a str, stream: &'a str, usage: Usage<'a>) -> Option<RouteTarget<'a>> {
+pub(super) fn named<'a>(namespace: &'a str, stream: &'a str, usage: Usage<'a>) -> Option<RouteTarget<'a>> {
     (!stream.is_empty()).then_some(RouteTarget {
         namespace,
         stream,
@@ -121,7 +189,7 @@ fn named<'a>(namespace: &'a str, stream: &'a str, usage: Usage<'a>) -> Option<Ro
     })
 }
 
-fn read(consistency: v1::Consistency, linearizable: Usage<'_>) -> Usage<'_> {
+pub(super) fn read(consistency: v1::Consistency, linearizable: Usage<'_>) -> Usage<'_> {
     if consistency == v1::Consistency::Local {
         Usage::AnyCopy
     } else {
@@ -134,7 +202,7 @@ fn read(consistency: v1::Consistency, linearizable: Usage<'_>) -> Usage<'_> {
 macro_rules! routable {
     ($(
         $client:ident.$call:ident: $request:ident -> $response:ident,
-        |$this:ident, $token:pat_param| $target:expr
+        |$this:ident, $names:pat_param| $target:expr
         $(, |$result:ident, $service:pat_param, $cluster:pat_param| $finish:expr)?;
     )*) => {$(
         impl Routable for v1::$request {
@@ -145,7 +213,7 @@ macro_rules! routable {
                 Box::pin(async move { client.$call(request).await })
             }
 
-            fn target<'a>(&'a self, $token: &'a mut Option<AckToken>) -> Option<RouteTarget<'a>> {
+            fn target<'a>(&'a self, $names: &'a mut DerivedNames) -> Option<RouteTarget<'a>> {
                 let $this = self;
                 $target
             }
@@ -213,12 +281,28 @@ routable! {
             None
         };
 
+    KeyValueServiceClient.get: GetKeyRequest -> GetKeyResponse,
+        |r, names| names.bucket(&r.namespace, &r.bucket, read(r.consistency(), Usage::Get)),
+        |response, service, _| Some(service.reserve_response(&*response)?);
+    KeyValueServiceClient.keys: ListKeysRequest -> ListKeysResponse,
+        |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Scan);
+    KeyValueServiceClient.put: PutKeyRequest -> PutKeyResponse,
+        |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Write);
+    KeyValueServiceClient.delete: DeleteKeyRequest -> DeleteKeyResponse,
+        |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Write);
+    KeyValueServiceClient.acquire_lock: AcquireLockRequest -> AcquireLockResponse,
+        |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Write);
+    KeyValueServiceClient.renew_lock: RenewLockRequest -> RenewLockResponse,
+        |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Write);
+    KeyValueServiceClient.release_lock: ReleaseLockRequest -> ReleaseLockResponse,
+        |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Write);
+
     DeliveryServiceClient.pull: PullRequest -> PullResponse,
         |r, _| named(&r.namespace, &r.stream, Usage::Tokens(&r.consumer)),
         |response, service, _| Some(service.reserve_response(&*response)?);
     DeliveryServiceClient.settle: SettleRequest -> SettleResponse,
-        |r, token| {
-            let (namespace, stream, consumer) = token.insert(AckToken::parse(&r.acks.first()?.token)?).names();
+        |r, names| {
+            let (namespace, stream, consumer) = names.token.insert(AckToken::parse(&r.acks.first()?.token)?).names();
             named(namespace, stream, Usage::Tokens(consumer))
         };
 

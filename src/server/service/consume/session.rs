@@ -3,6 +3,7 @@
 //! Each shard has one future that requests messages from the shard's leader and another that forwards acks, so that
 //! neither waits for the other.
 
+mod decoded;
 mod deliver;
 mod isolation;
 mod open;
@@ -27,6 +28,7 @@ use crate::RequestContext;
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
 use crate::outgoing::{self, Frames, outgoing};
+use crate::read::decode::Format;
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
 use crate::wire::v1::consume_session_request::Frame as In;
@@ -87,6 +89,7 @@ struct Session {
     /// The resume token of the client's previous session. Empty if there was none.
     previous_token: bytes::Bytes,
     output: Output,
+    format: Format,
     /// The session's priority and load thresholds, which are sent to the leaders. The client's credit is filled in for
     /// each request.
     standing: pb::Standing,
@@ -117,11 +120,20 @@ impl DeliveryHandler {
         context: RequestContext,
         input: Input<v1::ConsumeSessionRequest>,
     ) -> Result<Frames<SessionResponse>, ServiceError> {
+        self.start_session(context, input, Format::Batches)
+    }
+
+    fn start_session(
+        self: &Arc<Self>,
+        context: RequestContext,
+        input: Input<v1::ConsumeSessionRequest>,
+        format: Format,
+    ) -> Result<Frames<SessionResponse>, ServiceError> {
         let permit = self.admission.open_session(&context, SessionKind::Consume)?;
         let (output, frames) = outgoing(self.admission.read_memory.clone(), permit);
         self.admission.tasks.spawn(
             SessionKind::Consume.task_name(),
-            run(self.clone(), context, input, output),
+            run(self.clone(), context, input, output, format),
         );
         Ok(frames)
     }
@@ -132,6 +144,7 @@ async fn run(
     context: RequestContext,
     mut input: Input<v1::ConsumeSessionRequest>,
     output: Output,
+    format: Format,
 ) {
     let opened = tokio::select! {
         error = context.revoked() => return output.revoke(Err(error)),
@@ -175,6 +188,7 @@ async fn run(
         context,
         consumer: resolved,
         output,
+        format,
     };
     tracing::debug!(user = session.context.user(), "opened a consumer session");
     session.credit.grant(open.credit.unwrap_or_default());
@@ -401,7 +415,10 @@ impl Session {
 
     fn claimer(&self, shard: usize) -> Result<Claimer, ServiceError> {
         let access = self.consumer.shards[shard].clone();
-        let claimer = Claimer::new(&self.handler.broker, access, &self.consumer.record, self.id)?;
+        let mut claimer = Claimer::new(&self.handler.broker, access, &self.consumer.record, self.id)?;
+        if self.format == Format::Decoded {
+            claimer = claimer.decoding();
+        }
         Ok(claimer.share_read_ahead(self.consumer.shards.len()))
     }
 }

@@ -304,7 +304,8 @@ impl DeliveryHandler {
         let spec = resolved.spec();
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
         if request.max_messages > 0 && is_for_sessions {
-            let what = "an exclusive or keyed consumer delivers to sessions only";
+            let what = "an exclusive or keyed consumer delivers to sessions only; use a shared consumer, a \
+                        client library or DecodedService.ConsumeSession";
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
         // Only a copy that serves the consumer may filter or confirm acks. Any other copy would drop the acks of

@@ -2,11 +2,13 @@
 
 pub(super) mod backlog;
 mod credit;
+pub(super) mod decode;
 mod get;
 mod memory_alarm;
 pub(super) mod ordered;
 pub(super) mod session;
 mod subjects;
+mod tail;
 mod tail_check;
 
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use crate::resolver::StreamResolver;
 use crate::topology::Topology;
 use crate::wire::v1;
 use crate::{Permission, RequestContext, Subjects};
+use decode::Format;
 use tail_check::CONFIRMATION_AGE_LIMIT;
 
 const FETCH_MESSAGES: u32 = 100;
@@ -95,9 +98,18 @@ impl ReadHandler {
         context: RequestContext,
         input: Input<v1::ReadSessionRequest>,
     ) -> Result<Frames<Result<v1::ReadSessionResponse, ServiceError>>, ServiceError> {
+        self.start_session(context, input, Format::Batches)
+    }
+
+    fn start_session(
+        self: &Arc<Self>,
+        context: RequestContext,
+        input: Input<v1::ReadSessionRequest>,
+        format: Format,
+    ) -> Result<Frames<Result<v1::ReadSessionResponse, ServiceError>>, ServiceError> {
         let permit = self.admission.open_session(&context, SessionKind::Read)?;
         let (output, frames) = outgoing(self.admission.read_memory.clone(), permit);
-        let session = session::run(self.clone(), context, input, output);
+        let session = session::run(self.clone(), context, input, output, format);
         self.admission.tasks.spawn(SessionKind::Read.task_name(), session);
         Ok(frames)
     }
@@ -373,6 +385,12 @@ async fn check_epochs(
         let token = at.and_then(|at| cursor.marks.get(at)).copied().unwrap_or(0);
         let epochs = broker.mirroring().epochs_of(access).await?;
         if !epochs.continues(*next, token) {
+            let is_unknown = epochs.starts().iter().all(|epoch| epoch.mark != token);
+            if is_unknown && stream.written_elsewhere().is_some() && *next > access.positions().tail {
+                let message = "the cursor is from after a failover that this mirror has not copied yet; retry, or read \
+                               from the writer";
+                return Err(ServiceError::new(reason::HANDING_OVER, message));
+            }
             return Err(ReadError::BadCursor(format!(
                 "its position {next} in shard {index} is after messages that this copy of stream {:?} does not have, \
                  because another cluster was promoted at an earlier sequence. Start from a time before the promotion",

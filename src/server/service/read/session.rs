@@ -5,6 +5,7 @@
 
 mod deliver;
 mod linger;
+mod open;
 mod resync;
 
 use std::sync::Arc;
@@ -16,12 +17,12 @@ use tokio::time::Instant;
 
 use super::ReadHandler;
 use super::credit::Credit;
+use super::decode::Format;
 use super::tail_check::TailCheck;
-use super::{consistency_of, filters_of, read_permission, resolve_start, unverified_epoch};
 use crate::RequestContext;
 use crate::access::Rate;
 use crate::base::budget::BytePermit;
-use crate::base::reason;
+use crate::base::reason::{self, Reason};
 use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
@@ -50,6 +51,7 @@ struct Session {
     context: RequestContext,
     stream: Arc<StreamView>,
     consistency: Consistency,
+    format: Format,
     places: Vec<ShardPlace>,
     /// One reader for each shard.
     readers: Vec<(u32, ShardReader)>,
@@ -82,16 +84,17 @@ impl From<ServiceError> for End {
 }
 
 /// Serves one session until either side ends it, or the caller's access is revoked.
-pub async fn run(
+pub(super) async fn run(
     handler: Arc<ReadHandler>,
     context: RequestContext,
     input: Input<v1::ReadSessionRequest>,
     output: Output,
+    format: Format,
 ) {
     tokio::select! {
         biased;
         error = context.revoked() => output.revoke(Err(error)),
-        () = serve(handler, context.clone(), input, &output) => {}
+        () = serve(handler, context.clone(), input, &output, format) => {}
     }
 }
 
@@ -100,8 +103,9 @@ async fn serve(
     context: RequestContext,
     mut input: Input<v1::ReadSessionRequest>,
     output: &Output,
+    format: Format,
 ) {
-    let (end, keep_open) = match open(&handler, context, &mut input, output).await {
+    let (end, keep_open) = match open::open(&handler, context, &mut input, output, format).await {
         Ok(mut session) => (session.serve(&mut input, output).await, session.keep_open),
         Err(end) => (end, false),
     };
@@ -145,114 +149,6 @@ fn end_if_stalled(output: &Output) -> Result<(), End> {
     Err(ServiceError::from(ReadError::NotReading { seconds }).into())
 }
 
-async fn open(
-    handler: &Arc<ReadHandler>,
-    context: RequestContext,
-    input: &mut Input<v1::ReadSessionRequest>,
-    output: &Output,
-) -> Result<Session, End> {
-    let first = match tokio::time::timeout(crate::OPEN_TIMEOUT, input.message()).await {
-        Ok(Ok(Some(frame))) => frame,
-        Ok(Ok(None)) => return Err(End::Done),
-        Ok(Err(error)) => return Err(error.into()),
-        Err(_) => {
-            return Err(ServiceError::new(
-                reason::NO_OPEN,
-                "timed out waiting for the session's first frame, `open`",
-            )
-            .into());
-        }
-    };
-    let Some(In::Open(open)) = first.frame else {
-        return Err(ServiceError::new(reason::NO_OPEN, "a session's first frame must be `open`").into());
-    };
-    context.hold(read_permission(&open.namespace, &open.stream, &open.filters)?)?;
-    let filters = filters_of(&open.filters)?;
-    let consistency = consistency_of(open.consistency)?;
-    let mut retries = 0;
-    let (stream, accesses, starts) = loop {
-        let stream = handler
-            .resolver
-            .stream_to_read(&open.namespace, &open.stream, consistency)
-            .await?;
-        let mut accesses = handler
-            .broker
-            .shards_of(&stream, &open.shards)
-            .map_err(ServiceError::from)?;
-        match resolve_start(&handler.broker, &stream, &mut accesses, open.start.clone(), consistency).await {
-            Ok(starts) => break (stream, accesses, starts),
-            Err(error) => handler.resolver.refresh_view_or_fail(error, &mut retries).await?,
-        }
-    };
-    let readers: Vec<(u32, ShardReader)> = accesses
-        .iter()
-        .zip(&starts)
-        .map(|(access, next)| {
-            let reader = handler
-                .broker
-                .replicas()
-                .reader(access, *next, filters.clone())
-                .with_consistency(consistency);
-            let mut reader = reader.with_unverified_epoch(unverified_epoch(open.start.as_ref(), access, *next));
-            if let Some(watch) = &open.watch {
-                let end = snapshot_end(watch, open.start.as_ref(), access, *next);
-                reader = reader.watching(&stream, access.place, end, watch.history);
-            }
-            if open.stop_at_tail {
-                reader.stop_at_tail(&stream);
-            }
-            (access.place.index, reader.share_read_ahead(accesses.len()))
-        })
-        .collect();
-    let credit = open.credit.unwrap_or_default();
-    let session = Session {
-        handler: handler.clone(),
-        context,
-        stream,
-        consistency,
-        places: accesses.iter().map(|access| access.place).collect(),
-        resync: resync::Resync::new(&open, &readers),
-        readers,
-        turn: 0,
-        credit: Credit::new(credit),
-        stop_at_tail: open.stop_at_tail,
-        keep_open: open.keep_open,
-        input_ended: false,
-        last_sent: Instant::now(),
-        ahead: None,
-    };
-    tracing::debug!(user = session.context.user(), "opened a read session");
-    let readers = session.readers.iter();
-    let ends = readers
-        .clone()
-        .filter_map(|(shard, r)| Some(position(*shard, r.snapshot_end()?)));
-    let opened = v1::ReadOpened {
-        snapshot_end: ends.chain(session.resync.entries()).collect(),
-        stream_id: session.stream.id.to_string(),
-        epoch: session.stream.epoch.get(),
-        positions: readers.map(|(shard, r)| position(*shard, r.next())).collect(),
-        cursor: session.cursor(),
-    };
-    send(output, Out::Opened(opened)).await?;
-    Ok(session)
-}
-
-/// For a watch that reads a shard from `next`, returns the sequence at which the snapshot of current values ends and
-/// live changes begin.
-fn snapshot_end(
-    watch: &v1::ReadWatch,
-    start: Option<&v1::StartPosition>,
-    access: &ShardAccess,
-    next: Sequence,
-) -> Sequence {
-    let resumed = watch.snapshot_end.iter().find(|end| end.shard == access.place.index);
-    match (resumed, start.and_then(|start| start.at.as_ref())) {
-        (Some(end), _) => Sequence::new(end.sequence),
-        (None, None | Some(v1::start_position::At::Beginning(_))) => access.positions().tail,
-        (None, Some(_)) => next,
-    }
-}
-
 fn position(shard: u32, sequence: Sequence) -> v1::ShardPosition {
     v1::ShardPosition {
         shard,
@@ -277,10 +173,10 @@ impl Session {
         let mut tail_check = TailCheck::new(self.consistency);
         loop {
             if *draining.borrow() {
-                return Err(self.go_away(STOPPING));
+                return Err(self.go_away(reason::STOPPING, STOPPING));
             }
             if outdated.is_cancelled() {
-                return Err(self.go_away("another cluster has taken over the stream"));
+                return Err(self.go_away(reason::HANDING_OVER, "another cluster has taken over the stream"));
             }
             if removal.is_cancelled() {
                 return Err(ServiceError::from(ReadError::Removed).into());
@@ -297,7 +193,8 @@ impl Session {
             }
             let throttled_until = self.context.delay(Rate::Read).map(|delay| Instant::now() + delay);
             if throttled_until.is_none() && self.credit.may_send() && self.round(output).await? {
-                reported_caught_up = false;
+                // A decoded session reports this only once, which saves a read barrier and a frame per live message.
+                reported_caught_up &= self.format == Format::Decoded;
                 let failed = tail_check.while_busy(HEARTBEAT_INTERVAL, &self.handler.broker, || self.accesses());
                 self.leave_if_cut_off(failed)?;
                 // Pick up new credit and errors even while there is more to send.
@@ -382,12 +279,19 @@ impl Session {
         self.leave_if_cut_off(confirmed.map_err(ServiceError::from)?)?;
         // Skip the heartbeat if the queue is full. The next heartbeat checks again whether the client has stalled.
         if output.has_capacity() {
-            let frame = v1::Heartbeat {
-                tails: self.tails(),
-                time_us: self.handler.broker.clock().now_us(),
-                freshness: self.freshness(),
+            let frame = match self.format {
+                Format::Batches => Out::Heartbeat(v1::Heartbeat {
+                    tails: self.tails(),
+                    time_us: self.handler.broker.clock().now_us(),
+                    freshness: self.freshness(),
+                }),
+                // An empty batch carries the cursor, which advances even if the filters match nothing.
+                Format::Decoded => Out::Batch(v1::ReadBatch {
+                    cursor: self.cursor(),
+                    ..v1::ReadBatch::default()
+                }),
             };
-            send(output, Out::Heartbeat(frame)).await?;
+            send(output, frame).await?;
         }
         self.last_sent = Instant::now();
         Ok(())
@@ -395,7 +299,7 @@ impl Session {
 
     fn leave_if_cut_off(&self, unconfirmed: u32) -> Result<(), End> {
         if unconfirmed >= UNCONFIRMED_MAX && !self.other_addresses().is_empty() {
-            Err(self.go_away("this node cannot reach the leaders of the stream"))
+            Err(self.go_away(reason::NOT_LEADER, "this node cannot reach the leaders of the stream"))
         } else {
             Ok(())
         }
@@ -412,7 +316,7 @@ impl Session {
             match unless_drained(&self.handler.admission.draining, reader.find_replica()).await {
                 Some(Ok(())) => {}
                 Some(Err(e)) => return Err(self.failed(e)),
-                None => return Err(self.go_away(STOPPING)),
+                None => return Err(self.go_away(reason::STOPPING, STOPPING)),
             }
         }
         Ok(())
@@ -506,9 +410,12 @@ impl Session {
         self.handler.topology.other_addresses(&self.stream.shards)
     }
 
-    fn go_away(&self, reason: &str) -> End {
+    fn go_away(&self, reason: Reason, message: &str) -> End {
+        if self.format == Format::Decoded {
+            return ServiceError::new(reason, message).into();
+        }
         End::GoAway(v1::ReadGoAway {
-            reason: reason.into(),
+            reason: message.into(),
             addresses: self.other_addresses(),
             cursor: self.cursor(),
         })
@@ -522,7 +429,7 @@ impl Session {
             tokio::select! {
                 biased;
                 room = &mut reserve => return room.map_err(|_| End::Done),
-                () = crate::drained(&mut draining) => return Err(self.go_away(STOPPING)),
+                () = crate::drained(&mut draining) => return Err(self.go_away(reason::STOPPING, STOPPING)),
                 () = tokio::time::sleep(IDLE_TIMEOUT) => {
                     self.drop_read_ahead();
                     end_if_stalled(output)?;
@@ -587,7 +494,11 @@ impl Session {
             let shard = *shard;
             let step = reader.step(
                 self.credit.messages(),
-                self.credit.bytes().min(permit.bytes()).min(burst),
+                self.credit
+                    .bytes()
+                    .min(permit.bytes())
+                    .min(burst)
+                    .min(self.format.batch_bytes_max()),
             );
             let step = match unless_drained(&self.handler.admission.draining, step).await {
                 Some(Ok(step)) => step,
@@ -595,7 +506,7 @@ impl Session {
                     let e = broker.replicas().record_damage(reader.shard(), e);
                     return Err(self.failed(e));
                 }
-                None => return Err(self.go_away(STOPPING)),
+                None => return Err(self.go_away(reason::STOPPING, STOPPING)),
             };
             match step {
                 Step::Deliver(delivery) => {

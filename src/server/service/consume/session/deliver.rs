@@ -331,7 +331,8 @@ impl Session {
             let Ok(permit) = self.output.reserve().await else {
                 return Ok(false);
             };
-            let (mut page, bytes) = (Page::default(), credit.bytes.min(permit.bytes()));
+            let mut page = Page::default();
+            let bytes = credit.bytes.min(permit.bytes()).min(self.format.batch_bytes_max());
             if let Err(error) = self.read_page(claimer, &mut page, credit.messages, bytes).await {
                 page.put_back(claimer);
                 return Err(error);

@@ -1,0 +1,127 @@
+//! Opens a read session.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::{Credit, End, Format, In, Out, Output, Session, position, resync, send};
+use crate::base::reason;
+use crate::broker::ShardAccess;
+use crate::broker::read::reader::ShardReader;
+use crate::model::Sequence;
+use crate::read::{ReadHandler, consistency_of, filters_of, read_permission, resolve_start, unverified_epoch};
+use crate::wire::v1;
+use crate::{Input, RequestContext, ServiceError};
+
+pub(super) async fn open(
+    handler: &Arc<ReadHandler>,
+    context: RequestContext,
+    input: &mut Input<v1::ReadSessionRequest>,
+    output: &Output,
+    format: Format,
+) -> Result<Session, End> {
+    let first = match tokio::time::timeout(crate::OPEN_TIMEOUT, input.message()).await {
+        Ok(Ok(Some(frame))) => frame,
+        Ok(Ok(None)) => return Err(End::Done),
+        Ok(Err(error)) => return Err(error.into()),
+        Err(_) => {
+            return Err(ServiceError::new(
+                reason::NO_OPEN,
+                "timed out waiting for the session's first frame, `open`",
+            )
+            .into());
+        }
+    };
+    let Some(In::Open(open)) = first.frame else {
+        return Err(ServiceError::new(reason::NO_OPEN, "a session's first frame must be `open`").into());
+    };
+    context.hold(read_permission(&open.namespace, &open.stream, &open.filters)?)?;
+    let filters = filters_of(&open.filters)?;
+    let consistency = consistency_of(open.consistency)?;
+    let mut retries = 0;
+    let (stream, accesses, starts) = loop {
+        let stream = handler
+            .resolver
+            .stream_to_read(&open.namespace, &open.stream, consistency)
+            .await?;
+        let mut accesses = handler
+            .broker
+            .shards_of(&stream, &open.shards)
+            .map_err(ServiceError::from)?;
+        match resolve_start(&handler.broker, &stream, &mut accesses, open.start.clone(), consistency).await {
+            Ok(starts) => break (stream, accesses, starts),
+            Err(error) => handler.resolver.refresh_view_or_fail(error, &mut retries).await?,
+        }
+    };
+    let readers: Vec<(u32, ShardReader)> = accesses
+        .iter()
+        .zip(&starts)
+        .map(|(access, next)| {
+            let reader = handler
+                .broker
+                .replicas()
+                .reader(access, *next, filters.clone())
+                .with_consistency(consistency);
+            let mut reader = reader.with_unverified_epoch(unverified_epoch(open.start.as_ref(), access, *next));
+            if let Some(watch) = &open.watch {
+                let end = snapshot_end(watch, open.start.as_ref(), access, *next);
+                reader = reader.watching(&stream, access.place, end, watch.history);
+            }
+            if format == Format::Decoded {
+                reader = reader.decoding();
+            }
+            if open.stop_at_tail {
+                reader.stop_at_tail(&stream);
+            }
+            (access.place.index, reader.share_read_ahead(accesses.len()))
+        })
+        .collect();
+    let credit = open.credit.unwrap_or_default();
+    let session = Session {
+        handler: handler.clone(),
+        context,
+        stream,
+        consistency,
+        format,
+        places: accesses.iter().map(|access| access.place).collect(),
+        resync: resync::Resync::new(&open, &readers),
+        readers,
+        turn: 0,
+        credit: Credit::new(credit),
+        stop_at_tail: open.stop_at_tail,
+        keep_open: open.keep_open,
+        input_ended: false,
+        last_sent: Instant::now(),
+        ahead: None,
+    };
+    tracing::debug!(user = session.context.user(), "opened a read session");
+    let readers = session.readers.iter();
+    let ends = readers
+        .clone()
+        .filter_map(|(shard, r)| Some(position(*shard, r.snapshot_end()?)));
+    let opened = v1::ReadOpened {
+        snapshot_end: ends.chain(session.resync.entries()).collect(),
+        stream_id: session.stream.id.to_string(),
+        epoch: session.stream.epoch.get(),
+        positions: readers.map(|(shard, r)| position(*shard, r.next())).collect(),
+        cursor: session.cursor(),
+    };
+    send(output, Out::Opened(opened)).await?;
+    Ok(session)
+}
+
+/// For a watch that reads a shard from `next`, returns the sequence at which the snapshot of current values ends and
+/// live changes begin.
+fn snapshot_end(
+    watch: &v1::ReadWatch,
+    start: Option<&v1::StartPosition>,
+    access: &ShardAccess,
+    next: Sequence,
+) -> Sequence {
+    let resumed = watch.snapshot_end.iter().find(|end| end.shard == access.place.index);
+    match (resumed, start.and_then(|start| start.at.as_ref())) {
+        (Some(end), _) => Sequence::new(end.sequence),
+        (None, None | Some(v1::start_position::At::Beginning(_))) => access.positions().tail,
+        (None, Some(_)) => next,
+    }
+}
