@@ -120,12 +120,16 @@ reasons! {
     HAND_OVER_FAILED: FailedPrecondition, DidNotHappen | MayHaveHappened, "The leadership transfer failed. The error text says why.";
     HEADER_NOT_ALLOWED: InvalidArgument, CannotWork, "A header requests a feature that the stream does not allow, such as a TTL. The error text names the setting.";
     IN_FLIGHT: FailedPrecondition, DidNotHappen, "A conflicting operation is in progress and must finish first. The error text names it.";
+    KEY_CONTENDED: Aborted, DidNotHappen, "The key changed repeatedly while the condition of a write was being checked. Retry.";
+    KEY_NOT_FOUND: NotFound, CannotWork, "The key has no value in this bucket: it was never set, was deleted or has expired.";
     LAST_ADMINISTRATOR: FailedPrecondition, CannotWork, "A closed cluster needs an enabled administrator with a valid \
         credential, and the change would leave it without one. Create another administrator first.";
     LEADERLESS: Unavailable, DidNotHappen, "The Raft group has no leader. Retry if an election is in progress, or \
         bring its offline nodes back. The error text has the replica counts.";
     LIMIT_REACHED: ResourceExhausted, CannotWork, "The maximum number of such resources has been reached; see \
         [Limits](limits.md). Removed streams count until their grace period ends.";
+    LOCK_HELD: Aborted, DidNotHappen, "Another client holds the lock. Retry, and set `wait_us` to wait for the lock.";
+    LOCK_LOST: FailedPrecondition, CannotWork, "The lock was released, has expired or has another holder. Stop the protected work.";
     MAP_CHANGED: FailedPrecondition, DidNotHappen, "The stream's shard map has changed. Partition the messages again with the map whose epoch is in `actual`.";
     MESSAGE_IDS_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "The shard's deduplication table holds \
         `duplicate_ids_max` message IDs, or its share of the node's `limits.message_ids_max`. Retry until the oldest \
@@ -141,6 +145,7 @@ reasons! {
     NODE_REMOVED: FailedPrecondition, CannotWork, "The node was removed from the cluster. Its machine can rejoin with an empty data directory.";
     NODE_SILENT: Unavailable, DidNotHappen | MayHaveHappened, "The node that leads the Raft group did not respond to the node that received the request.";
     NODE_TOO_OLD: FailedPrecondition, CannotWork, "The cluster uses features that this node does not support. Upgrade the node.";
+    NOT_A_LOCK: FailedPrecondition, CannotWork, "The key holds a value that is not a lock. Use another key.";
     NOT_ENOUGH_NODES: FailedPrecondition, DidNotHappen, "There are fewer eligible live nodes than requested replicas. The error text has the counts.";
     NOT_GRANTED: NotFound, CannotWork, "The user or role does not have the grant or role that the request removes.";
     NOT_INITIALISED: Unavailable, DidNotHappen, "The cluster has not been bootstrapped yet.";
@@ -194,6 +199,8 @@ reasons! {
     SESSION_REPLACED: Aborted, DidNotHappen, "A newer session with the same producer ID and epoch has replaced this one.";
     SEVERAL_SHARDS: InvalidArgument, CannotWork, "The messages of an atomic publish map to different shards. Use a \
         single-shard stream, or a partitioning that keeps them together.";
+    STALE_ACK: FailedPrecondition, CannotWork, "An ack over HTTP changed nothing, because the consumer or its stream was \
+        reset, recreated, restored or promoted by force after the delivery.";
     STALE_EPOCH: Aborted, DidNotHappen, "The request was based on outdated state. Read the current state and retry.";
     STALE_INCARNATION: FailedPrecondition, CannotWork, "The cluster has seen a later start of this node, so its disk is stale or a copy.";
     STOPPING: Unavailable, DidNotHappen, "The node is shutting down, was removed, or is waiting to join its cluster. Reconnect, preferably to another node.";

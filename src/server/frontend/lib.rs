@@ -6,6 +6,7 @@
 // Computing the layout of deeply nested futures exceeds the default limit.
 #![recursion_limit = "256"]
 
+pub mod api;
 pub mod console;
 pub mod grpc;
 pub mod http;

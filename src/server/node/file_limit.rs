@@ -7,6 +7,8 @@ use super::gateway;
 
 /// Half of the descriptors, but at most this many, are reserved for the store, outgoing connections and monitoring.
 const RESERVED_MAX: usize = 32_768;
+/// This many connections suffice for most nodes, so lowering the default limit this far causes no warning.
+const AMPLE_CONNECTIONS: u32 = 1_024;
 
 /// Raises the soft limit on open files to the hard limit, and lowers the configured connection limits to fit it.
 pub(super) fn apply(config: &mut Config) {
@@ -18,7 +20,13 @@ pub(super) fn apply(config: &mut Config) {
         "the limit of {open_files} open files allows only {cap} connections per listener; raise it with `ulimit -n` or \
          systemd's LimitNOFILE"
     );
-    if cap < config.limits.connections_max {
+    let is_default = config.limits.connections_max == Config::default().limits.connections_max;
+    let wanted = if is_default {
+        AMPLE_CONNECTIONS
+    } else {
+        config.limits.connections_max
+    };
+    if cap < wanted {
         tracing::warn!("{message}");
     } else {
         tracing::info!("{message}");

@@ -1,5 +1,5 @@
-//! The client listener. Serves the gRPC API, health checks and reflection over HTTP/2, and the web console and metrics
-//! over HTTP/1.1 and HTTP/2, with optional TLS.
+//! The client listener. Serves the gRPC API, health checks and reflection over HTTP/2, and the HTTP API, the web
+//! console and metrics over HTTP/1.1 and HTTP/2, with optional TLS.
 
 mod idle;
 mod web_layer;
@@ -11,12 +11,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::response::IntoResponse as _;
 use futures_util::TryStreamExt as _;
 use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::HealthServer;
+use tower::{Layer as _, ServiceExt as _};
 
 use self::idle::IdleLimited;
 use self::web_layer::WebLayer;
@@ -25,12 +27,13 @@ use super::config::{Config, LimitsSection};
 use super::health::Health;
 use super::request_layer::RequestLayer;
 use super::tls::{Acceptor, Callers, Certificates};
-use crate::base::error_chain;
 use crate::base::metric_names as names;
 use crate::base::net::BoundedListener;
+use crate::base::{Tasks, error_chain};
 use crate::control::membership::WaitReason;
-use crate::frontend::console;
+use crate::frontend::grpc::LinkedClusters;
 use crate::frontend::http::Monitor;
+use crate::frontend::{api, console};
 use crate::service::{Service, ServiceError};
 use crate::wire::DESCRIPTOR_SET;
 
@@ -60,7 +63,7 @@ pub struct ClientListener {
     tls: Option<Acceptor>,
     server: Server,
     request_layer: RequestLayer,
-    console: console::Settings,
+    web: api::Settings,
     health: Health,
 }
 
@@ -82,7 +85,11 @@ impl ClientListener {
         let tls = certificates.and_then(|certificates| certificates.acceptor(Callers::Clients));
         Ok(Self {
             listener: Arc::new(listener),
-            console: console_settings(config, tls.is_some()),
+            web: api::Settings {
+                console: console_settings(config, tls.is_some()),
+                origins: config.http.origins.clone().map(|origins| origins.0).unwrap_or_default(),
+                memory_bytes: config.http.memory.as_usize(),
+            },
             tls,
             server: server.accept_http1(true),
             request_layer: RequestLayer::new(DESCRIPTOR_SET),
@@ -101,7 +108,7 @@ impl ClientListener {
     }
 
     /// Runs `start`. Once the node has a reason to wait, rejects every request with that reason until `start` completes.
-    pub async fn reject_during<T>(&self, reason: &WaitReason, start: impl Future<Output = T>) -> T {
+    pub async fn reject_during<T>(&self, reason: &WaitReason, monitor: &Monitor, start: impl Future<Output = T>) -> T {
         let mut start = pin!(start);
         tokio::select! {
             started = &mut start => return started,
@@ -113,11 +120,14 @@ impl ClientListener {
             let error = ServiceError::removed(grpc_reason.get().unwrap_or_default());
             ready(error.into_status().into_http::<axum::body::Body>())
         });
-        let web: axum::Router = axum::Router::new().fallback(move || {
-            ready((
-                http::StatusCode::SERVICE_UNAVAILABLE,
-                web_reason.get().unwrap_or_default(),
-            ))
+        let settings = self.web.clone();
+        let web = monitor.probe_routes().fallback(move |request: axum::extract::Request| {
+            let reason = web_reason.get().unwrap_or_default();
+            ready(if api::is_api_request(&request) {
+                api::reject(&settings, &request, ServiceError::removed(reason))
+            } else {
+                (http::StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
+            })
         });
         let incoming = Incoming::new(self.listener.clone(), self.tls.clone()).stream();
         let stop = CancellationToken::new();
@@ -139,16 +149,25 @@ impl ClientListener {
         started
     }
 
-    /// Serves `routes`, and the console and metrics of `service`, until `stop` completes. Then sends GOAWAY, stops
+    /// Serves `routes`, and the HTTP routes of `service`, until `stop` completes. Then sends GOAWAY, stops
     /// accepting, and returns when the in-flight requests have finished.
     pub async fn serve(
         self,
         routes: Routes,
         service: Option<Arc<Service>>,
         monitor: Monitor,
+        tasks: Tasks,
         stop: impl Future<Output = ()>,
     ) -> Result<(), ServeError> {
-        let web = service.map(|service| console::router(service, monitor, self.console));
+        let web = service.map(|service| {
+            let routes = routes.clone().prepare();
+            let grpc = self.request_layer.layer(routes.clone());
+            let grpc = api::GrpcStack::new(grpc.map_response(|response| response.map(tonic::body::Body::new)));
+            api::router(service.clone(), grpc, self.web.clone(), tasks)
+                .layer(axum::Extension(LinkedClusters(routes)))
+                .merge(monitor.probe_routes())
+                .fallback_service(console::router(service, monitor, self.web.console))
+        });
         let health = HealthServer::new(self.health)
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Deflate);

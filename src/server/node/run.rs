@@ -262,7 +262,7 @@ impl Node {
             stop: stop.clone(),
         };
         let started = tokio::select! {
-            started = client.reject_during(&wait_reason, start(context)) => started,
+            started = client.reject_during(&wait_reason, &self.monitor, start(context)) => started,
             never = waiting::report(&wait_reason, &self.monitor) => match never {},
         };
         let engine = match started {
@@ -285,6 +285,7 @@ impl Node {
             engine.routes(),
             engine.service(),
             self.monitor.clone(),
+            self.tasks.child("http"),
             leave.clone().cancelled_owned(),
         );
         let timeout_over = cut.clone();

@@ -14,6 +14,7 @@ pub mod crowd;
 pub mod damage;
 pub mod faults;
 pub mod history;
+pub mod http;
 pub mod load;
 pub mod messages;
 pub mod net;

@@ -136,13 +136,13 @@ async fn other_sites_cannot_use_the_console_or_grpc() {
     let grpc = ("content-type", "application/grpc");
     let http1 = web.with(grpc.0, grpc.1).post(PUBLISH, &[]).await;
     assert!(http1.status == 415 && http1.body.contains("HTTP/2"), "{http1:?}");
-    assert_eq!(web.post(PUBLISH, &[]).await.status, 404);
+    assert_eq!(web.post(PUBLISH, &[]).await.status, 415);
     let origin = format!("http://{}", node.client_addr());
     let over_http2 = async |headers: &[(&str, &str)]| {
         let connection = TcpStream::connect(node.client_addr()).await.unwrap();
         publish_over_http2(connection, &origin, headers).await.status.as_u16()
     };
-    assert_eq!(over_http2(&[("origin", &origin)]).await, 404);
+    assert_eq!(over_http2(&[("origin", &origin)]).await, 415);
     assert_eq!(over_http2(&[("sec-fetch-site", "cross-site")]).await, 403);
     // Another site can send only a few content types without a preflight.
     let disguised = ("content-type", "text/plain; application/grpc");
@@ -203,7 +203,7 @@ async fn tls_listener_serves_both_protocols_with_secure_cookies() {
     let browser = connect(&["http/1.1", "h2"]).await;
     assert_eq!(browser.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
     let response = publish_over_http2(browser, &origin, &[("origin", &origin)]).await;
-    assert_eq!(response.status, 404);
+    assert_eq!(response.status, 415);
     assert!(api.read_all("orders").await.unwrap().is_empty());
 
     let (web, login) = (Web::of(&node), [("key", key.expose())]);

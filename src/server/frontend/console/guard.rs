@@ -28,7 +28,7 @@ pub struct ConnectionInfo {
 
 /// The properties of a request that passed the checks.
 #[derive(Debug)]
-pub(super) struct Channel {
+pub(crate) struct Channel {
     pub principal: Principal,
     pub peer: Option<IpAddr>,
     /// The browser uses HTTPS, to this node or to a proxy in front of it.
@@ -39,7 +39,7 @@ pub(super) struct Channel {
 
 /// The reason why a request was rejected before it reached its handler.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Rejection {
+pub(crate) enum Rejection {
     #[error("gRPC requires HTTP/2")]
     Grpc,
     #[error("the request has no valid Host header")]
@@ -53,6 +53,8 @@ pub(super) enum Rejection {
          proxy changed one of these headers"
     )]
     ForeignOrigin { origin: String, host: String },
+    #[error("the request was sent by the web site {0:?}; to allow it, add it to the setting http.origins")]
+    UnlistedOrigin(String),
     #[error("a request that changes anything needs an Origin header that names this node")]
     NoOrigin,
     #[error("keys are not accepted over plain HTTP from other machines; use TLS, or set listen.insecure")]
@@ -69,19 +71,25 @@ pub(super) enum Rejection {
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
-        let status = match self {
+        plain(self.status(), &self.to_string())
+    }
+}
+
+impl Rejection {
+    pub fn status(&self) -> StatusCode {
+        match self {
             Self::Grpc => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::NoHost => StatusCode::BAD_REQUEST,
             Self::ForeignHost(_)
             | Self::ForeignSite
             | Self::ForeignOrigin { .. }
+            | Self::UnlistedOrigin(_)
             | Self::NoOrigin
             | Self::InsecureKey => StatusCode::FORBIDDEN,
             Self::NamelessCertificate => StatusCode::UNAUTHORIZED,
             Self::TooManyConnections(_) | Self::Busy(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::FormTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-        };
-        plain(status, &self.to_string())
+        }
     }
 }
 
@@ -99,6 +107,31 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 
 /// Checks the connection, host and origin of a request.
 pub(super) fn check(settings: &Settings, audience: Audience, head: &Parts) -> Result<Channel, Rejection> {
+    check_channel(settings, audience == Audience::Scraper, head, |authority| {
+        check_origin(settings, head, authority)
+    })
+}
+
+/// Like [`check`], for the HTTP API. `is_listed` says whether `http.origins` contains the request's origin.
+pub(crate) fn check_api(settings: &Settings, is_listed: bool, head: &Parts) -> Result<Channel, Rejection> {
+    check_channel(settings, true, head, |authority| match text(&head.headers, "origin") {
+        Some(origin) if is_listed => Ok(origin.starts_with("https://")),
+        Some(origin) => {
+            check_origin(settings, head, authority).map_err(|_| Rejection::UnlistedOrigin(origin.to_owned()))
+        }
+        None if is_foreign_site(&head.headers) => Err(Rejection::ForeignSite),
+        // Browsers send an origin with every request that can change anything.
+        None => Ok(settings.has_tls),
+    })
+}
+
+/// `is_for_programs` lets a request with a key use any host name. `check_site` returns true if the browser uses HTTPS.
+fn check_channel(
+    settings: &Settings,
+    is_for_programs: bool,
+    head: &Parts,
+    check_site: impl FnOnce(&Authority) -> Result<bool, Rejection>,
+) -> Result<Channel, Rejection> {
     let connection = head.extensions.get::<ConnectionInfo>();
     if let Some(max) = connection.and_then(|connection| connection.exceeded_limit) {
         return Err(Rejection::TooManyConnections(max));
@@ -118,15 +151,14 @@ pub(super) fn check(settings: &Settings, audience: Audience, head: &Parts) -> Re
     let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
     let authorization = Credentials::key_header(headers);
     let has_key = authorization.is_some();
-    // Scrapers use whatever name their service discovery returns. A wrong key is rejected in every access mode.
+    // Programs use whatever name their service discovery returns. A wrong key is rejected in every access mode.
     let bearer = authorization.and_then(|value| value.strip_prefix(b"Bearer "));
-    let is_scraper_with_key =
-        audience == Audience::Scraper && bearer.is_some_and(|key| key.starts_with(KEY_PREFIX.as_bytes()));
-    if !is_scraper_with_key && !is_own_host(settings, &host, local) {
+    let is_program_with_key = is_for_programs && bearer.is_some_and(|key| key.starts_with(KEY_PREFIX.as_bytes()));
+    if !is_program_with_key && !is_own_host(settings, &host, local) {
         return Err(Rejection::ForeignHost(host));
     }
 
-    let is_https = check_origin(settings, head, &authority)?;
+    let is_https = check_site(&authority)?;
     let is_local_peer = peer.is_some_and(|peer| peer.to_canonical().is_loopback());
     // A local peer that sends another host name is a proxy. Only the origin tells whether its client used TLS.
     let is_private = is_local_peer && (is_https || is_loopback(&host) || !headers.contains_key(header::ORIGIN));
@@ -144,9 +176,8 @@ pub(super) fn check(settings: &Settings, audience: Audience, head: &Parts) -> Re
 
 /// Rejects requests from other sites, except for following a link. Returns true if the browser uses HTTPS.
 fn check_origin(settings: &Settings, head: &Parts, authority: &Authority) -> Result<bool, Rejection> {
-    let is_foreign_site = matches!(text(&head.headers, "sec-fetch-site"), Some("cross-site" | "same-site"));
     let is_link = head.method.is_safe() && text(&head.headers, "sec-fetch-mode") == Some("navigate");
-    if is_foreign_site && !is_link {
+    if is_foreign_site(&head.headers) && !is_link {
         return Err(Rejection::ForeignSite);
     }
     let Some(origin) = text(&head.headers, "origin") else {
@@ -172,6 +203,10 @@ fn check_origin(settings: &Settings, head: &Parts, authority: &Authority) -> Res
             host: authority.to_string(),
         }),
     }
+}
+
+fn is_foreign_site(headers: &HeaderMap) -> bool {
+    matches!(text(headers, "sec-fetch-site"), Some("cross-site" | "same-site"))
 }
 
 fn is_loopback(host: &str) -> bool {

@@ -273,6 +273,19 @@ impl Monitor {
         router.fallback(not_found).with_state(self.clone())
     }
 
+    /// Returns `/healthz` and `/readyz` for the client listener. Anyone can call them, so they omit the reason.
+    pub fn probe_routes(&self) -> Router {
+        let probe = |problem: fn(&Self) -> Option<String>| {
+            get(move |State(monitor): State<Self>| async move {
+                probe_response(problem(&monitor).map(|_| "unavailable; the monitor port reports the reason".into()))
+            })
+        };
+        Router::new()
+            .route("/healthz", probe(Self::unhealthy))
+            .route("/readyz", probe(Self::unready))
+            .with_state(self.clone())
+    }
+
     /// Returns the routes of the Prometheus listener.
     pub fn metrics_routes(&self) -> Router {
         metrics_router().fallback(not_found).with_state(self.clone())

@@ -36,6 +36,7 @@ pub struct Config {
     pub listen: ListenSection,
     pub tls: TlsSection,
     pub console: ConsoleSection,
+    pub http: HttpSection,
     pub nats: NatsSection,
     pub gateway: GatewaySection,
     pub limits: LimitsSection,
@@ -89,6 +90,12 @@ pub struct ListenSection {
 pub struct ConsoleSection {
     pub enabled: bool,
     pub hosts: Option<HostNames>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct HttpSection {
+    pub origins: Option<Origins>,
+    pub memory: ByteSize,
 }
 
 /// `[nats]`
@@ -221,6 +228,10 @@ impl Default for Config {
                 enabled: true,
                 hosts: None,
             },
+            http: HttpSection {
+                origins: None,
+                memory: ByteSize::mib(128),
+            },
             nats: NatsSection {
                 listen: None,
                 advertise: None,
@@ -253,7 +264,7 @@ impl Default for Config {
                 publish_memory: ByteSize::mib(64),
                 message_ids_max: 32_000_000,
                 read_memory: ByteSize::mib(64),
-                connections_max: 1_024,
+                connections_max: 8_192,
                 connection_requests_max: 1_024,
                 stream_window: ByteSize::mib(4),
                 connection_window: ByteSize::mib(16),

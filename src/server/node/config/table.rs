@@ -90,6 +90,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ),
     ("tls", "TLS for clients and between nodes. All files are PEM."),
     ("console", "The web console, which is served on the client port."),
+    ("http", "The HTTP API, which is served on the client port."),
     (
         "nats",
         "The listener for NATS clients. It uses the TLS settings of the client port.",
@@ -229,8 +230,13 @@ settings! {
     console.enabled: bool, "console", "MAINSTEM_CONSOLE", None,
         "Serve the web console on the client port.";
     console.hosts: Option<HostNames>, "console-hosts", "MAINSTEM_CONSOLE_HOSTS", None,
-        "Additional host names that browsers may use to reach the console, such as the name of a load balancer. \
+        "Additional host names that clients may use for the console and the HTTP API, such as the name of a load balancer. \
          Loopback and advertised addresses are always accepted.";
+
+    http.origins: Option<Origins>, "http-origins", "MAINSTEM_HTTP_ORIGINS", None,
+        "Origins of the web pages that may call the HTTP API (CORS). If not set, requests from other sites are rejected.";
+    http.memory: ByteSize, "http-memory", "MAINSTEM_HTTP_MEMORY", Some(("32MiB", "3GiB")),
+        "Memory for the bodies of HTTP requests and responses; see docs/reference/memory.md.";
 
     nats.listen: Option<SocketAddr>, "nats-listen", "MAINSTEM_NATS_LISTEN", None,
         "Address for NATS clients, such as 127.0.0.1:4222. If not set, this node accepts none.";

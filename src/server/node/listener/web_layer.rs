@@ -1,4 +1,4 @@
-//! Separates the requests of browsers and scrapers from gRPC requests.
+//! Separates the requests of the HTTP API, the console and scrapers from gRPC requests.
 
 use std::task::{Context, Poll};
 
@@ -10,6 +10,7 @@ use tonic::body::Body;
 use tower::{BoxError, Layer, Service, ServiceExt as _};
 
 use crate::accept::Caller;
+use crate::frontend::api::is_api_request;
 use crate::frontend::console::{ConnectionInfo, is_from_browser};
 
 /// Tower middleware that passes gRPC requests to the inner service, and all other requests to a router.
@@ -37,14 +38,15 @@ pub(super) struct WebService<S> {
 ///
 /// The services accept any content type, so a web page could call them with a plain form or `fetch`. A request from a
 /// browser must therefore have gRPC's content type, as it does when a gRPC-Web proxy forwards it. Another site cannot
-/// send that type itself: it would need a CORS preflight, which the router rejects, and DNS rebinding does not work
-/// because browsers use HTTP/2 only with TLS.
+/// send that type itself: it would need a CORS preflight, which succeeds only for `http.origins`, and DNS rebinding
+/// does not work because browsers use HTTP/2 only with TLS.
 fn is_grpc(request: &Request<Body>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let has_type = |prefix: &[u8]| content_type.is_some_and(|value| value.as_bytes().starts_with(prefix));
     let is_web = || {
         request.method() != Method::POST
             || has_type(b"application/x-www-form-urlencoded")
+            || is_api_request(request)
             || is_from_browser(request.headers())
     };
     request.version() == Version::HTTP_2 && (has_type(b"application/grpc") || !is_web())
@@ -73,7 +75,7 @@ where
             let boxed: fn(Response<B>) -> Response<Body> = |response| response.map(Body::new);
             return Either::Left(self.grpc.call(request).map_ok(boxed));
         }
-        if let Some(caller) = request.extensions_mut().remove::<Caller>() {
+        if let Some(caller) = request.extensions().get::<Caller>().cloned() {
             request.extensions_mut().insert(ConnectionInfo {
                 principal: caller.principal(),
                 peer: caller.peer.map(|address| address.ip().to_canonical()),

@@ -1,0 +1,124 @@
+//! The short routes that publish and read messages.
+
+use std::time::UNIX_EPOCH;
+
+use axum::Json;
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use serde::Serialize;
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::json::{MessageJson, cursor_text, parse_cursor};
+use super::query::parse_micros;
+use super::{ApiError, Call, events};
+use crate::model::micros;
+use crate::wire::v1;
+use crate::wire::v1::start_position::At;
+
+const START_POSITIONS: &str =
+    "beginning, new, last, last-N, a sequence, a time (2026-01-31T12:00:00Z) or a duration ago (10m)";
+
+pub(super) async fn publish(call: Call, body: Body) -> Result<Response, ApiError> {
+    let query = call.query(&["stream", "partition_key", "header"])?;
+    let request = v1::PublishRequest {
+        namespace: query.namespace(),
+        stream: query.text("stream")?.unwrap_or_default().to_owned(),
+        messages: vec![v1::Message {
+            subject: call.param("subject"),
+            headers: query.parse_all("header", "NAME:VALUE", parse_header)?,
+            key: query.text("partition_key")?.map(|key| key.to_owned().into()),
+            message_id: call.header("idempotency-key")?.map(str::to_owned),
+            event_time_us: None,
+            payload: call.body(body).await?,
+        }],
+        ..Default::default()
+    };
+    let response: v1::PublishResponse = call.unary("PublishService/Publish", &request).await?;
+    let ack = response
+        .acks
+        .first()
+        .ok_or_else(|| ApiError::internal("the response has no ack"))?;
+    let mut json = json!({
+        "shard": ack.shard,
+        "sequence": ack.sequence,
+        "duplicate": ack.duplicate,
+        "time_us": ack.append_time_us,
+    });
+    if let Some(total) = ack.total {
+        json["total"] = total.into();
+    }
+    Ok(Json(json).into_response())
+}
+
+fn parse_header(text: &str) -> Option<v1::Header> {
+    let (name, value) = text.split_once(':')?;
+    Some(v1::Header {
+        name: name.to_owned(),
+        value: value.trim_start().to_owned().into(),
+    })
+}
+
+#[derive(Serialize)]
+struct Page<'a> {
+    messages: Vec<MessageJson<'a>>,
+    cursor: String,
+    caught_up: bool,
+    truncated: Vec<Value>,
+}
+
+pub(super) async fn read(call: Call) -> Result<Response, ApiError> {
+    let query = call.query(&["from", "cursor", "filter", "shard", "limit", "wait", "consistency"])?;
+    let from = query.parse("from", START_POSITIONS, parse_start)?;
+    let cursor = query.parse("cursor", "the cursor of an earlier response", parse_cursor)?;
+    let start = cursor.map(|cursor| At::Cursor(cursor.into())).or(from);
+    let request = v1::FetchRequest {
+        namespace: query.namespace(),
+        stream: call.param("stream"),
+        shards: query.parse_all("shard", "a shard number", |text| text.parse().ok())?,
+        start: start.map(|at| v1::StartPosition { at: Some(at) }),
+        filters: query.all("filter"),
+        max_messages: query.limit()?,
+        max_bytes: 0,
+        wait_us: query.micros("wait")?.unwrap_or_default(),
+        consistency: query.consistency()?.into(),
+    };
+    if events::is_requested(&call.head.headers) {
+        return events::tail(call, request).await;
+    }
+    let response: v1::FetchResponse = call.unary("ReadService/Fetch", &request).await?;
+    let gap = |gap: &v1::Truncated| json!({"shard": gap.shard, "from": gap.from, "to": gap.to});
+    let page = Page {
+        messages: response.messages.iter().map(MessageJson).collect(),
+        cursor: cursor_text(&response.cursor),
+        caught_up: response.caught_up,
+        truncated: response.truncated.iter().map(gap).collect(),
+    };
+    Ok(Json(page).into_response())
+}
+
+fn parse_start(text: &str) -> Option<At> {
+    if let Some(count) = text.strip_prefix("last-") {
+        return count.parse().ok().map(At::Last);
+    }
+    match text {
+        "beginning" => Some(At::Beginning(v1::Beginning {})),
+        "new" => Some(At::New(v1::New {})),
+        "last" => Some(At::Last(1)),
+        _ => text
+            .parse()
+            .ok()
+            .map(At::Sequence)
+            .or_else(|| parse_time_us(text).map(At::TimeUs)),
+    }
+}
+
+fn parse_time_us(text: &str) -> Option<u64> {
+    if let Some(ago) = parse_micros(text) {
+        return Some(micros(UNIX_EPOCH.elapsed().ok()?).saturating_sub(ago));
+    }
+    // The `+` of an offset is decoded as a space unless the client has escaped it.
+    let time = OffsetDateTime::parse(&text.replace(' ', "+"), &Rfc3339).ok()?;
+    u64::try_from(time.unix_timestamp_nanos().max(0) / 1_000).ok()
+}

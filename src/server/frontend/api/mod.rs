@@ -1,0 +1,184 @@
+//! The HTTP API of the client listener.
+//!
+//! Handlers translate a request into a call of the node's own gRPC services, so grants, quotas, metrics and forwarding to
+//! other regions apply unchanged.
+
+mod call;
+mod connect;
+mod cors;
+mod error;
+mod events;
+mod jobs;
+mod json;
+mod kv;
+mod memory;
+mod messages;
+mod query;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{any, get, post};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use tower::util::BoxCloneSyncService;
+
+use self::call::Call;
+use self::error::ApiError;
+use self::memory::Memory;
+use self::query::Query;
+use crate::base::{PeerAddress, Tasks, reason};
+use crate::console::{self, guard};
+use crate::service::{Service, ServiceError};
+
+const SHORT_PREFIX: &str = "/v1/";
+const METHOD_PREFIX: &str = "/mainstem.v1.";
+
+/// Headers of every response. The console shares the origin, so a browser must never render or run stored bytes.
+const SECURITY_HEADERS: [(&str, &str); 4] = [
+    ("content-security-policy", "default-src 'none'; sandbox"),
+    ("x-content-type-options", "nosniff"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// The node's gRPC services with all their middleware.
+pub type GrpcStack = BoxCloneSyncService<Request<tonic::body::Body>, Response<tonic::body::Body>, Infallible>;
+
+/// The parts of the node's configuration that affect the HTTP API.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// The API accepts the same hosts as the console.
+    pub console: console::Settings,
+    /// The origins of the web pages that may call the API.
+    pub origins: Vec<String>,
+    pub memory_bytes: usize,
+}
+
+struct Api {
+    service: Arc<Service>,
+    grpc: GrpcStack,
+    settings: Settings,
+    memory: Memory,
+}
+
+/// Returns the routes of the API. Each request must have a [`console::ConnectionInfo`] in its extensions.
+pub fn router(service: Arc<Service>, grpc: GrpcStack, settings: Settings, tasks: Tasks) -> Router {
+    let memory = Memory::new(settings.memory_bytes, tasks);
+    let api = Arc::new(Api {
+        service,
+        grpc,
+        settings,
+        memory,
+    });
+    Router::new()
+        .route("/mainstem.v1.{service}/{method}", post(connect::call_method))
+        .route("/v1/pub/{*subject}", post(messages::publish))
+        .route("/v1/streams/{stream}/messages", get(messages::read))
+        .route("/v1/streams/{stream}/consumers/{consumer}/next", post(jobs::next))
+        .route("/v1/acks/{token}", post(jobs::ack))
+        .route("/v1/openapi.json", get(openapi))
+        .merge(kv::routes())
+        .method_not_allowed_fallback(method_not_allowed)
+        .route("/v1/{*unknown}", any(not_found))
+        .layer(from_fn_with_state(api, serve))
+}
+
+/// Returns true if the path or the content type shows that a request is for this API, and not for gRPC.
+pub fn is_api_request<B>(request: &Request<B>) -> bool {
+    let path = request.uri().path();
+    path.starts_with(SHORT_PREFIX)
+        || (path.starts_with(METHOD_PREFIX) && connect::Codec::of(request.headers()).is_some())
+}
+
+/// Rejects a request on a node that has no services yet.
+pub fn reject(settings: &Settings, request: &Request, error: ServiceError) -> Response {
+    let finish = Finish::new(settings, request.method(), request.headers());
+    let response = if finish.is_preflight {
+        cors::preflight(request.headers())
+    } else {
+        ApiError::from(error).into_response()
+    };
+    finish.apply(response)
+}
+
+/// The middleware around every handler.
+async fn serve(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
+    let (mut head, body) = request.into_parts();
+    let finish = Finish::new(&api.settings, &head.method, &head.headers);
+    // A preflight has no key, so the host check must wait for the actual request.
+    if finish.is_preflight {
+        return finish.apply(cors::preflight(&head.headers));
+    }
+    let response = match guard::check_api(&api.settings.console, finish.origin.is_some(), &head) {
+        Ok(channel) => {
+            head.extensions.insert(channel.principal);
+            if let Some(peer) = channel.peer {
+                head.extensions.insert(PeerAddress(peer));
+            }
+            head.extensions.insert(api.clone());
+            api.memory.send(next.run(Request::from_parts(head, body)).await)
+        }
+        Err(rejection) => Err(rejection.into()),
+    };
+    finish.apply(response.into_response())
+}
+
+/// The properties of a request that affect its response, whichever handler produces it.
+struct Finish {
+    /// The request's origin, if `http.origins` lists it.
+    origin: Option<HeaderValue>,
+    is_preflight: bool,
+    wants_events: bool,
+}
+
+impl Finish {
+    fn new(settings: &Settings, method: &Method, headers: &HeaderMap) -> Self {
+        let origin = cors::listed_origin(&settings.origins, headers);
+        Self {
+            is_preflight: origin.is_some() && method == Method::OPTIONS,
+            wants_events: method == Method::GET && events::is_requested(headers),
+            origin,
+        }
+    }
+
+    fn apply(self, mut response: Response) -> Response {
+        if let Some(error) = response.extensions_mut().remove::<ApiError>()
+            && self.wants_events
+            && error.is_retryable()
+        {
+            response = events::reconnect(&error);
+        }
+        let headers = response.headers_mut();
+        for (name, value) in SECURITY_HEADERS {
+            headers.entry(name).or_insert(HeaderValue::from_static(value));
+        }
+        if let Some(origin) = self.origin {
+            cors::allow(headers, origin);
+        }
+        response
+    }
+}
+
+async fn openapi() -> impl IntoResponse {
+    (
+        [(header::CONTENT_TYPE, "application/json")],
+        include_str!("openapi.json"),
+    )
+}
+
+async fn not_found() -> ApiError {
+    ApiError::new(
+        reason::METHOD_UNKNOWN,
+        "unknown path; /v1/openapi.json lists the routes",
+    )
+    .with_status(StatusCode::NOT_FOUND)
+}
+
+async fn method_not_allowed(method: Method) -> ApiError {
+    let message = format!("this path does not accept {method}; use a method from the Allow header");
+    ApiError::new(reason::METHOD_UNKNOWN, message).with_status(StatusCode::METHOD_NOT_ALLOWED)
+}
