@@ -1,0 +1,156 @@
+//! Encodes the frames of a session in the `text/event-stream` format.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
+use serde_json::json;
+
+use crate::api::ApiError;
+use crate::api::json::{MessageJson, cursor_text, put_bytes};
+use crate::base::reason;
+use crate::wire::v1;
+
+/// The event ID that restarts a watch. With an empty ID, the client would resume from the cursor in its URL instead.
+pub(super) const RESET_ID: &str = "reset";
+/// The reconnection delay is random, so that the clients of a failed node do not all reconnect simultaneously.
+const RETRY_DELAY_MS: Range<u32> = 500..1500;
+/// Enough for an event with one small message.
+const INITIAL_CAPACITY: usize = 512;
+
+/// A response of a session.
+pub(super) trait Frame: Send + 'static {
+    /// Returns the position after this frame.
+    fn cursor(&self) -> &[u8];
+
+    fn write(&self, id: &str, events: &mut Events);
+
+    /// Returns true if the client recovers from `error` by starting again without its cursor.
+    fn resets_after(error: &ApiError) -> bool;
+}
+
+impl Frame for v1::TailResponse {
+    fn cursor(&self) -> &[u8] {
+        &self.cursor
+    }
+
+    fn write(&self, id: &str, events: &mut Events) {
+        // The cursor follows the last message, so the messages must share one event.
+        if !self.messages.is_empty() {
+            events.field("id", id);
+            events.data(&self.messages.iter().map(MessageJson).collect::<Vec<_>>());
+        }
+        if let Some(gap) = &self.truncated {
+            events.named(
+                "truncated",
+                id,
+                &json!({"shard": gap.shard, "from": gap.from, "to": gap.to}),
+            );
+        }
+        if self.caught_up {
+            events.named("caught_up", id, &json!({}));
+        }
+    }
+
+    fn resets_after(_: &ApiError) -> bool {
+        false
+    }
+}
+
+impl Frame for v1::WatchKeysResponse {
+    fn cursor(&self) -> &[u8] {
+        &self.cursor
+    }
+
+    fn write(&self, id: &str, events: &mut Events) {
+        if !self.entries.is_empty() {
+            events.field("id", id);
+            events.data(&self.entries.iter().map(EntryJson).collect::<Vec<_>>());
+        }
+        if self.caught_up {
+            events.named("caught_up", id, &json!({}));
+        }
+    }
+
+    fn resets_after(error: &ApiError) -> bool {
+        error.is(reason::WATCH_EXPIRED) || error.is(reason::BAD_CURSOR)
+    }
+}
+
+struct EntryJson<'a>(&'a v1::KeyEntry);
+
+impl Serialize for EntryJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("key", &self.0.key)?;
+        put_bytes(&mut map, "value", &self.0.value)?;
+        map.serialize_entry("revision", &self.0.revision)?;
+        map.serialize_entry("time_us", &self.0.time_us)?;
+        map.serialize_entry("deleted", &self.0.deleted)?;
+        map.end()
+    }
+}
+
+/// Events that are sent together.
+pub(super) struct Events(Vec<u8>);
+
+impl Events {
+    /// The first event. Its ID lets a client resume before it has received any message.
+    pub fn opened(cursor: &[u8]) -> Self {
+        let mut events = Self::with_retry_delay();
+        events.named("opened", &cursor_text(cursor), &json!({}));
+        events
+    }
+
+    pub fn of(frame: &impl Frame) -> Self {
+        let (mut events, id) = (Self(Vec::with_capacity(INITIAL_CAPACITY)), cursor_text(frame.cursor()));
+        frame.write(&id, &mut events);
+        if events.0.is_empty() {
+            // A heartbeat. Without data, it advances the client's position but dispatches no event.
+            events.field("id", &id);
+            events.0.push(b'\n');
+        }
+        events
+    }
+
+    /// An error has no ID, so the client keeps its position.
+    pub fn error(error: &ApiError) -> Self {
+        let mut events = Self::with_retry_delay();
+        events.field("event", "error");
+        events.data(error);
+        events
+    }
+
+    pub fn reset(cause: &ApiError) -> Self {
+        let mut events = Self::with_retry_delay();
+        events.named("reset", RESET_ID, cause);
+        events
+    }
+
+    pub fn into_bytes(self) -> Bytes {
+        self.0.into()
+    }
+
+    fn with_retry_delay() -> Self {
+        Self(format!("retry: {}\n", rand::random_range(RETRY_DELAY_MS)).into_bytes())
+    }
+
+    fn named(&mut self, name: &str, id: &str, data: &impl Serialize) {
+        self.field("event", name);
+        self.field("id", id);
+        self.data(data);
+    }
+
+    fn field(&mut self, name: &str, value: &str) {
+        for part in [name, ": ", value, "\n"] {
+            self.0.extend_from_slice(part.as_bytes());
+        }
+    }
+
+    /// Ends an event. JSON escapes line breaks, so a payload cannot add fields.
+    fn data(&mut self, data: &impl Serialize) {
+        self.0.extend_from_slice(b"data: ");
+        serde_json::to_writer(&mut self.0, data).expect("all map keys are strings");
+        self.0.extend_from_slice(b"\n\n");
+    }
+}

@@ -1,0 +1,125 @@
+//! Stream tails and bucket watches as server-sent events.
+//!
+//! An event stream is a read session, which provides the session limits, heartbeats, revocation and memory accounting.
+//! The connection polls the session directly, so there is no task or queue between them. Each event ID is a cursor, so any
+//! node can resume the stream.
+
+mod encode;
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use http::{HeaderMap, header};
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+use self::encode::{Events, Frame, RESET_ID};
+use super::call::FORWARDED_HEADERS;
+use super::json::parse_cursor;
+use super::{ApiError, Call};
+use crate::base::reason;
+use crate::grpc;
+use crate::service::ServiceError;
+use crate::wire::v1;
+
+const MEDIA_TYPE: &str = "text/event-stream";
+const LAST_EVENT_ID: &str = "last-event-id";
+/// Time limit for the first frame of a session.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns true if the `Accept` header lists server-sent events.
+pub(super) fn is_requested(headers: &HeaderMap) -> bool {
+    let values = headers
+        .get_all(header::ACCEPT)
+        .into_iter()
+        .flat_map(|value| value.to_str());
+    values
+        .flat_map(|value| value.split([',', ';']))
+        .any(|name| name.trim().eq_ignore_ascii_case(MEDIA_TYPE))
+}
+
+/// Follows the messages that `read` selects.
+pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response, ApiError> {
+    call.query(&["from", "cursor", "filter", "shard", "consistency"])?;
+    let mut request = v1::TailRequest::default();
+    request.namespace = read.namespace;
+    request.stream = read.stream;
+    request.shards = read.shards;
+    request.filters = read.filters;
+    request.consistency = read.consistency;
+    request.start = match call.header(LAST_EVENT_ID)? {
+        None | Some("") => read.start,
+        Some(id) => Some(v1::StartPosition {
+            at: Some(v1::start_position::At::Cursor(cursor_of(id)?)),
+        }),
+    };
+    serve(grpc::tail(&call.service, session_request(&call, request))).await
+}
+
+/// Follows the keys of a bucket.
+pub(super) async fn watch(call: Call, mut request: v1::WatchKeysRequest) -> Result<Response, ApiError> {
+    match call.header(LAST_EVENT_ID)? {
+        None | Some("") => {}
+        Some(RESET_ID) => request.cursor.clear(),
+        Some(id) => request.cursor = cursor_of(id)?,
+    }
+    serve(grpc::watch(&call.service, session_request(&call, request))).await
+}
+
+/// Reports a retryable error with status 200, because `EventSource` never reconnects after any other status.
+pub(super) fn reconnect(error: &ApiError) -> Response {
+    respond(Events::error(error).into_bytes().into())
+}
+
+fn session_request<T>(call: &Call, message: T) -> Request<T> {
+    let headers = call
+        .head
+        .headers
+        .iter()
+        .filter(|(name, _)| FORWARDED_HEADERS.contains(&name.as_str()));
+    let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let mut extensions = call.head.extensions.clone();
+    extensions.insert(call.context.clone());
+    Request::from_parts(MetadataMap::from_headers(headers), extensions, message)
+}
+
+fn cursor_of(id: &str) -> Result<Bytes, ApiError> {
+    let cursor = parse_cursor(id).map(Bytes::from);
+    cursor.ok_or_else(|| ApiError::new(reason::BAD_CURSOR, "Last-Event-ID must be the ID of an event"))
+}
+
+/// Waits for the first frame before it responds, so that a request that cannot succeed gets an error status.
+async fn serve<F: Frame>(
+    session: impl Future<Output = Result<BoxStream<'static, Result<F, Status>>, Status>>,
+) -> Result<Response, ApiError> {
+    let open = async {
+        let mut frames = session.await?;
+        let first = frames.next().await.ok_or_else(ServiceError::stopping)??;
+        Ok::<_, ApiError>((Events::opened(first.cursor()), frames))
+    };
+    let (opened, frames) = match tokio::time::timeout(OPEN_TIMEOUT, open).await {
+        Ok(Ok(session)) => session,
+        Ok(Err(error)) if F::resets_after(&error) => return Ok(respond(Events::reset(&error).into_bytes().into())),
+        Ok(Err(error)) => return Err(error),
+        Err(_) => return Err(ServiceError::expired().into()),
+    };
+    // An error is always the last item of a session.
+    let rest = frames.map(|frame| match frame.map_err(ApiError::from) {
+        Ok(frame) => Events::of(&frame),
+        Err(error) if F::resets_after(&error) => Events::reset(&error),
+        Err(error) => Events::error(&error),
+    });
+    let chunks = stream::iter([opened])
+        .chain(rest)
+        .map(|events| Ok::<_, Infallible>(events.into_bytes()));
+    Ok(respond(Body::from_stream(chunks)))
+}
+
+fn respond(body: Body) -> Response {
+    // nginx buffers a response unless it has the second header.
+    ([("content-type", MEDIA_TYPE), ("x-accel-buffering", "no")], body).into_response()
+}
