@@ -36,7 +36,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     // The server serves this descriptor through gRPC reflection, and a test compares it with the golden descriptor.
     std::fs::write(out.join("mainstem.v1.bin"), prost::Message::encode_to_vec(&public))?;
-    let mut builder = tonic_prost_build::configure().bytes(".").btree_map(".");
+    let mut builder = tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".")
+        .codec_path("crate::wire::codec::ProtobufCodec");
     for file in &public.file {
         if EXHAUSTIVE_FILES
             .iter()

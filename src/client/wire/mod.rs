@@ -1,6 +1,7 @@
 //! Generated code of the public protocol and its conversion to and from the model.
 
 mod code;
+mod codec;
 mod convert_partition;
 pub mod stream_options;
 mod version;
