@@ -99,6 +99,13 @@ impl BatchBuilder {
         }
     }
 
+    /// Allocates space for records of these message sizes, up to the batch limit.
+    #[doc(hidden)]
+    pub fn reserve(&mut self, sizes: impl Iterator<Item = usize>) {
+        let bytes: usize = sizes.map(|size| RECORD_PREFIX_BYTES + size).sum();
+        self.encoded.reserve(bytes.min(self.bytes_max));
+    }
+
     /// Returns the current size of the batch before compression.
     pub fn bytes(&self) -> usize {
         self.encoded.len()

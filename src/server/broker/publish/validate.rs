@@ -65,13 +65,22 @@ impl From<PublishError> for BatchFault {
     }
 }
 
+/// A batch to validate, by origin.
+#[derive(Debug, Clone, Copy)]
+pub enum Unvalidated<'a> {
+    /// A client encoded the batch.
+    Received(&'a Bytes),
+    /// This node has just encoded the batch, so its format and checksums need no verification.
+    Built(&'a Bytes),
+}
+
 /// Validates every record of a batch for the given shard, and returns the TTLs, schedules and rollups parsed from the
 /// headers.
 pub fn validate_batch(
     stream: &StreamView,
     shard: u32,
     map_epoch: u64,
-    batch: &Bytes,
+    batch: Unvalidated<'_>,
     clock: &Clock,
     mut restriction: Option<Restriction<'_>>,
 ) -> Result<Option<pb::Instructions>, BatchFault> {
@@ -81,7 +90,11 @@ pub fn validate_batch(
             current: stream.map.epoch(),
         }));
     }
-    let view = BatchView::parse(batch.clone()).map_err(|e| map_parse_error(batch, e))?;
+    let (batch, parsed) = match batch {
+        Unvalidated::Received(batch) => (batch, BatchView::parse(batch.clone())),
+        Unvalidated::Built(batch) => (batch, BatchView::trusted(batch.clone())),
+    };
+    let view = parsed.map_err(|e| map_parse_error(batch, e))?;
     let sharded = stream.shards.len() > 1;
     let max = message_bytes_max(stream);
     let has_indirect_subjects = stream.spec.allow_rollup || stream.spec.allow_schedules;

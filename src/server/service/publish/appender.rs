@@ -19,6 +19,7 @@ use super::{PublishHandler, split};
 use crate::access::Rate;
 use crate::base::reason;
 use crate::broker::publish::transform::slot_of;
+use crate::broker::publish::validate::Unvalidated;
 use crate::control::view::StreamView;
 use crate::model::StreamId;
 use crate::model::batch::Codec;
@@ -224,7 +225,13 @@ impl<R: Receipt> Appender<R> {
                     part.builder.build(Codec::None).unwrap_or_default(),
                 );
                 rights
-                    .validate(context, stream, place, &batch, self.handler.broker.clock())
+                    .validate(
+                        context,
+                        stream,
+                        place,
+                        Unvalidated::Built(&batch),
+                        self.handler.broker.clock(),
+                    )
                     .map_err(|fault| fault.error)?;
             }
         }

@@ -27,7 +27,7 @@ use crate::broker::error::PublishError;
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::{BatchOptions, Ingest, Item, Outcome, ReplyTo, Reservation, work};
 use crate::broker::publish::transform::{slot_of, transform_batch, transform_expectation};
-use crate::broker::publish::validate::{check_subject, check_subject_lengths};
+use crate::broker::publish::validate::{Unvalidated, check_subject, check_subject_lengths};
 use crate::broker::{Broker, namespace_or_default};
 use crate::control::Control;
 use crate::control::view::StreamView;
@@ -221,18 +221,15 @@ impl PublishHandler {
                 break;
             };
             let result = match usize::try_from(tag).ok().and_then(|tag| places.get(tag)) {
-                Some((shard, places)) => message_acks(*shard, places, outcome),
+                Some((shard, places)) => for_each_ack(*shard, places, outcome, |place, ack| {
+                    if let Some(slot) = acks.get_mut(place) {
+                        *slot = ack;
+                    }
+                }),
                 None => Err(lost_outcome()),
             };
             match result {
-                Ok(part) => {
-                    stored += 1;
-                    for (place, ack) in part {
-                        if let Some(slot) = acks.get_mut(place) {
-                            *slot = ack;
-                        }
-                    }
-                }
+                Ok(()) => stored += 1,
                 Err(e) => failures.push(e),
             }
         }
@@ -280,7 +277,7 @@ impl PublishHandler {
                 context,
                 stream,
                 (part.shard, stream.map.epoch()),
-                &batch,
+                Unvalidated::Built(&batch),
                 broker.clock(),
             );
             let level = broker.view().feature_level();
@@ -454,12 +451,16 @@ fn message_error(position: usize, count: usize, error: PublishError) -> ServiceE
 /// Groups messages by shard, in order.
 fn split<'a>(
     stream: &StreamView,
-    messages: impl ExactSizeIterator<Item = &'a v1::Message>,
+    messages: impl ExactSizeIterator<Item = &'a v1::Message> + Clone,
 ) -> Result<Vec<Part>, ServiceError> {
     let count = messages.len();
     let mut parts: Vec<Part> = Vec::new();
-    for (place, message) in messages.enumerate() {
-        check_subject(stream, &message.subject).map_err(|e| message_error(place, count, e))?;
+    // Consecutive messages usually share a subject, which needs to be checked only once.
+    let mut checked = None;
+    for (place, message) in messages.clone().enumerate() {
+        if checked.replace(&message.subject) != Some(&message.subject) {
+            check_subject(stream, &message.subject).map_err(|e| message_error(place, count, e))?;
+        }
         let shard = if stream.shards.len() == 1 {
             0
         } else {
@@ -469,10 +470,15 @@ fn split<'a>(
         let index = match parts.iter().position(|p| p.shard == shard) {
             Some(index) => index,
             None => {
+                let mut builder = BatchBuilder::new();
+                if stream.shards.len() == 1 {
+                    // A message's protobuf size is a close estimate of its size in a batch.
+                    builder.reserve(messages.clone().map(prost::Message::encoded_len));
+                }
                 parts.push(Part {
                     shard,
-                    positions: Vec::new(),
-                    builder: BatchBuilder::new(),
+                    positions: Vec::with_capacity(count / stream.shards.len().max(1)),
+                    builder,
                 });
                 parts.len() - 1
             }
@@ -510,8 +516,13 @@ fn split<'a>(
     Ok(parts)
 }
 
-/// Returns one ack for each message that a request sent to `shard`.
-fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(usize, v1::MessageAck)>, PublishError> {
+/// Calls `put` with the position and ack of each message that a request sent to `shard`.
+fn for_each_ack(
+    shard: u32,
+    places: &[usize],
+    outcome: Outcome,
+    mut put: impl FnMut(usize, v1::MessageAck),
+) -> Result<(), PublishError> {
     let (mut next, tail, term, append_time, duplicates, totals) = match outcome? {
         ItemOutcome::Stored(stored) => (
             Some(stored.first),
@@ -538,7 +549,6 @@ fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(u
         }
     };
     let mut duplicates = duplicates.iter().peekable();
-    let mut acks = Vec::with_capacity(places.len());
     for (position, place) in places.iter().enumerate() {
         let mut ack = v1::MessageAck {
             shard,
@@ -555,9 +565,9 @@ fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(u
             ack.sequence = sequence.get();
             next = Some(sequence.plus(1));
         }
-        acks.push((*place, ack));
+        put(*place, ack);
     }
-    Ok(acks)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,11 +1,9 @@
 //! Applies a publisher's subject grants to its batches.
 
-use bytes::Bytes;
-
 use crate::base::clock::Clock;
 use crate::broker::error::PublishError;
 use crate::broker::publish::restriction::{PrefixFilter, Restriction};
-use crate::broker::publish::validate::{BatchFault, validate_batch};
+use crate::broker::publish::validate::{BatchFault, Unvalidated, validate_batch};
 use crate::control::view::StreamView;
 use crate::events::{EVENT_PREFIX, advisory_filters, forged_advisory};
 use crate::model::Revision;
@@ -79,7 +77,7 @@ impl PublishRights {
         context: &RequestContext,
         stream: &StreamView,
         (shard, map_epoch): (u32, u64),
-        batch: &Bytes,
+        batch: Unvalidated<'_>,
         clock: &Clock,
     ) -> Result<Option<pb::Instructions>, BatchFault> {
         let decide = |subject: Option<&str>| {

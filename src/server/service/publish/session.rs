@@ -28,7 +28,7 @@ use crate::broker::error::{PublishError, StreamError};
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
 use crate::broker::publish::transform::{transform_batch, transform_expectation};
-use crate::broker::publish::validate::{check_subject_lengths, is_larger_than_stream};
+use crate::broker::publish::validate::{Unvalidated, check_subject_lengths, is_larger_than_stream};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::batch::BatchHeader;
@@ -373,9 +373,13 @@ impl Session {
         self.rights.refresh(context, stream)?;
         self.rights.check_expectation(context, stream, batch.expect.as_ref())?;
         let place = (batch.shard, batch.map_epoch);
-        let valid = self
-            .rights
-            .validate(context, stream, place, &batch.batch, broker.clock());
+        let valid = self.rights.validate(
+            context,
+            stream,
+            place,
+            Unvalidated::Received(&batch.batch),
+            broker.clock(),
+        );
         let level = broker.view().feature_level();
         let valid = valid.and_then(|found| check_subject_lengths(level, stream, &batch.batch).map(|()| found));
         let instructions = valid.map_err(|fault| {

@@ -18,7 +18,7 @@ use crate::broker::publish::validate::is_larger_than_stream;
 use crate::control::view::StreamView;
 use crate::model::limits::SESSION_WINDOW_BATCHES_MAX;
 use crate::publish::producer_usage::consumes_sequence;
-use crate::publish::{PublishHandler, lost_outcome, message_acks, split};
+use crate::publish::{PublishHandler, for_each_ack, lost_outcome, split};
 use crate::resolver::{STALE_VIEW_REASONS, check_not_restoring};
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError};
@@ -174,8 +174,10 @@ impl<R: Receipt> Producer<R> {
             let is_final = consumes_sequence(&outcome);
             let count: usize = self.batches[0].entries.iter().map(|entry| entry.append.count()).sum();
             let positions: Vec<usize> = (0..count).collect();
-            match message_acks(self.shard, &positions, outcome).map_err(ServiceError::from) {
-                Ok(mut acks) => {
+            let mut acks = Vec::with_capacity(count);
+            let result = for_each_ack(self.shard, &positions, outcome, |place, ack| acks.push((place, ack)));
+            match result.map_err(ServiceError::from) {
+                Ok(()) => {
                     if count > self.batches[0].entries.len() {
                         let last = acks.into_iter().max_by_key(|(_, ack)| (!ack.duplicate, ack.sequence));
                         acks = last.into_iter().collect();
