@@ -55,9 +55,26 @@ async fn call(web: &Web, route: &Route, query: &str) -> Reply {
         .iter()
         .fold(route.path.to_owned(), |path, (name, value)| path.replace(name, value));
     assert!(!path.contains('{'), "add a value for the placeholder in {path}");
+    let (path, name) = if path.contains("/keys/") {
+        (format!("{path}?key=flag{}", query.replace('?', "&")), "flag")
+    } else if path.contains("/consumers/") {
+        (path + query, "secret-consumer")
+    } else {
+        (path + query, STREAM)
+    };
+    let form = [
+        ("subject", "$KV.payroll.flag"),
+        ("all", "1"),
+        ("name", "new"),
+        ("key", "new"),
+        ("description", "new"),
+        ("filter", "$KV.payroll.new"),
+        ("start", "end"),
+        ("confirm", name),
+    ];
     match route.verb {
-        Verb::Get => web.get(&(path + query)).await,
-        Verb::Post => web.post(&path, &[("subject", "$KV.payroll.new"), ("all", "1")]).await,
+        Verb::Get => web.get(&path).await,
+        Verb::Post => web.submit(&path, &form).await,
     }
 }
 
@@ -105,7 +122,14 @@ async fn every_route_enforces_the_callers_rights() {
     administrator.until_shown("/consumers", "secret-consumer").await;
     let without_rights = new_session(&node, &api, "nobody", &[]).await;
     let elsewhere = new_session(&node, &api, "neighbour", &["publish,read,consume,observe,manage other"]).await;
-    let lists = ["/", "/streams", "/consumers", "/buckets"];
+    let lists = [
+        "/",
+        "/streams",
+        "/consumers",
+        "/buckets",
+        "/streams/new",
+        "/buckets/new",
+    ];
 
     for route in ROUTES {
         for query in ["", "?live=1"] {
@@ -121,7 +145,11 @@ async fn every_route_enforces_the_callers_rights() {
                 let reply = call(web, route, query).await;
                 assert_no_secrets(route, &reply);
                 if route.audience != Audience::Public {
-                    let expected = if lists.contains(&route.path) { 200 } else { 403 };
+                    let expected = if route.verb == Verb::Get && lists.contains(&route.path) {
+                        200
+                    } else {
+                        403
+                    };
                     assert_eq!(reply.status, expected, "{}: {}", route.path, reply.body);
                 }
             }
@@ -135,9 +163,18 @@ async fn every_route_enforces_the_callers_rights() {
     for route in ROUTES.iter().filter(|route| route.audience != Audience::Public) {
         let reply = call(&observer, route, "").await;
         assert!(!reply.body.contains("secret-key") && !reply.body.contains("secret-value"));
-        let needs_more = ["/messages", "/keys", "/access"]
-            .iter()
-            .any(|part| route.path.contains(part));
+        let needs_more = [
+            "/messages",
+            "/keys",
+            "/access",
+            "/edit",
+            "/purge",
+            "/delete",
+            "/reset",
+            "/new-consumer",
+        ]
+        .iter()
+        .any(|part| route.path.contains(part));
         let expected = if needs_more || route.verb == Verb::Post {
             403
         } else {
@@ -167,17 +204,38 @@ async fn every_route_enforces_the_callers_rights() {
     assert_eq!(too_wide.status, 403);
     let allowed = partial.get("/streams/default/KV_payroll/keys?filter=public").await;
     assert_eq!(allowed.status, 200, "{}", allowed.body);
+    // A manager of other subjects can open the forms, but cannot submit them.
+    let manager = new_session(
+        &node,
+        &api,
+        "manager",
+        &["manage,publish KV_payroll $KV.payroll.public"],
+    )
+    .await;
+    for route in ROUTES
+        .iter()
+        .filter(|route| route.verb == Verb::Post && route.audience == Audience::User)
+    {
+        let reply = call(&manager, route, "").await;
+        assert_eq!(reply.status, 403, "{}: {}", route.path, reply.body);
+    }
     assert_eq!(api.read_all(STREAM).await.unwrap().len(), 1);
     assert_eq!(dead_letter_count(&api, STREAM, "secret-consumer").await, 1);
 
     // The same requests succeed with rights, so the denials above were not caused by anything else.
-    for route in ROUTES.iter().filter(|route| route.audience != Audience::Public) {
+    let routes = ROUTES.iter().filter(|route| route.audience != Audience::Public);
+    let (deletions, others): (Vec<_>, Vec<_>) =
+        routes.partition(|route| route.verb == Verb::Post && route.path.ends_with("/delete"));
+    for route in others {
         let reply = call(&administrator, route, "").await;
         let expected = if route.verb == Verb::Post { 303 } else { 200 };
         assert_eq!(reply.status, expected, "{}: {}", route.path, reply.body);
     }
-    assert_eq!(api.read_all(STREAM).await.unwrap().len(), 2);
+    assert_eq!(api.read_all(STREAM).await.unwrap().len(), 4);
     assert_eq!(dead_letter_count(&api, STREAM, "secret-consumer").await, 0);
+    for route in deletions.into_iter().rev() {
+        assert_eq!(call(&administrator, route, "").await.status, 303, "{}", route.path);
+    }
     let access = administrator.get("/access").await.body;
     assert!(
         access.contains("Closed") && access.contains("mainstem grant watcher read"),

@@ -1,8 +1,10 @@
 //! The web console's HTTP routes. `tests/console` has the tests that need a browser.
 
 mod access;
+mod edit;
 mod guard;
 mod pages;
+mod search;
 
 use bytes::Bytes;
 use mainstem::wire::v1;
@@ -74,6 +76,18 @@ impl Web {
 
     async fn post(&self, path: &str, form: &[(&str, &str)]) -> Reply {
         self.send("POST", path, form).await
+    }
+
+    /// Opens a form, and returns the version of the object that it changes.
+    async fn version(&self, path: &str) -> String {
+        self.get(path).await.between("name=\"version\" value=\"", "\"").concat()
+    }
+
+    /// Opens a form and submits it.
+    async fn submit(&self, path: &str, form: &[(&str, &str)]) -> Reply {
+        let version = self.version(path).await;
+        self.post(path, &[form, &[("version", version.as_str())]].concat())
+            .await
     }
 
     async fn send(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Reply {

@@ -9,7 +9,7 @@ use crate::harness::{Node, Options, until};
 const MARKUP: &str = "\"'></textarea><script>alert(1)</script>";
 
 /// Follows the links to older pages, and returns the text of one column in all rows.
-async fn all_pages(web: &Web, first: &str, next: &str, column: &str) -> Vec<String> {
+pub(super) async fn all_pages(web: &Web, first: &str, next: &str, column: &str) -> Vec<String> {
     let (mut url, mut values) = (Some(first.to_owned()), Vec::new());
     while let Some(path) = url {
         let page = web.get(&path).await;

@@ -50,9 +50,14 @@ impl Call {
         self.service().overview.get(&self.context).await
     }
 
+    pub fn has_form(&self) -> bool {
+        !self.form.0.is_empty()
+    }
+
     /// Returns the URL of this page with some parameters replaced. An empty value removes a parameter.
     pub fn url_with(&self, changes: &[(&str, &str)]) -> String {
-        let is_kept = |name: &str| name != "live" && changes.iter().all(|(changed, _)| *changed != name);
+        let is_kept =
+            |name: &str| !matches!(name, "live" | "done") && changes.iter().all(|(changed, _)| *changed != name);
         let current = self.query.0.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let kept = current.filter(|(name, _)| is_kept(name));
         url(&self.path, kept.chain(changes.iter().copied()))
@@ -87,8 +92,12 @@ impl Fields {
 
     /// Returns a field's value, or an empty string if the field is missing.
     pub fn get(&self, name: &str) -> &str {
+        self.find(name).unwrap_or_default()
+    }
+
+    pub fn find(&self, name: &str) -> Option<&str> {
         let field = self.0.iter().find(|(field, _)| field == name);
-        field.map_or("", |(_, value)| value)
+        field.map(|(_, value)| value.as_str())
     }
 
     pub fn has(&self, name: &str) -> bool {

@@ -6,7 +6,7 @@
 
 mod browse;
 mod call;
-mod guard;
+pub(crate) mod guard;
 mod pages;
 mod routes;
 mod session;

@@ -5,6 +5,7 @@ use axum::response::IntoResponse as _;
 use futures_util::future::BoxFuture;
 
 use super::call::{Call, Outcome, Reply};
+use super::pages::edit;
 use super::{pages, session};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,13 +36,13 @@ pub struct Route {
 }
 
 macro_rules! routes {
-    ($($verb:ident $path:literal $audience:ident => $handler:path;)*) => {
-        &[$(Route {
+    ($($($verb:ident)|+ $path:literal $audience:ident => $handler:path;)*) => {
+        &[$($(Route {
             verb: Verb::$verb,
             path: $path,
             audience: Audience::$audience,
             handler: |call| Box::pin($handler(call)),
-        }),*]
+        }),+),*]
     };
 }
 
@@ -61,8 +62,21 @@ pub static ROUTES: &[Route] = routes! {
     Get "/streams/{namespace}/{stream}/consumers" User => pages::consumers::list_of_stream;
     Get "/streams/{namespace}/{stream}/consumers/{consumer}" User => pages::consumer::show;
     Post "/streams/{namespace}/{stream}/consumers/{consumer}/replay" User => pages::consumer::replay;
+    Get | Post "/streams/new" User => edit::stream::create;
+    Get | Post "/streams/{namespace}/{stream}/edit" User => edit::stream::edit;
+    Get | Post "/streams/{namespace}/{stream}/purge" User => edit::removal::purge;
+    Get | Post "/streams/{namespace}/{stream}/delete" User => edit::removal::delete_stream;
+    Get | Post "/streams/{namespace}/{stream}/messages/{shard}/{sequence}/delete" User => edit::removal::delete_message;
+    Get | Post "/streams/{namespace}/{stream}/new-consumer" User => edit::consumer::create;
+    Get | Post "/streams/{namespace}/{stream}/consumers/{consumer}/edit" User => edit::consumer::edit;
+    Get | Post "/streams/{namespace}/{stream}/consumers/{consumer}/reset" User => edit::consumer::reset;
+    Get | Post "/streams/{namespace}/{stream}/consumers/{consumer}/delete" User => edit::consumer::delete;
+    Get | Post "/streams/{namespace}/{stream}/keys/new" User => edit::key::create;
+    Get | Post "/streams/{namespace}/{stream}/keys/edit" User => edit::key::edit;
+    Get | Post "/streams/{namespace}/{stream}/keys/delete" User => edit::key::delete;
     Get "/consumers" User => pages::consumers::list;
     Get "/buckets" User => pages::buckets::list;
+    Get | Post "/buckets/new" User => edit::key::create_bucket;
     Get "/regions" User => pages::regions::show;
     Get "/access" User => pages::access::show;
     Get "/login" Public => session::login_form;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 
 pub use self::series::{HISTORY, Series, Timeline};
@@ -28,6 +28,8 @@ use crate::model::NodeId;
 use crate::wire::v1::Action;
 
 const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum time between collections after changes. Rates over a shorter time would be too noisy.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Time that a collection waits for other nodes.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Collection stops after this time without a request.
@@ -44,6 +46,7 @@ pub struct OverviewHandler {
     latest: watch::Sender<Option<Arc<Snapshot>>>,
     /// The time of the last request. `None` while the collecting task is not running.
     requested: Mutex<Option<Instant>>,
+    changed: Notify,
 }
 
 /// The names of a node and its cluster. They are empty until the node has received the catalog.
@@ -62,6 +65,7 @@ impl OverviewHandler {
             admission,
             latest: watch::Sender::new(None),
             requested: Mutex::new(None),
+            changed: Notify::new(),
         })
     }
 
@@ -80,17 +84,7 @@ impl OverviewHandler {
     /// Returns the caller's view of the latest snapshot. Works while nodes are down and without any quorum.
     pub async fn get(self: &Arc<Self>, context: &RequestContext) -> Result<Overview, ServiceError> {
         self.admission.ensure_accepting(context, Permission::Connect)?;
-        let was_idle = self.requested.lock().replace(Instant::now()).is_none();
-        if was_idle {
-            self.admission.tasks.spawn("overview", self.clone().run());
-        }
-        let mut latest = self.latest.subscribe();
-        let is_recent = |latest: &Option<Arc<Snapshot>>| {
-            let age = latest.as_ref().map(|snapshot| snapshot.finished.elapsed());
-            age.is_some_and(|age| age < AGE_LIMIT)
-        };
-        let collected = async { latest.wait_for(is_recent).await.is_ok() };
-        let _ = tokio::time::timeout(WAIT_TIMEOUT, collected).await;
+        self.wait_for(|snapshot| snapshot.finished.elapsed() < AGE_LIMIT).await;
         let snapshot = self.latest.borrow().clone();
         let missing = || ServiceError::new(reason::NOT_READY, "the cluster's state has not been collected yet");
         Ok(Overview {
@@ -98,6 +92,24 @@ impl OverviewHandler {
             context: context.clone(),
             view: self.operations.control().view().clone(),
         })
+    }
+
+    /// Collects a snapshot early and waits for it, so that a viewer sees the change that it has just made.
+    pub async fn refresh(self: &Arc<Self>) {
+        let now = Instant::now();
+        self.changed.notify_one();
+        self.wait_for(|snapshot| snapshot.started >= now).await;
+    }
+
+    async fn wait_for(self: &Arc<Self>, is_recent: impl Fn(&Snapshot) -> bool) {
+        let was_idle = self.requested.lock().replace(Instant::now()).is_none();
+        if was_idle {
+            self.admission.tasks.spawn("overview", self.clone().run());
+        }
+        let mut latest = self.latest.subscribe();
+        let is_recent = |latest: &Option<Arc<Snapshot>>| latest.as_deref().is_some_and(&is_recent);
+        let collected = async { latest.wait_for(is_recent).await.is_ok() };
+        let _ = tokio::time::timeout(WAIT_TIMEOUT, collected).await;
     }
 
     async fn run(self: Arc<Self>) {
@@ -110,7 +122,10 @@ impl OverviewHandler {
         let mut ticks = tokio::time::interval(COLLECT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = self.changed.notified() => ticks.reset(),
+            }
             let idle = self.requested.lock().take_if(|time| time.elapsed() > IDLE_TIMEOUT);
             if idle.is_some() {
                 return;
@@ -120,6 +135,7 @@ impl OverviewHandler {
             let previous = self.latest.borrow().clone();
             let snapshot = Snapshot::new(survey, started, previous.as_deref());
             self.latest.send_replace(Some(Arc::new(snapshot)));
+            tokio::time::sleep_until((started + REFRESH_INTERVAL).into()).await;
         }
     }
 }

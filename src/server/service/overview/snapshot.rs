@@ -13,7 +13,7 @@ use crate::wire::{internal as pb, v1};
 #[derive(Debug)]
 pub(super) struct Snapshot {
     /// When the nodes were queried.
-    started: Instant,
+    pub started: Instant,
     pub finished: Instant,
     pub time_us: u64,
     pub timeline: Timeline,

@@ -4,6 +4,7 @@
 const UPDATE_INTERVAL_MS = 2000;
 const REQUEST_TIMEOUT_MS = 8000;
 const SEARCH_DELAY_MS = 150;
+const SEARCH_STEP_TIMEOUT_MS = 25000;
 const STALE_SECONDS = 8;
 
 const content = document.getElementById("content");
@@ -141,6 +142,38 @@ if (indicator) {
   }
   timer = setTimeout(update, UPDATE_INTERVAL_MS);
 }
+
+// Requests the remaining steps of a message search, until the server ends the search or the user stops it.
+async function continueSearch(status) {
+  const [bar, counts, outcome, button] = status.children;
+  const stop = new AbortController();
+  bar.hidden = button.hidden = false;
+  outcome.textContent = "";
+  button.textContent = "Stop";
+  button.onclick = () => stop.abort();
+  try {
+    while (status.dataset.next) {
+      const signal = AbortSignal.any([stop.signal, AbortSignal.timeout(SEARCH_STEP_TIMEOUT_MS)]);
+      const response = await fetch(status.dataset.next, { signal });
+      const page = new DOMParser().parseFromString(await response.text(), "text/html");
+      const next = page.getElementById("progress");
+      if (!next) throw new Error((page.querySelector("#content .notice.bad, .empty p") ?? page.body).textContent);
+      document.querySelector("#matches .messages").append(...page.querySelectorAll("#matches .message"));
+      document.getElementById("list-end").replaceWith(page.getElementById("list-end"));
+      bar.value = next.querySelector("progress").value;
+      counts.textContent = next.querySelector(".counts").textContent;
+      status.dataset.next = next.dataset.next ?? "";
+    }
+    bar.hidden = button.hidden = true;
+  } catch (error) {
+    outcome.textContent = stop.signal.aborted ? "Stopped." : `The search failed: ${error.message.slice(0, 300)}`;
+    button.textContent = "Resume";
+    button.onclick = () => continueSearch(status);
+  }
+}
+
+const unfinishedSearch = document.querySelector("#progress[data-next]");
+if (unfinishedSearch) continueSearch(unfinishedSearch);
 
 document.addEventListener("keydown", (event) => {
   const field = document.querySelector(".search input");

@@ -26,6 +26,10 @@ pub fn name_of(stream: &StreamOverview) -> Option<&str> {
     (spec.subjects == [format!("$KV.{name}.>")]).then_some(name)
 }
 
+pub fn require_name(selected: &Selected) -> Result<&str, ServiceError> {
+    name_of(&selected.stream).ok_or_else(|| bad_request("this stream is not a bucket"))
+}
+
 pub async fn list(call: &Call) -> Outcome {
     let overview = call.overview().await?;
     let streams = overview.streams().into_iter();
@@ -59,7 +63,10 @@ pub async fn list(call: &Call) -> Outcome {
         }
     };
     let body = html! {
-        h1 #title { "Buckets " span.count { (format::count(buckets.len() as u64)) } }
+        div.heading #title {
+            h1 { "Buckets " span.count { (format::count(buckets.len() as u64)) } }
+            a.button.primary href="/buckets/new" { "Create bucket" }
+        }
         section.card #buckets {
             @if has_buckets {
                 (search_form(call, "Search buckets", html! {}))
@@ -84,7 +91,7 @@ pub async fn list(call: &Call) -> Outcome {
 
 pub async fn keys(call: &Call) -> Outcome {
     let selected = Selected::of(call).await?;
-    let bucket = name_of(&selected.stream).ok_or_else(|| bad_request("this stream is not a bucket"))?;
+    let bucket = require_name(&selected)?;
     let prefix = format!("$KV.{bucket}.");
     let example = selected
         .readable
@@ -154,7 +161,7 @@ async fn values(call: &Call, selected: &Selected, prefix: &str) -> Result<(Vec<P
     Ok((values, page.next))
 }
 
-fn is_delete_marker(stored: &v1::StoredMessage) -> bool {
+pub fn is_delete_marker(stored: &v1::StoredMessage) -> bool {
     let mut headers = stored.message.iter().flat_map(|message| &message.headers);
     headers.any(|header| DELETE_MARKER_HEADERS.contains(&header.name.as_str()))
 }
@@ -163,13 +170,16 @@ fn key_list(call: &Call, selected: &Selected, prefix: &str, values: &[Preview], 
     let rows = html! {
         @for value in values {
             @let history = url(&format!("{}/messages", selected.url), [("filter", value.subject.as_str())]);
-            @let links = html! { a href=(history) { "History" } (messages::links(selected, value)) };
-            (value.row(
-                value.subject.strip_prefix(prefix).unwrap_or_default(),
-                &value.payload().summary(),
-                false,
-                links,
-            ))
+            @let key = value.subject.strip_prefix(prefix).unwrap_or_default();
+            @let links = html! {
+                a href=(history) { "History" }
+                (messages::links(selected, value))
+                @if selected.may_write(Action::Publish) {
+                    a href=(url(&format!("{}/edit", call.path), [("key", key)])) { "Edit" }
+                    a.danger href=(url(&format!("{}/delete", call.path), [("key", key)])) { "Delete…" }
+                }
+            };
+            (value.row(key, &value.payload().summary(), call.query.get("filter") == key, links))
         }
     };
     let first = call.query.has("after").then(|| call.url_with(&[("after", "")]));

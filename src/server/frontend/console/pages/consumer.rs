@@ -59,6 +59,13 @@ pub async fn show(call: &Call) -> Outcome {
                     span { "Consumer of " (super::streams::link(&selected.stream)) }
                 }
             }
+            @if selected.allows(Action::Manage) {
+                div.actions {
+                    a.button href={ (call.path) "/edit" } { "Edit" }
+                    a.button href={ (call.path) "/reset" } { "Reset…" }
+                    a.button.danger href={ (call.path) "/delete" } { "Delete…" }
+                }
+            }
         }
         @if let Some(replayed) = call.query.number::<u64>("replayed")? {
             div #replayed {

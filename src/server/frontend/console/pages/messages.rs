@@ -4,22 +4,20 @@ use axum::http::header;
 use axum::response::IntoResponse as _;
 use maud::{Markup, html};
 
-use super::super::bad_request;
-use super::super::browse::{Found, Search};
-use super::super::call::{Call, Outcome, Reply, url};
-use super::super::view::list::pager;
+use super::super::call::{Call, Outcome, Reply};
 use super::super::view::message::{self, Preview};
 use super::super::view::ui::{self, Icon};
 use super::super::view::{Tone, format};
+use super::search::{self, Step, parse_position};
 use super::stream::{Selected, Tab};
 use crate::base::budget::BytePermit;
-use crate::service::{Availability, ServiceError};
+use crate::service::ServiceError;
 use crate::wire::v1;
 
 /// Number of payload bytes on the page of a single message.
 const FULL_VIEW_BYTES: usize = 128 << 10;
 
-/// Lists the newest messages. The list is never updated in place, because rows would move while the user reads them.
+/// Lists messages. The list is never updated in place, because rows would move while the user reads them.
 /// Live updates only count the messages that were appended after the sum of the tails in `since`.
 pub async fn list(call: &Call) -> Outcome {
     let selected = Selected::of(call).await?;
@@ -30,65 +28,27 @@ pub async fn list(call: &Call) -> Outcome {
         return selected.page(Tab::Messages, body).live(&selected.overview).reply();
     }
 
-    let found = search(call, &selected, shard).await;
-    let since = found.as_ref().ok().and_then(|(_, since)| *since);
+    let found = search::run(call, &selected).await;
+    let since = match &found {
+        Ok(step) if search::starts_at_tail(call) => step.found.tails.to_string(),
+        Ok(_) | Err(_) => String::new(),
+    };
     let messages = html! {
         (published_notice(call, &selected))
         (selected.staleness_notice())
         (selected.limit_notice(call))
         section.card {
-            (filter_form(call, &selected, shard))
+            (search::form(call, &selected, shard))
             @match &found {
-                Ok((found, _)) => (results(call, &selected, found)),
+                Ok(step) => (results(call, &selected, step)),
                 Err(error) => div.padded { (ui::error(error)) },
             }
         }
     };
     let body = html! { (arrivals(call, &selected, shard, None)) (ui::fixed("messages", messages)) };
-    let since = since.map(|since| since.to_string()).unwrap_or_default();
-    let live_url = call.url_with(&[("since", &since), ("before", "")]);
+    let live_url = search::url_with(call, &[("since", &since)]);
     let page = selected.page(Tab::Messages, body).failed(found.as_ref().err());
     page.live(&selected.overview).live_url(live_url).reply()
-}
-
-/// Returns a page of messages. For the first page, also returns the sum of the tails at which it starts.
-async fn search(call: &Call, selected: &Selected, shard: Option<u32>) -> Result<(Found, Option<u64>), ServiceError> {
-    let all = &selected.stream.shards;
-    let filter = call.query.get("filter").trim();
-    let shards: Vec<u32> = shard.map_or_else(|| all.iter().map(|shard| shard.index).collect(), |shard| vec![shard]);
-    // Skip shards without a responding replica, unless there are no others. Reading those reports the error.
-    let is_reachable = |index: &u32| {
-        let shard = all.get(*index as usize);
-        shard.is_none_or(|shard| shard.state.is_some() || shard.availability != Availability::Unavailable)
-    };
-    let reachable: Vec<u32> = shards.iter().copied().filter(is_reachable).collect();
-    let mut search = Search {
-        call,
-        stream: &selected.stream,
-        shards: if reachable.is_empty() { shards } else { reachable },
-        filters: selected.filters((!filter.is_empty()).then(|| filter.to_owned())),
-        consistency: selected.consistency(),
-    };
-    if call.query.has("before") {
-        let ends;
-        (search.shards, ends) = parse_positions(call.query.get("before"), all.len())?;
-        return Ok((search.page(&ends).await?, None));
-    }
-    let tails = search.tails().await?;
-    Ok((search.page(&tails).await?, Some(tails.iter().sum())))
-}
-
-/// Parses the positions that a page ended at, such as `0-17.1-20`, into shards and sequences.
-fn parse_positions(text: &str, shards_max: usize) -> Result<(Vec<u32>, Vec<u64>), ServiceError> {
-    let positions: Option<Vec<_>> = text.split('.').map(parse_position).collect();
-    let positions = positions.filter(|positions| positions.len() <= shards_max);
-    let positions = positions.ok_or_else(|| bad_request("`before` is not a position in this stream"))?;
-    Ok(positions.into_iter().unzip())
-}
-
-fn parse_position(text: &str) -> Option<(u32, u64)> {
-    let (shard, sequence) = text.split_once('-')?;
-    Some((shard.parse().ok()?, sequence.parse().ok()?))
 }
 
 /// Offers to reload the list if messages were appended after `since`.
@@ -100,8 +60,8 @@ fn arrivals(call: &Call, selected: &Selected, shard: Option<u32>, since: Option<
     html! {
         div #arrivals {
             @if count > 0 {
-                a.button.primary href=(first_page(call)) {
-                    @if call.query.has("filter") || !selected.readable.is_empty() { "Search " } @else { "Show " }
+                a.button.primary href=(search::url_with(call, &[])) {
+                    @if search::is_filtered(call) || !selected.readable.is_empty() { "Search " } @else { "Show " }
                     (format::plural(count, "new message"))
                 }
             }
@@ -109,12 +69,8 @@ fn arrivals(call: &Call, selected: &Selected, shard: Option<u32>, since: Option<
     }
 }
 
-fn first_page(call: &Call) -> String {
-    url(&call.path, ["filter", "shard"].map(|name| (name, call.query.get(name))))
-}
-
 fn published_notice(call: &Call, selected: &Selected) -> Markup {
-    let Some((shard, sequence)) = parse_position(call.query.get("published")) else {
+    let Some((shard, sequence)) = parse_position(call.query.get("published"), '-') else {
         return html! {};
     };
     let link = html! {
@@ -129,78 +85,48 @@ fn published_notice(call: &Call, selected: &Selected) -> Markup {
     ui::notice(Tone::Good, html! { "The message was stored at " (link) "." })
 }
 
-fn filter_form(call: &Call, selected: &Selected, shard: Option<u32>) -> Markup {
-    let example = selected.readable.first().or(selected.spec().subjects.last());
-    let example = example.map_or(">", String::as_str);
-    html! {
-        form.toolbar action=(call.path) {
-            label.search {
-                (Icon::SEARCH)
-                input name="filter" value=(call.query.get("filter")) placeholder={
-                    "Subject filter, such as " (example)
-                }
-                    aria-label="Subject filter" autocomplete="off" autocapitalize="none" spellcheck="false";
-            }
-            @if selected.stream.shards.len() > 1 {
-                select name="shard" aria-label="Shard" {
-                    option value="" { "All shards" }
-                    @for listed in &selected.stream.shards {
-                        option value=(listed.index) selected[shard == Some(listed.index)] { "Shard " (listed.index) }
-                    }
-                }
-            }
-            button { "Apply" }
-        }
-    }
-}
-
-fn results(call: &Call, selected: &Selected, found: &Found) -> Markup {
-    let published = parse_position(call.query.get("published"));
+fn results(call: &Call, selected: &Selected, step: &Step) -> Markup {
+    let opened = parse_position(call.query.get("published"), '-').or(parse_position(call.query.get("at"), ':'));
     let rows = html! {
-        @for message in &found.messages {
-            @let is_open = published == Some((message.shard, message.sequence));
+        @for message in &step.found.messages {
+            @let is_open = opened == Some((message.shard, message.sequence));
             (message.row(&message.subject, &message.payload().summary(), is_open, links(selected, message)))
         }
     };
-    let older = (!found.older.is_empty()).then(|| {
-        let positions: Vec<_> = found
-            .older
-            .iter()
-            .map(|(shard, end)| format!("{shard}-{end}"))
-            .collect();
-        call.url_with(&[("before", &positions.join(".")), ("published", ""), ("duplicate", "")])
-    });
-    let newest = call.query.has("before").then(|| first_page(call));
+    let (icon, title, explanation) = if step.found.remaining > 0 {
+        (
+            Icon::SEARCH,
+            "No match yet",
+            "Part of the stream has not been searched.",
+        )
+    } else if call.query.has("q") {
+        (
+            Icon::SEARCH,
+            "No matching messages",
+            "None of the searched messages contains this text.",
+        )
+    } else if call.query.has("filter") {
+        let syntax = "In a filter, * matches one token of the subject, and a final > matches all remaining tokens.";
+        (Icon::SEARCH, "No matching messages", syntax)
+    } else if ["at", "before", "from"].iter().any(|name| call.query.has(name)) {
+        (
+            Icon::MESSAGE,
+            "No further messages",
+            "Change the order to see the messages on the other side of this position.",
+        )
+    } else {
+        (
+            Icon::MESSAGE,
+            "No messages",
+            "The stream is empty, or has no message that your grants allow you to read.",
+        )
+    };
     html! {
-        @if !found.messages.is_empty() {
-            (message::list("Subject", "Payload", rows))
-        } @else if found.timed_out {
-            (ui::empty(
-                Icon::SEARCH,
-                "No match yet",
-                "The search reached its time limit. Choose Older to continue it.",
-                None,
-            ))
-        } @else if newest.is_some() {
-            (ui::empty(Icon::MESSAGE, "No older messages", "This is the start of the stream.", None))
-        } @else if call.query.has("filter") {
-            (ui::empty(
-                Icon::SEARCH,
-                "No matching messages",
-                "In a filter, * matches one token of the subject, and a final > matches all remaining tokens.",
-                None,
-            ))
-        } @else {
-            (ui::empty(
-                Icon::MESSAGE,
-                "No messages",
-                "The stream is empty, or has no message that your grants allow you to read.",
-                None,
-            ))
-        }
-        @if older.is_some() || newest.is_some() {
-            @let summary = if found.timed_out { "The search reached its time limit" } else { "Newest first" };
-            (pager(html! { (summary) }, ("Newest", newest), ("Older", older)))
+        (step.progress(call))
+        div #matches { (message::list("Subject", "Payload", rows)) }
+        div #list-end {
+            @if step.is_empty() { (ui::empty(icon, title, explanation, None)) }
+            (step.pager(call))
         }
     }
 }
@@ -228,10 +154,17 @@ async fn get(call: &Call, selected: &Selected) -> Result<(v1::StoredMessage, Byt
 pub async fn show(call: &Call) -> Outcome {
     let selected = Selected::of(call).await?;
     let message = Preview::new(&get(call, &selected).await?.0, FULL_VIEW_BYTES);
-    let download = html! { a href={ (message.url(&selected.url)) "/payload" } { "Download" } };
+    let url = message.url(&selected.url);
+    let may_delete = selected.may_write(v1::Action::Manage) && !selected.spec().deny_delete;
     let body = html! {
-        h1 { "Message " (message.position()) }
-        section.card { (message.details(download)) }
+        div.heading {
+            h1 { "Message " (message.position()) }
+            div.actions {
+                a.button href={ (selected.url) "/messages?at=" (message.position()) } { "Show in stream" }
+                @if may_delete { a.button.danger href={ (url) "/delete" } { "Delete…" } }
+            }
+        }
+        section.card { (message.details(html! { a href={ (url) "/payload" } { "Download" } })) }
     };
     let page = selected.subpage(&message.position(), body);
     page.below("Messages", &format!("{}/messages", selected.url)).reply()

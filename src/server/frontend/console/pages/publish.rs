@@ -72,7 +72,8 @@ async fn publish(call: &Call, selected: &Selected) -> Result<v1::MessageAck, Ser
     Ok(response.acks.pop().unwrap_or_default())
 }
 
-fn message_of(form: &Fields) -> Result<v1::Message, ServiceError> {
+/// Decodes the field `payload` as the field `encoding` specifies.
+pub fn payload_of(form: &Fields) -> Result<Bytes, ServiceError> {
     let payload = match form.get("encoding") {
         // Browsers submit every line break as CRLF.
         "" | "text" => form.get("payload").replace("\r\n", "\n").into_bytes(),
@@ -83,6 +84,10 @@ fn message_of(form: &Fields) -> Result<v1::Message, ServiceError> {
         }
         _ => return Err(bad_request("`encoding` must be text or base64")),
     };
+    Ok(payload.into())
+}
+
+fn message_of(form: &Fields) -> Result<v1::Message, ServiceError> {
     let mut headers = Vec::new();
     for (number, line) in (1..).zip(form.get("headers").lines()) {
         match line.split_once(':') {
@@ -101,12 +106,21 @@ fn message_of(form: &Fields) -> Result<v1::Message, ServiceError> {
     let optional = |name: &str| form.has(name).then(|| form.get(name).to_owned());
     Ok(v1::Message {
         subject: form.get("subject").trim().to_owned(),
-        payload: payload.into(),
+        payload: payload_of(form)?,
         headers,
         key: optional("key").map(Bytes::from),
         message_id: optional("id"),
         event_time_us: None,
     })
+}
+
+pub fn encoding_select(encoding: &str) -> Markup {
+    html! {
+        select name="encoding" {
+            option value="text" { "Text (UTF-8)" }
+            option value="base64" selected[encoding == "base64"] { "Base64" }
+        }
+    }
 }
 
 /// Renders the form with the values of an earlier attempt.
@@ -133,13 +147,7 @@ fn fields(selected: &Selected, values: &Fields) -> Markup {
                 textarea.mono name="payload" rows="9" { "\n" (values.get("payload")) }
             }
             div.fields {
-                label {
-                    "Payload encoding"
-                    select name="encoding" {
-                        option value="text" { "Text (UTF-8)" }
-                        option value="base64" selected[values.get("encoding") == "base64"] { "Base64" }
-                    }
-                }
+                label { "Payload encoding" (encoding_select(values.get("encoding"))) }
                 label {
                     span { "Key " @if !needs_key { span.muted { "(optional)" } } }
                     input.mono name="key" value=(values.get("key")) required[needs_key];

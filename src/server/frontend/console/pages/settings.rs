@@ -35,8 +35,13 @@ pub async fn show(call: &Call) -> Outcome {
                 (ui::card(id, title, html! {}, html! { dl.properties { (properties) } }))
             }
         }
-        p.muted {
-            "Change these settings with " code { "mainstem stream edit " (spec.name) (namespace_flag(spec)) } "."
+        @if selected.allows(v1::Action::Manage) {
+            div.actions {
+                @if selected.may_write(v1::Action::Manage) && !spec.deny_purge {
+                    a.button.danger href={ (selected.url) "/purge" } { "Purge messages…" }
+                }
+                a.button.danger href={ (selected.url) "/delete" } { "Delete stream…" }
+            }
         }
     };
     selected.page(Tab::Settings, body).reply()

@@ -11,7 +11,7 @@ use super::super::view::list::paginate;
 use super::super::view::{Tone, format, ui};
 use super::{buckets, regions, streams};
 use crate::model::limits::READ_FILTERS_MAX;
-use crate::service::{Availability, Overview, Series, ServiceError, ShardOverview, StreamOverview};
+use crate::service::{Availability, Overview, Permission, Series, ServiceError, ShardOverview, StreamOverview};
 use crate::wire::v1::{self, Action, ReplicaState};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,12 +45,27 @@ impl Selected {
         })
     }
 
+    /// Like [`Self::of`], but fails unless the caller may perform one of `actions`, so that nobody fills in a form that
+    /// the service is certain to deny.
+    pub async fn for_any_of(call: &Call, actions: &'static [Action]) -> Result<Self, ServiceError> {
+        let permission = Permission::any_of(actions, call.params.get("namespace"), call.params.get("stream"));
+        if !call.context.allows(permission) {
+            call.context.require(permission)?;
+        }
+        Self::of(call).await
+    }
+
     pub fn spec(&self) -> &v1::StreamSpec {
         &self.stream.view.spec
     }
 
     pub fn allows(&self, action: Action) -> bool {
         self.overview.allows(action, &self.stream)
+    }
+
+    /// Returns true if the caller may perform `action`, and this cluster can add and delete the stream's messages.
+    pub fn may_write(&self, action: Action) -> bool {
+        self.allows(action) && self.stream.view.written_elsewhere().is_none() && !self.spec().sealed
     }
 
     /// Returns the filters for a read: the one that the user entered, or else the subjects that the user may read.
@@ -109,7 +124,15 @@ impl Selected {
     fn with_header(&self, current: Tab, body: &Markup) -> Markup {
         let (stream, spec) = (&*self.stream, self.spec());
         let (may_read, is_bucket) = (self.allows(Action::Read), buckets::name_of(stream).is_some());
-        let may_publish = self.allows(Action::Publish) && stream.view.written_elsewhere().is_none() && !spec.sealed;
+        let may_publish = self.may_write(Action::Publish);
+        let may_create_consumer = self.allows(Action::Consume) || self.allows(Action::Manage);
+        let (action_path, action, is_allowed) = match current {
+            Tab::Overview | Tab::Messages => ("/publish", "Publish", may_publish),
+            Tab::Keys => ("/keys/new", "Add key", may_publish),
+            Tab::Consumers => ("/new-consumer", "Create consumer", may_create_consumer),
+            Tab::Settings => ("/edit", "Edit", self.allows(Action::Manage)),
+            Tab::Publish => ("", "", false),
+        };
         let tabs = [
             (Tab::Overview, "", "Overview", true),
             (Tab::Keys, "/keys", "Keys", may_read && is_bucket),
@@ -127,9 +150,7 @@ impl Selected {
                         }
                     }
                 }
-                @if may_publish && current != Tab::Publish {
-                    a.button.primary href={ (self.url) "/publish" } { "Publish" }
-                }
+                @if is_allowed { a.button.primary href={ (self.url) (action_path) } { (action) } }
             }
             nav.tabs #tabs aria-label="Stream" {
                 @for (tab, path, title, is_shown) in tabs {

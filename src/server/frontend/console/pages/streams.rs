@@ -59,7 +59,10 @@ pub async fn list(call: &Call) -> Outcome {
     };
     let rows = html! { @for stream in listed { (row(&overview, stream)) } };
     let body = html! {
-        h1 #title { "Streams " span.count { (format::count(streams.len() as u64)) } }
+        div.heading #title {
+            h1 { "Streams " span.count { (format::count(streams.len() as u64)) } }
+            a.button.primary href="/streams/new" { "Create stream" }
+        }
         section.card #streams {
             @if has_streams {
                 (search_form(call, "Search names and subjects", namespace_field))

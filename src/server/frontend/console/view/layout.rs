@@ -7,6 +7,7 @@ use maud::{DOCTYPE, Markup, html};
 use super::super::call::{Call, Outcome, Reply, url};
 use super::super::routes::ASSET_VERSION;
 use super::super::status_of;
+use super::Tone;
 use super::ui::{self, Icon};
 use crate::service::{Overview, Permission, ServiceError};
 
@@ -116,10 +117,25 @@ pub fn render(call: &Call, page: &Page) -> Html<String> {
                 }
             }
             div #connection .notice.bad role="alert" hidden { (Icon::WARNING) div {} }
+            (change_notice(call))
             (content)
         }
     };
     document(&format!("{} · {}", page.title, call.label.cluster), "app", &body)
+}
+
+/// Reports the change that redirected to this page. The texts are fixed, so that a link cannot supply its own.
+fn change_notice(call: &Call) -> Markup {
+    let text = match call.query.get("done") {
+        "created" => "Created.",
+        "existed" => "Nothing was created, because it already exists with these settings.",
+        "saved" => "Your changes were saved.",
+        "reset" => "The consumer was reset.",
+        "purged" => "The messages were purged.",
+        "deleted" => "Deleted.",
+        _ => return html! {},
+    };
+    html! { div #done { (ui::notice(Tone::Good, html! { (text) })) } }
 }
 
 fn sidebar(call: &Call, current: Option<Section>) -> Markup {
@@ -152,10 +168,10 @@ fn sidebar(call: &Call, current: Option<Section>) -> Markup {
 
 fn login_url(call: &Call) -> String {
     // Only a page that was loaded without a form can be loaded again after the login.
-    let next = if call.form.0.is_empty() {
-        call.url_with(&[])
-    } else {
+    let next = if call.has_form() {
         String::new()
+    } else {
+        call.url_with(&[])
     };
     url("/login", [("next", next.as_str())])
 }

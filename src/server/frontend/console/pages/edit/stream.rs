@@ -1,0 +1,167 @@
+//! Creates and edits streams.
+
+use maud::{Markup, html};
+
+use super::fields::Value::{Choice, Count, Duration, Limit, List, Name, Size, SmallSize, Switch, Text};
+use super::fields::{self, Field, field};
+use super::form::Form;
+use crate::console::call::{Call, Outcome};
+use crate::console::pages::stream::Selected;
+use crate::console::view::format;
+use crate::console::view::layout::{Page, Section};
+use crate::service::ServiceError;
+use crate::wire::v1::{self, Action, StreamSpec};
+
+#[rustfmt::skip]
+const FIXED: &[Field<StreamSpec>] = &[
+    field("name", "Name", "Letters, digits, - and _", |s| Name(&mut s.name)),
+    field("namespace", "Namespace", "", |s| Name(&mut s.namespace)),
+    field("shards", "Shards", "Cannot be changed later", |s| Count(&mut s.shards)),
+    field("retention", "Retention policy", "Cannot be changed later",
+        |s| Choice(&mut s.retention, &["limits", "interest", "work queue"])),
+];
+
+#[rustfmt::skip]
+const EDITABLE: &[Field<StreamSpec>] = &[
+    field("subjects", "Subjects", "Separated by spaces. Default: NAME and NAME.>", |s| List(&mut s.subjects)),
+    field("description", "Description", "", |s| Text(&mut s.description)),
+    field("limits.max_age_us", "Maximum age", "Such as 7d. Empty: unlimited", |s| Duration(&mut limits(s).max_age_us)),
+    field("limits.max_bytes", "Size per shard", "Such as 1GiB. Empty: unlimited", |s| Size(&mut limits(s).max_bytes)),
+    field("limits.max_messages", "Messages per shard", "Empty: unlimited", |s| Limit(&mut limits(s).max_messages)),
+    field("max_per_subject", "Messages per subject", "Empty: unlimited", |s| Count(&mut s.max_per_subject)),
+    field("limits.discard", "At a limit", "",
+        |s| Choice(&mut limits(s).discard, &["delete the oldest", "reject new messages"])),
+    field("replicas", "Replicas", "1 to 7", |s| Count(&mut s.replicas)),
+    field("limits.max_message_bytes", "Maximum message size", "Empty: the server's limit",
+        |s| SmallSize(&mut limits(s).max_message_bytes)),
+    field("duplicate_window_us", "Deduplication window", "Default: 2m", |s| Duration(&mut s.duplicate_window_us)),
+    field("allow_ttl", "Allow message TTLs", "", |s| Switch(&mut s.allow_ttl)),
+    field("allow_rollup", "Allow rollups", "", |s| Switch(&mut s.allow_rollup)),
+    field("allow_schedules", "Allow schedules", "", |s| Switch(&mut s.allow_schedules)),
+];
+
+fn limits(spec: &mut StreamSpec) -> &mut v1::Limits {
+    spec.limits.get_or_insert_default()
+}
+
+/// Returns the stream to change. Its state comes from the leaders, because the snapshot can be seconds old.
+pub(super) async fn load(call: &Call) -> Result<(Selected, v1::Stream), ServiceError> {
+    let selected = Selected::for_any_of(call, &[Action::Manage]).await?;
+    let request = v1::GetStreamRequest {
+        namespace: selected.spec().namespace.clone(),
+        name: selected.spec().name.clone(),
+    };
+    let response = call.service().streams.get_stream(&call.context, request).await?;
+    Ok((selected, response.stream.unwrap_or_default()))
+}
+
+pub(super) fn form<'a>(call: &'a Call, selected: &'a Selected, stream: &v1::Stream, title: &'a str) -> Form<'a> {
+    Form {
+        call,
+        title,
+        name: &selected.spec().name,
+        version: format!("{}.{}", stream.stream_id, stream.revision),
+        fields: Markup::default(),
+        button: "Continue",
+        cancel_url: format!("{}/settings", selected.url),
+    }
+}
+
+/// Describes the number and size of a stream's messages.
+pub(super) fn contents(stream: &v1::Stream) -> String {
+    if stream.shards.iter().any(|shard| shard.leader_node.is_none()) {
+        return "an unknown number of messages".to_owned();
+    }
+    let messages = format::plural(stream.shards.iter().map(|shard| shard.messages).sum(), "message");
+    let size = format::bytes(stream.shards.iter().map(|shard| shard.bytes).sum());
+    format!("{messages} ({size})")
+}
+
+pub async fn create(call: &Call) -> Outcome {
+    let mut spec = StreamSpec {
+        namespace: "default".to_owned(),
+        shards: 1,
+        ..StreamSpec::default()
+    };
+    let inputs = html! { @for group in [FIXED, EDITABLE] { (fields::render(group, &spec, &call.form)) } };
+    let form = Form::create(call, "Create stream", inputs, "/streams".to_owned());
+    let change = async {
+        form.require_submitted()?;
+        fields::apply(FIXED, &mut spec, &call.form)?;
+        fields::apply(EDITABLE, &mut spec, &call.form)?;
+        let request = v1::CreateStreamRequest {
+            spec: Some(spec),
+            ..Default::default()
+        };
+        let response = call.service().streams.create_stream(&call.context, request).await?;
+        let spec = response.stream.and_then(|stream| stream.spec).unwrap_or_default();
+        let done = if response.existed { "existed" } else { "created" };
+        Ok(format!("/streams/{}/{}?done={done}", spec.namespace, spec.name))
+    };
+    let page = |title: &str, body| Page::new(Section::Streams, title, body).below("Streams", "/streams");
+    form.reply(change.await, page).await
+}
+
+pub async fn edit(call: &Call) -> Outcome {
+    let (selected, stream) = load(call).await?;
+    let current = stream.spec.clone().unwrap_or_default();
+    let form = Form {
+        fields: fields::render(EDITABLE, &current, &call.form),
+        button: "Save",
+        ..form(call, &selected, &stream, "Edit stream")
+    };
+    let change = async {
+        form.require_submitted()?;
+        let mut spec = current.clone();
+        let paths = fields::apply(EDITABLE, &mut spec, &call.form)?;
+        if paths.is_empty() {
+            return Ok(form.cancel_url.clone());
+        }
+        let mut effects = losses(&current, &spec);
+        if !effects.is_empty() {
+            effects.push(format!("The stream now has {}.", contents(&stream)));
+        }
+        form.require_confirmed(effects)?;
+        let request = v1::UpdateStreamRequest {
+            spec: Some(spec),
+            update_mask: Some(prost_types::FieldMask { paths }),
+            expected_revision: Some(stream.revision),
+            stream_id: stream.stream_id.clone(),
+            ..Default::default()
+        };
+        call.service().streams.update_stream(&call.context, request).await?;
+        Ok(format!("{}?done=saved", form.cancel_url))
+    };
+    form.reply(change.await, |title, body| selected.subpage(title, body))
+        .await
+}
+
+/// Describes the data that an edit can delete.
+fn losses(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
+    let lowered = |limit: fn(&StreamSpec) -> Option<u64>| {
+        limit(new).filter(|value| (1..limit(old).unwrap_or(u64::MAX)).contains(value))
+    };
+    let newest = |count, scope| {
+        format!(
+            "all but the newest {} of each {scope}",
+            format::plural(count, "message")
+        )
+    };
+    let rejects = |spec: &StreamSpec| spec.limits.unwrap_or_default().discard() == v1::DiscardPolicy::New;
+    let losses = [
+        lowered(|s| s.limits?.max_age_us).map(|age| format!("messages older than {}", format::exact_duration(age))),
+        lowered(|s| s.limits?.max_bytes)
+            .map(|size| format!("all but the newest {} of each shard", format::bytes(size))),
+        lowered(|s| s.limits?.max_messages).map(|count| newest(count, "shard")),
+        lowered(|s| (s.max_per_subject > 0).then_some(s.max_per_subject.into())).map(|count| newest(count, "subject")),
+        lowered(|s| Some(s.replicas.into()))
+            .map(|count| format!("all but {} of each shard", format::plural(count, "replica"))),
+        (rejects(old) && !rejects(new)).then(|| "the oldest messages whenever a limit is reached".to_owned()),
+        (new.allow_ttl && !old.allow_ttl).then(|| "stored messages whose TTL has expired".to_owned()),
+    ];
+    losses
+        .into_iter()
+        .flatten()
+        .map(|loss| format!("This permanently deletes {loss}."))
+        .collect()
+}
