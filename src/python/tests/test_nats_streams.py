@@ -276,3 +276,6 @@ async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
             await nc.request("log", b"three", TIMEOUT)
             await reaches(nc, "sourced", 3)
             assert (await nc.jetstream(timeout=TIMEOUT).get_msg("sourced", 3)).data == b"three"
+            both = [{"name": "log", "external": {"api": "$JS.eu.API"}}, {"name": "log"}]
+            edited = await ok(nc, "STREAM.UPDATE.sourced", name="sourced", sources=both)
+            assert len(edited["config"]["sources"]) == 2

@@ -99,12 +99,13 @@ fn parse_config(name: &str, body: &[u8]) -> ApiResult<StreamConfig> {
 /// replaced.
 fn follow_failover(config: &mut StreamConfig, current: &StreamView) -> bool {
     let stored = StreamConfig::of(&current.spec);
+    let listed = config.sources.clone();
     let mut has_moved = false;
     for wanted in config.mirror.iter_mut().chain(&mut config.sources) {
         let moved = stored
             .origins()
             .find(|moved| moved.cluster() == current.moved_from() && wanted.is_before_failover(moved));
-        if let Some(moved) = moved {
+        if let Some(moved) = moved.filter(|moved| !listed.contains(moved)) {
             wanted.clone_from(moved);
             has_moved = true;
         }
