@@ -6,6 +6,7 @@ mod bare_loop;
 mod benchmarks;
 mod chart;
 mod compare;
+mod http;
 mod lab;
 mod load;
 mod mainstem;

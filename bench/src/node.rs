@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tonic::transport::Channel;
 
 use crate::lab::Lab;
 use crate::process::{Exit, Process};
@@ -133,6 +134,12 @@ impl Node {
     /// Returns the client address, once the node has been ready.
     pub fn client_address(&self) -> Option<&str> {
         self.ports.as_ref().map(|ports| ports.client.as_str())
+    }
+
+    /// Connects a channel for generated stubs, with tonic's default settings.
+    pub async fn channel(&self) -> Result<Channel> {
+        let address = self.client_address().context("the node is not ready")?;
+        Ok(Channel::from_shared(format!("http://{address}"))?.connect().await?)
     }
 
     pub fn nats_address(&self) -> Option<&str> {

@@ -274,6 +274,26 @@ pub fn settle_disk(path: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Raises this process's soft limit on open files, which is often 1,024, to the hard limit.
+pub fn raise_file_limit() -> Result<()> {
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
+    // SAFETY: both calls access only `limit`, which lives on this stack.
+    #[allow(unsafe_code)]
+    let failed = unsafe {
+        libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) != 0 || {
+            limit.rlim_cur = limit.rlim_max;
+            libc::setrlimit(libc::RLIMIT_NOFILE, &limit) != 0
+        }
+    };
+    if failed {
+        return Err(std::io::Error::last_os_error()).context("raising the limit on open files");
+    }
+    Ok(())
+}
+
 /// Returns the disk space used by everything under `path`.
 pub fn disk_held_bytes(path: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt;

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use mainstem::client::proto::ConsumerSpec;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 
 use super::many_streams::create_streams;
+use crate::http::Connection;
 use crate::lab::{Lab, millis};
 use crate::mainstem::Server;
 use crate::report::{Goal, Row, Rows};
@@ -28,41 +27,6 @@ const LIVE_PAGES: [&str; 5] = [
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// A node has stopped collecting reports for its console after this long without a request.
 const COLLECTION_IDLE: Duration = Duration::from_secs(9);
-
-/// A persistent HTTP/1.1 connection to a node's console.
-struct Browser {
-    address: String,
-    connection: BufReader<TcpStream>,
-}
-
-impl Browser {
-    async fn connect(server: &Server, node: usize) -> Result<Self> {
-        let address = server.nodes()[node % NODES].client_address();
-        let address = address.context("the node is not ready")?.to_owned();
-        let connection = TcpStream::connect(&address).await?;
-        connection.set_nodelay(true)?;
-        Ok(Self {
-            address,
-            connection: BufReader::new(connection),
-        })
-    }
-
-    /// Returns the body of a page. Fails unless the status is 200.
-    async fn get(&mut self, path: &str) -> Result<String> {
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.address);
-        self.connection.write_all(request.as_bytes()).await?;
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            let read = self.connection.read_line(&mut head).await?;
-            ensure!(read > 0, "GET {path}: the node closed the connection");
-        }
-        ensure!(head.starts_with("HTTP/1.1 200"), "GET {path}: {head}");
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-        let mut body = vec![0; length.context("the response has no length")?.parse()?];
-        self.connection.read_exact(&mut body).await?;
-        Ok(String::from_utf8(body)?)
-    }
-}
 
 /// Starts a cluster with `streams` streams, each with one consumer, and waits until it is idle.
 async fn cluster_with_streams(lab: &Lab, streams: usize) -> Result<Server> {
@@ -94,7 +58,7 @@ pub async fn stream_list(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         if round > 0 {
             tokio::time::sleep(COLLECTION_IDLE).await;
         }
-        let mut browser = Browser::connect(&server, round).await?;
+        let mut browser = Connection::open(&server.nodes()[round % NODES]).await?;
         for times in [&mut first, &mut cached] {
             let begin = Instant::now();
             let page = browser.get(&format!("/streams?size={MANY_STREAMS}")).await?;
@@ -127,7 +91,7 @@ async fn cpu_during(server: &Server, work: impl Future<Output = Result<()>>) -> 
 async fn keep_open(server: &Server, refreshes: u32) -> Result<()> {
     let begin = tokio::time::Instant::now();
     let consoles = (0..CONSOLES).map(|n| async move {
-        let mut browser = Browser::connect(server, n).await?;
+        let mut browser = Connection::open(&server.nodes()[n % NODES]).await?;
         let offset = REFRESH_INTERVAL.mul_f64(n as f64 / CONSOLES as f64);
         for refresh in 0..refreshes {
             tokio::time::sleep_until(begin + offset + REFRESH_INTERVAL * refresh).await;

@@ -6,6 +6,7 @@ mod consume;
 mod create;
 mod deliver;
 mod disk;
+mod event_streams;
 mod everyday;
 mod failover;
 mod filter;
@@ -32,6 +33,7 @@ mod scrub;
 mod selective;
 mod shards;
 mod shared_names;
+mod unary;
 
 use std::time::Duration;
 
@@ -271,6 +273,30 @@ pub const ALL: &[Benchmark] = &[
         measure: |lab, name| Box::pin(grants::publish_cost(lab, name)),
     },
     Benchmark {
+        name: "http-pub-one",
+        about: "ack latency of sequential publishes over HTTP. Target: at most 1.2 x unary gRPC",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(unary::http_latency(lab, name)),
+    },
+    Benchmark {
+        name: "unary-batch-cpu",
+        about: "CPU time per message in unary publishes of 1,000 messages. Target: at most 2 x a session",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(unary::batch_cpu(lab, name)),
+    },
+    Benchmark {
+        name: "read-decoded",
+        about: "read protobuf messages from the beginning, 128 B. Target: the rate of nats-server's ordered consumer",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(read::decoded(lab, name)),
+    },
+    Benchmark {
+        name: "sse-2000",
+        about: "2,000 event streams at 10 messages/s. Target: p99 below 250 ms, less than 200 MiB more memory",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(event_streams::fan_out(lab, name)),
+    },
+    Benchmark {
         name: "console-1000",
         about: "load the console's list of 1,000 streams. Target: below 100 ms",
         timeout: TIMEOUT,
@@ -457,6 +483,7 @@ pub const ALL: &[Benchmark] = &[
 pub const WITH_VARIANTS: &[&str] = &[
     "read-128",
     "r3-read-128",
+    "read-decoded",
     "filter-1of1000",
     "kv-prefix",
     "r3-consume-128",
