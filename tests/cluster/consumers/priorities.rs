@@ -1,9 +1,9 @@
 //! Client priorities, overflow clients and exclusive consumers.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use mainstem::client::{Client, Consumer};
+use mainstem::client::{Client, Consumer, Target};
 
 use super::{client_of, number, publish, says, stream};
 use crate::harness::{Cluster, Node, Options, receive_timeout, until};
@@ -31,9 +31,10 @@ async fn settle() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lower_priority_client_waits_for_higher_priority() {
-    let cluster = Cluster::start(3, Options::plain()).await;
+    let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = client_of(cluster.addresses());
     client.create_stream(stream(1, 3)).await.unwrap();
+    cluster.wait().settled().await;
     says(&cluster[0], "consumer create jobs workers");
     let mut second = open(&client_of(vec![cluster[1].client_addr()]), "workers", 100, 1).await;
     let mut first = open(&client_of(vec![cluster[2].client_addr()]), "workers", 1_000, 0).await;
@@ -53,6 +54,26 @@ async fn lower_priority_client_waits_for_higher_priority() {
     assert_eq!(drain(&mut busy, 10).await.len(), 10);
     busy.close().await.unwrap();
     second.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_leader_waits_for_sessions_of_higher_priority() {
+    let mut cluster = Cluster::start(3, Options::plain()).await;
+    let client = client_of(cluster.addresses());
+    client.create_stream(stream(1, 3)).await.unwrap();
+    cluster.wait().settled().await;
+    says(&cluster[0], "consumer create jobs workers");
+    let mut standby = open(&client, "workers", 100, 1).await;
+    let shard = Target::Shard {
+        stream: "jobs".into(),
+        index: 0,
+    };
+    let before_change = Instant::now();
+    client.step_down(shard, "").await.unwrap();
+    publish(&client, 0..1).await;
+    let next = tokio::time::timeout(receive_timeout(0, 1), standby.next());
+    next.await.unwrap().unwrap().unwrap().ack();
+    assert!(before_change.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

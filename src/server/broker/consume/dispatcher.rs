@@ -42,6 +42,8 @@ const EXPIRY_DELAY: Duration = Duration::from_millis(100);
 /// A session is considered dead after this long without a request. Another session may then take over an exclusive
 /// consumer.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that sessions have to report to a new dispatcher before it serves those of lower priority.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before retrying after an error while reading new messages.
 pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -417,6 +419,9 @@ impl Dispatcher {
     /// Returns the number of messages that the requesting session may receive now.
     fn allowance(&self, claim: &pb::Claim, status: &ConsumerStatus, load: Load) -> u64 {
         let now = Instant::now();
+        if now < self.started + REPORT_TIMEOUT && self.priorities.order(claim.session).0 > 0 {
+            return 0;
+        }
         if !status.is_exclusive() {
             return self.priorities.allowance(Priorities::id_of(claim), load, now);
         }
