@@ -13,10 +13,11 @@ use tokio::time::timeout;
 
 use super::case::{Case, Feature, Protocol, Shards};
 use super::deployment::{Route, password};
+use super::{http, stubs};
 use crate::harness::setting;
 
 pub const CONSUMER: &str = "c";
-const RECEIVE_WAIT: Duration = Duration::from_millis(200);
+pub const RECEIVE_WAIT: Duration = Duration::from_millis(200);
 /// NATS has no response for a failed ack.
 const NATS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -48,6 +49,8 @@ enum AckHandle {
     Session(Box<Delivered>),
     Unary(proto::TokenAck),
     Nats(async_nats::Subject),
+    Http(String),
+    Stubs(Box<stubs::Session>),
 }
 
 /// Opens its sessions on first use, and again after an error.
@@ -57,6 +60,7 @@ pub struct App {
     client: Client,
     publisher: Option<Publisher>,
     consumer: Option<Consumer>,
+    decoded: Option<Box<stubs::Session>>,
     nats: Option<async_nats::Client>,
 }
 
@@ -68,6 +72,7 @@ impl App {
             route,
             publisher: None,
             consumer: None,
+            decoded: None,
             nats: None,
         }
     }
@@ -75,12 +80,15 @@ impl App {
     /// Discards the consumer session with its prefetched messages.
     pub fn drop_consumer(&mut self) {
         self.consumer = None;
+        self.decoded = None;
     }
 
-    /// Moves the NATS connection away from a node. The server cannot influence when NATS clients detect a dead node.
-    pub fn avoid_nats_server(&mut self, address: &str) {
-        if self.route.nats[0] == address {
+    /// Stops using the first node of `route`, except in the library. Other clients must detect a dead node themselves.
+    pub fn avoid_node(&mut self, route: &Route) {
+        if self.route.nats[0] == route.nats[0] {
             self.route.nats.rotate_left(1);
+            self.route.config.addresses.rotate_left(1);
+            self.decoded = None;
             self.nats = None;
         }
     }
@@ -133,6 +141,8 @@ impl App {
                 Ok(ack.sequence)
             }
             Protocol::Unary => Ok(self.client.publish(stream, vec![message.clone()], None).await?[0].sequence),
+            Protocol::Http => http::publish(&self.route, message).await,
+            Protocol::Stubs => stubs::publish(&self.route, stream, message).await,
             Protocol::Nats => self.publish_over_nats(message).await,
         }
     }
@@ -224,6 +234,8 @@ impl App {
                     start = Start::Cursor(page.cursor);
                 }
             }
+            Protocol::Http => http::read(&self.route, stream).await,
+            Protocol::Stubs => stubs::read(&self.route, stream).await,
             Protocol::Nats => loop {
                 let next = messages.last().map_or(1, |last| last.sequence + 1);
                 let request = json!({"seq": next, "next_by_subj": ">"}).to_string();
@@ -273,6 +285,23 @@ impl App {
                 let ack = pulled.to_ack();
                 (pulled.message, AckHandle::Unary(ack))
             }
+            Protocol::Http => {
+                let Some((message, token)) = http::receive(&self.route, stream).await? else {
+                    return Ok(None);
+                };
+                (message, AckHandle::Http(token))
+            }
+            Protocol::Stubs => {
+                let mut session = match self.decoded.take() {
+                    Some(session) => session,
+                    None => stubs::Session::open(&self.route, stream).await?,
+                };
+                // A timeout closes the session, which would otherwise prefetch a message.
+                let Ok(message) = timeout(3 * RECEIVE_WAIT, session.receive()).await else {
+                    return Ok(None);
+                };
+                (message?, AckHandle::Stubs(session))
+            }
             Protocol::Nats => {
                 let nats = self.nats().await?;
                 let inbox = nats.new_inbox();
@@ -311,6 +340,11 @@ impl App {
         match delivery.handle {
             AckHandle::Session(delivered) => delivered.ack_confirmed().await?,
             AckHandle::Unary(ack) => ensure!(self.client.settle(&[ack]).await?.is_empty(), "the ack is stale"),
+            AckHandle::Http(token) => http::ack(&self.route, &token).await?,
+            AckHandle::Stubs(mut session) => {
+                session.ack(&delivery.message).await?;
+                self.decoded = Some(session);
+            }
             AckHandle::Nats(reply) => {
                 let nats = self.nats().await?;
                 timeout(NATS_ACK_TIMEOUT, nats.request(reply, "+ACK".into())).await??;

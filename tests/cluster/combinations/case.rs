@@ -57,6 +57,8 @@ dimensions! {
         Session = "session",
         Unary = "unary",
         Nats = "nats",
+        Http = "http",
+        Stubs = "stubs",
     }
     security: Security {
         Open = "open",

@@ -239,8 +239,9 @@ async fn switch_writer(w: &mut Workload) {
         }
     })
     .await;
-    if w.case.link != Link::Separate || (w.case.protocol != Protocol::Unary && w.app.route.remote.is_none()) {
-        // Sessions and NATS clients follow the writer. With shared names, unary calls do too.
+    let follows_writer = matches!(w.case.protocol, Protocol::Session | Protocol::Nats);
+    if w.case.link != Link::Separate || (follows_writer && w.app.route.remote.is_none()) {
+        // With shared names, every protocol follows the writer.
         w.publish().await;
         w.consume().await;
     }
@@ -364,14 +365,14 @@ fn use_other_region(w: &mut Workload) {
     w.app = App::new(w.case, w.deployment.home.route(0));
 }
 
-fn avoid_nats_server(w: &mut Workload, node: usize) {
-    w.app.avoid_nats_server(&w.deployment.home.route(node).nats[0]);
+fn avoid_node(w: &mut Workload, node: usize) {
+    w.app.avoid_node(&w.deployment.home.route(node));
 }
 
 async fn freeze_node(w: &mut Workload) {
     w.round().await;
     let victim = w.deployment.home.leader(w.case.stream(), 0).await;
-    avoid_nats_server(w, victim);
+    avoid_node(w, victim);
     w.deployment.home.cluster.pause(victim);
     work_without(w, victim).await;
     w.deployment.home.cluster.resume(victim);
@@ -382,7 +383,7 @@ async fn hang_disk(w: &mut Workload) {
     let victim = w.deployment.home.leader(w.case.stream(), 0).await;
     w.deployment.home.cluster.slow_disk(victim, Duration::from_secs(3_600));
     work_without(w, victim).await;
-    avoid_nats_server(w, victim);
+    avoid_node(w, victim);
     w.deployment.home.cluster.kill(victim).await;
     w.deployment.home.cluster[victim].restart().await;
 }
@@ -426,7 +427,7 @@ async fn damage_disk(w: &mut Workload) {
     let (at, record) = lasting.take(4).choose(&mut w.rng).unwrap();
     let id = record.draft.message.message_id.clone().unwrap();
     let victim = w.deployment.home.leader(w.case.stream(), at.0).await;
-    avoid_nats_server(w, victim);
+    avoid_node(w, victim);
     w.app.drop_consumer();
     let node = &mut w.deployment.home.cluster[victim];
     node.wait_for_log_purge().await;
@@ -467,7 +468,7 @@ async fn lose_only_copy(w: &mut Workload, (shard, sequence): Position) {
     })
     .await;
     w.check_bystander().await;
-    avoid_nats_server(w, 0);
+    avoid_node(w, 0);
     w.deployment.home.cluster.kill(0).await;
     w.deployment.home.cluster[0].restart().await;
     w.check_bystander().await;

@@ -5,7 +5,9 @@ mod case;
 mod deployment;
 mod events;
 mod features;
+mod http;
 mod model;
+mod stubs;
 mod workload;
 
 use std::panic::AssertUnwindSafe;
@@ -71,4 +73,14 @@ async fn late_ack_in_a_reset_work_queue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_leader_with_tls() {
     run("counters,one-shard,unlimited,session,closed-tls,leader,advisories,frozen-node").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_http_ack_in_a_recreated_stream() {
+    run("interest,sharded,unlimited,http,closed-tls,standalone,long-subjects,recreation").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_during_decoded_sessions() {
+    run("bucket,sharded,unlimited,stubs,open,standalone,plain,purge").await;
 }
