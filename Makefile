@@ -125,10 +125,11 @@ test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests 
 test-all: ## Run every test of CI, including those that need further tools
 test-rest: ## Run the tests that `make test` omits
 test-all test-rest: test-%: build-dev
-	@deploy/deps.sh python console monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
+	@deploy/deps.sh python console curl go monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
 	@$(RUN_TESTS) $* $(ONLY)
 
 test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client and the manual
+	@deploy/deps.sh curl
 	$(TESTED) src/python/venv.sh pytest src/python/tests
 	$(TESTED) src/python/venv.sh pytest tests/manual
 
@@ -143,6 +144,14 @@ test-monitoring: $(if $(PROGRAM),,build-dev) ## Test the alert rules and the das
 test-backup: $(if $(PROGRAM),,build-dev) ## Test backups with a local S3 server
 	@deploy/deps.sh python
 	$(PYTEST) tests/backup
+
+test-openapi: $(if $(PROGRAM),,build-dev) ## Test the HTTP routes against their OpenAPI document, with schemathesis
+	@deploy/deps.sh python
+	$(PYTEST) tests/openapi
+
+test-go: $(if $(PROGRAM),,build-dev) ## Generate Go stubs, and run the manual's Go program across a leader kill
+	@deploy/deps.sh python go
+	$(PYTEST) tests/go
 
 test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in temporary directories, and run the demo with them
 	@deploy/deps.sh python deb dist-test helm

@@ -207,6 +207,7 @@ for task in $tasks; do
         need protoc-gen-go
         need protoc-gen-go-grpc
         [[ -d /usr/share/gocode/src/google.golang.org/grpc ]] || packages+=(golang-google-grpc-dev)
+        [[ -d /usr/share/gocode/src/google.golang.org/protobuf ]] || packages+=(golang-github-golang-protobuf-1-5-dev)
         ;;
     monitoring)
         need prometheus

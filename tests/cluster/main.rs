@@ -10,6 +10,7 @@ mod backup_api;
 mod combinations;
 mod consumers;
 mod dev;
+mod events;
 mod faults;
 mod membership;
 mod monitoring;

@@ -8,5 +8,6 @@ mod cli;
 mod client;
 mod console;
 mod golden;
+mod http;
 mod server;
 mod torture;

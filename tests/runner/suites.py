@@ -3,7 +3,7 @@
 # Each test of these programs is a job, named PROGRAM/TEST. Any other Rust test program is one job.
 PROCESS_PER_TEST = {"cluster", "node", "raft_cluster", "simulation"}
 
-NEED_TOOLS = ["tests/backup", "tests/console", "tests/dist", "tests/monitoring"]
+NEED_TOOLS = ["tests/backup", "tests/console", "tests/dist", "tests/go", "tests/monitoring", "tests/openapi"]
 
 QUICK_TARGETS = ["--tests", "--exclude", "mainstem-bench"]
 QUICK = [
@@ -20,6 +20,9 @@ QUICK = [
     "cluster/consumers::leader::*",
     "cluster/nats::publishes::retries_neither_duplicate_nor_reorder_messages",
     "src/python/tests/test_client.py",
+    "node/http::routes::*",
+    "cluster/events::tails::payload_cannot_add_events",
+    "cluster/streams::kv_service::keys::conditions_treat_a_deleted_key_as_absent",
     # The command line.
     "README.md",
     "cluster/dev::three_nodes_survive_a_crash_and_a_restart",
