@@ -183,7 +183,7 @@ impl LockArgs {
         let status = tokio::select! {
             status = child.wait() => status?,
             () = lock.lost() => {
-                terminate(&mut child, self.grace.min(self.lease / 4)).await?;
+                terminate(&mut child, self.grace.min(lock.lease() / 4)).await?;
                 let message = format!("lost lock {}, so the command was stopped", self.name);
                 return Err(match lock.renewal_error() {
                     Some(error) if error.is_access_denied() => Failure::new(Exit::Denied, format!("{message}: {error}")),

@@ -167,6 +167,18 @@ impl Bucket {
         }
     }
 
+    /// Returns the lease that a lock gets. The writer's settings decide, because a mirror can have other limits.
+    pub(crate) async fn granted_lease(&self, requested: Duration) -> Result<Duration, ClientError> {
+        let mut stream = Box::pin(self.client.bucket_stream(&self.name)).await?;
+        if !stream.written_in.is_empty() {
+            let writer = self.client.of_cluster(&stream.written_in)?;
+            stream = Box::pin(writer.bucket_stream(&self.name)).await?;
+        }
+        // A handle with a TTL also applies it to the lock's value.
+        let lease = format::granted_lease(requested, &stream.spec.unwrap_or_default());
+        Ok(self.ttl.map_or(lease, |ttl| lease.min(ttl)))
+    }
+
     /// Returns the current value of a key, or `None` if it has no value.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, ClientError> {
         Ok(self.last_entry(key).await?.filter(|entry| entry.value.is_some()))

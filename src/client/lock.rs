@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Code;
 
 use super::error::{ClientError, RetryClass};
-use super::kv::format::{LEASE_MIN, LockValue, fencing_token};
+use super::kv::format::{LockValue, fencing_token};
 use super::kv::{Bucket, Entry};
 
 /// Number of times per lease period that a waiting client polls the lock.
@@ -29,6 +29,7 @@ const RENEWALS_PER_LEASE: u32 = 5;
 #[derive(Debug)]
 pub struct Lock {
     token: u64,
+    lease: Duration,
     state: watch::Receiver<LeaseState>,
     release: Option<oneshot::Sender<oneshot::Sender<Result<(), ClientError>>>>,
 }
@@ -50,7 +51,10 @@ fn lease_of(entry: &Entry) -> Option<Duration> {
 
 impl Bucket {
     /// Waits until the lock is acquired. Other clients can acquire the lock once it has gone unrenewed for `lease`.
+    ///
+    /// The lease is raised to 500 ms, and then capped at the bucket's maximum age.
     pub async fn lock(&self, name: &str, lease: Duration) -> Result<Lock, ClientError> {
+        let lease = self.granted_lease(lease).await?;
         self.acquire(name, lease, None).await?.ok_or_else(|| {
             // Unreachable: without a deadline, `acquire` waits indefinitely.
             ClientError::bad_response("lock acquisition ended without a result")
@@ -59,11 +63,11 @@ impl Bucket {
 
     /// Like [`lock`](Self::lock), but waits at most `wait`. Returns `None` if another client still holds the lock.
     pub async fn try_lock(&self, name: &str, lease: Duration, wait: Duration) -> Result<Option<Lock>, ClientError> {
+        let lease = self.granted_lease(lease).await?;
         self.acquire(name, lease, Some(Instant::now() + wait)).await
     }
 
     async fn acquire(&self, name: &str, lease: Duration, until: Option<Instant>) -> Result<Option<Lock>, ClientError> {
-        let lease = lease.max(LEASE_MIN);
         let mine = lock_value(lease);
         // The last observed revision, and when it was first observed.
         let mut seen: Option<(u64, Instant)> = None;
@@ -130,6 +134,7 @@ impl Bucket {
         tokio::spawn(held.run(lose, released));
         Lock {
             token: fencing_token(epoch, revision),
+            lease,
             state,
             release: Some(release),
         }
@@ -209,6 +214,11 @@ impl Lock {
         self.token
     }
 
+    /// Returns the lease, which is shorter than requested if the bucket's maximum age is.
+    pub fn lease(&self) -> Duration {
+        self.lease
+    }
+
     /// Returns whether every renewal so far has succeeded in time.
     pub fn is_held(&self) -> bool {
         matches!(*self.state.borrow(), LeaseState::Held)
@@ -269,7 +279,8 @@ mod tests {
         let server = MockServer::start(1).await;
         server.state.lock().key.response_delay = Duration::from_millis(800);
         let bucket = server.client().bucket("b");
-        let lock = bucket.lock("l", Duration::from_secs(1)).await.expect("it is free");
+        let lock = bucket.acquire("l", Duration::from_secs(1), None).await;
+        let lock = lock.expect("no error").expect("it is free");
         assert_eq!(lock.token(), 2, "it was stored twice");
         assert!(lock.is_held());
     }
@@ -278,8 +289,9 @@ mod tests {
     #[tokio::test]
     async fn lease_runs_from_renewal_whose_response_was_lost() {
         let server = MockServer::start(1).await;
-        let lock = server.client().bucket("b").lock("l", Duration::from_secs(3)).await;
-        let (lock, started) = (lock.expect("it is free"), Instant::now());
+        let bucket = server.client().bucket("b");
+        let lock = bucket.acquire("l", Duration::from_secs(3), None).await;
+        let (lock, started) = (lock.expect("no error").expect("it is free"), Instant::now());
         // The first renewal is stored after 0.6 s.
         server.state.lock().key.fault = KeyFault::LoseResponses;
         sleep_until(started + Duration::from_millis(1_750)).await;

@@ -7,11 +7,13 @@ use bytes::Bytes;
 use super::Entry;
 use crate::message::{Message, StoredMessage};
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON};
+use crate::model::micros;
 use crate::model::rollup::Rollup;
+use crate::wire::v1::StreamSpec;
 
 const DELETED: &str = "DEL";
 /// Minimum lease of a lock.
-pub const LEASE_MIN: Duration = Duration::from_millis(500);
+const LEASE_MIN: Duration = Duration::from_millis(500);
 /// The position of the bucket's epoch in a fencing token.
 const EPOCH_SHIFT: u32 = 22;
 
@@ -70,6 +72,14 @@ impl LockValue {
         let holder = fields.find_map(|field| u128::from_str_radix(field.strip_prefix("by=")?, 16).ok());
         Some(Self { lease, holder })
     }
+}
+
+/// Returns the lease of a lock in this bucket, in whole milliseconds. The lease never exceeds the bucket's maximum age,
+/// because the lock's value would otherwise expire while the lock is held.
+pub fn granted_lease(requested: Duration, bucket: &StreamSpec) -> Duration {
+    let max_age_us = bucket.limits.as_ref().and_then(|limits| limits.max_age_us);
+    let max_us = max_age_us.filter(|age| *age > 0).unwrap_or(u64::MAX);
+    Duration::from_millis((micros(requested.max(LEASE_MIN)).min(max_us) / 1_000).max(1))
 }
 
 /// Returns the fencing token of the acquisition that was acknowledged with this epoch and revision.

@@ -154,6 +154,14 @@ class Bucket:
             return None
         return self._entry(StoredMessage.from_proto(response.message))
 
+    async def _max_age_us(self) -> int:
+        """Returns the maximum age of values, or 0. The writer decides, because a mirror can have other limits."""
+        describe = admin_pb2.GetStreamRequest(namespace=self._client._namespace, name=self.stream)
+        stream = (await self._connection.call(rpc.GET_STREAM, describe)).stream
+        if stream.written_in:
+            stream = (await self._connection.linked(stream.written_in).call(rpc.GET_STREAM, describe)).stream
+        return stream.spec.limits.max_age_us
+
     async def get(self, key: str) -> Entry | None:
         """Returns the current value of a key, or None."""
         entry = await self.last_entry(key)

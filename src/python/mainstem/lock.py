@@ -35,6 +35,7 @@ class Lock(Live):
 
     The lease is renewed in the background. If the holder dies or is disconnected, another client acquires the lock when
     the lease ends. No clocks are compared: a waiting client measures the lease from the last renewal that it saw.
+    The lease is capped at the bucket's maximum age.
 
     A paused process can continue without noticing that its lease has ended. Pass the fencing `token` to the protected
     resource, which must reject a token lower than one that it has seen.
@@ -76,7 +77,10 @@ class Lock(Live):
         """Waits for the lock. Returns false if another client still holds it after the `timeout`."""
         seconds = seconds_of(timeout, "timeout")
         end = math.inf if seconds is None else time.monotonic() + seconds
-        record = f"lease_ms={self._lease_ms} by={uuid.uuid4().hex}".encode()
+        # With a longer lease, the lock's value could expire while the lock is held.
+        lease_ms = min(self._lease_ms, await self._bucket._max_age_us() // 1_000 or self._lease_ms)
+        self._lease = lease_ms / 1e3
+        record = f"lease_ms={lease_ms} by={uuid.uuid4().hex}".encode()
         seen_revision, free_at = 0, 0.0
         actual: int | None = None
         while True:

@@ -159,6 +159,15 @@ def test_a_lock_is_renewed_until_it_is_lost(client: Client, stream: str) -> None
         assert lock.wait_lost(20) and not lock.is_held
 
 
+def test_a_lease_is_capped_at_the_maximum_age(client: Client, stream: str) -> None:
+    bucket = client.create_bucket(stream, max_age=10)
+    with bucket.watch() as watch, bucket.lock("l", lease=3_600):
+        # The second entry is a renewal, and not the marker of the expired value.
+        for _ in range(2):
+            entry = watch.next(timeout=60)
+            assert entry and entry.value and entry.value.startswith(b"lease_ms=10000 ")
+
+
 def test_closing_a_client_releases_its_locks(server: Server, client: Client, stream: str) -> None:
     with Client(server.address) as other:
         lock = other.create_bucket(stream).lock("l", lease=600)

@@ -305,3 +305,15 @@ async fn a_watch_reports_purged_keys() {
         assert_eq!(next(&mut watch).await, format!("a={value}"));
     }
 }
+
+#[tokio::test]
+async fn lease_is_capped_at_the_maximum_age() {
+    let (_node, _, bucket) = start(BucketSettings::new().max_age(10 * SECOND)).await;
+    let mut watch = bucket.watch("l", true).await.unwrap();
+    until_caught_up(&mut watch).await;
+    let lock = bucket.lock("l", 3_600 * SECOND).await.unwrap();
+    let acquired = next(&mut watch).await;
+    assert_eq!(next(&mut watch).await, acquired, "it is renewed before it expires");
+    assert!(acquired.starts_with("l=lease_ms=10000 "), "{acquired}");
+    assert_eq!(lock.lease(), 10 * SECOND);
+}
