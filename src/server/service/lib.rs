@@ -19,6 +19,7 @@ pub mod events;
 mod fencing_epoch;
 pub mod grpc_errors;
 mod input;
+mod kv;
 mod link_rights;
 mod local_view;
 mod namespace_quota;
@@ -79,6 +80,7 @@ pub use self::consume::pull::{BoundConsumer, Puller};
 pub use self::consume::{ConsumerHandler, ConsumerReconciler, DeadLetterHandler, DeliveryHandler};
 pub use self::error::ServiceError;
 pub use self::input::Input;
+pub use self::kv::KeyValueHandler;
 pub use self::link_rights::LinkOperation;
 pub use self::namespace_quota::NamespaceQuotas;
 pub use self::outgoing::Frames;
@@ -107,6 +109,7 @@ pub struct ServiceLimits {
 pub struct Service {
     pub publish: Arc<PublishHandler>,
     pub read: Arc<ReadHandler>,
+    pub kv: Arc<KeyValueHandler>,
     pub delivery: Arc<DeliveryHandler>,
     pub consumers: Arc<ConsumerHandler>,
     pub dead_letters: Arc<DeadLetterHandler>,
@@ -179,22 +182,25 @@ impl Service {
             resolver: resolver.clone(),
             audit: audit.clone(),
         });
+        let publish = Arc::new(PublishHandler {
+            broker: broker.clone(),
+            control: control.clone(),
+            admission: admission.clone(),
+            resolver: resolver.clone(),
+            topology: topology.clone(),
+            claims: Arc::default(),
+            namespace_quota: namespace_quota.clone(),
+        });
+        let read = Arc::new(ReadHandler {
+            broker: broker.clone(),
+            admission: admission.clone(),
+            resolver: resolver.clone(),
+            topology: topology.clone(),
+        });
         Arc::new(Self {
-            publish: Arc::new(PublishHandler {
-                broker: broker.clone(),
-                control: control.clone(),
-                admission: admission.clone(),
-                resolver: resolver.clone(),
-                topology: topology.clone(),
-                claims: Arc::default(),
-                namespace_quota: namespace_quota.clone(),
-            }),
-            read: Arc::new(ReadHandler {
-                broker: broker.clone(),
-                admission: admission.clone(),
-                resolver: resolver.clone(),
-                topology: topology.clone(),
-            }),
+            kv: KeyValueHandler::new(publish.clone(), read.clone(), streams.clone()),
+            publish,
+            read,
             delivery: Arc::new(DeliveryHandler {
                 broker: broker.clone(),
                 admission: admission.clone(),

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use mainstem::client::{Bucket, BucketSettings, Client, Message, Purge};
 use mainstem::wire::v1;
+use serde_json::json;
 use tonic::codec::CompressionEncoding;
 
 use super::forwarding::{Region, link, share, spec};
 use super::{create_mirror, eventually, wait_for, wait_for_output};
 use crate::harness::batch::Record;
+use crate::harness::http::Http;
 use crate::harness::messages::message_of;
 
 const JOBS: &str = "jobs";
@@ -91,6 +93,30 @@ async fn use_from_us(eu: &Region, us: &Region) {
     let lock = near.lock("lock", LEASE).await.unwrap();
     assert!(far.try_lock("lock", LEASE, Duration::ZERO).await.unwrap().is_none());
     lock.release().await.unwrap();
+    Box::pin(use_key_value_service(us, &far)).await;
+}
+
+async fn use_key_value_service(us: &Region, far: &Bucket) {
+    let http = Http::new(us.node.client_addr());
+    let (create, path) = (http.header("if-none-match", "*"), "/v1/kv/b/plain");
+    for _ in 0..2 {
+        create.send("PUT", path, "1").await.unwrap().ok();
+        assert_eq!(value(far, "plain").await.as_deref(), Some("1"));
+        assert_eq!(http.get(path).await.text(), "1");
+        http.send("DELETE", path, "").await.unwrap().ok();
+        assert_eq!(http.get(path).await.reason(), "KEY_NOT_FOUND");
+    }
+    http.get("/v1/kv/b").await.ok();
+    let mut watch = http.open("GET", "/v1/kv/b?watch=plain", "").await.unwrap();
+    assert_eq!(watch.status, 200);
+    assert!(watch.chunk().await.unwrap().is_some());
+
+    let mut request = json!({"bucket": "b", "key": "plain"});
+    request["lockId"] = http.call("KeyValueService/AcquireLock", &request).await.ok()["lockId"].take();
+    assert!(far.try_lock("plain", LEASE, Duration::ZERO).await.unwrap().is_none());
+    http.call("KeyValueService/RenewLock", &request).await.ok();
+    http.call("KeyValueService/ReleaseLock", &request).await.ok();
+    assert_eq!(value(far, "plain").await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,7 @@ pub(super) mod atomic;
 pub(super) mod counters;
 pub(super) mod dedicated;
 pub(super) mod kv;
+pub(super) mod kv_service;
 pub(super) mod many;
 pub(super) mod restrictions;
 pub(super) mod rollup;

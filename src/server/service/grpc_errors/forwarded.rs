@@ -10,6 +10,7 @@ use crate::base::{RetryClass, reason};
 pub fn is_definitive(status: &Status) -> bool {
     let facts = [
         reason::NO_MESSAGE,
+        reason::KEY_NOT_FOUND,
         reason::NOT_RETAINED,
         reason::DELETED,
         reason::CONSUMER_NOT_FOUND,

@@ -1,0 +1,169 @@
+//! The short routes of buckets and keys. A key's ETag is its revision.
+
+use axum::body::Body;
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use serde_json::json;
+
+use super::json::parse_cursor;
+use super::{ApiError, Call, events};
+use crate::base::reason;
+use crate::service::ServiceError;
+use crate::wire::v1;
+
+pub(super) fn routes() -> Router {
+    Router::new()
+        .route("/v1/kv/{bucket}", get(list_or_watch).put(create_bucket))
+        .route("/v1/kv/{bucket}/{*key}", get(get_key).put(put_key).delete(delete_key))
+}
+
+async fn create_bucket(call: Call, body: Body) -> Result<Response, ApiError> {
+    let query = call.query(&[
+        "history",
+        "replicas",
+        "shards",
+        "max_age",
+        "marker_ttl",
+        "max_value_bytes",
+    ])?;
+    let mut request = v1::CreateBucketRequest::default();
+    request.namespace = query.namespace();
+    request.bucket = call.param("bucket");
+    request.history = query.number("history")?.unwrap_or(0);
+    request.replicas = query.number("replicas")?.unwrap_or(0);
+    request.shards = query.number("shards")?.unwrap_or(0);
+    request.max_age_us = query.micros("max_age")?;
+    request.marker_ttl_us = query.micros("marker_ttl")?;
+    request.max_value_bytes = query.number("max_value_bytes")?;
+    if !call.body(body).await?.is_empty() {
+        let message = "a bucket's settings are query parameters, not a body; to set a value, use /v1/kv/BUCKET/KEY";
+        return Err(ApiError::bad_request(message));
+    }
+    let response: v1::CreateBucketResponse = call.unary("KeyValueService/CreateBucket", &request).await?;
+    Ok(Json(json!({ "existed": response.existed })).into_response())
+}
+
+async fn list_or_watch(call: Call) -> Result<Response, ApiError> {
+    let query = call.query(&["filter", "after", "limit", "watch", "from", "cursor"])?;
+    if query.text("watch")?.is_some() || events::is_requested(&call.head.headers) {
+        watch(call).await
+    } else {
+        list(call).await
+    }
+}
+
+async fn list(call: Call) -> Result<Response, ApiError> {
+    let query = call.query(&["filter", "after", "limit"])?;
+    let mut request = v1::ListKeysRequest::default();
+    request.namespace = query.namespace();
+    request.bucket = call.param("bucket");
+    request.filter = query.text("filter")?.unwrap_or_default().to_owned();
+    request.after = query.text("after")?.unwrap_or_default().to_owned();
+    request.page_size = query.limit()?;
+    let page: v1::ListKeysResponse = call.unary("KeyValueService/Keys", &request).await?;
+    Ok(Json(json!({ "keys": page.keys, "next": page.next })).into_response())
+}
+
+async fn watch(call: Call) -> Result<Response, ApiError> {
+    let query = call.query(&["watch", "from", "cursor"])?;
+    let start = query.parse("from", "current, history or new", |text| match text {
+        "current" => Some(v1::WatchStart::Unspecified),
+        "history" => Some(v1::WatchStart::History),
+        "new" => Some(v1::WatchStart::New),
+        _ => None,
+    })?;
+    let cursor = query.parse("cursor", "the ID of an event", parse_cursor)?;
+    let mut request = v1::WatchKeysRequest::default();
+    request.namespace = query.namespace();
+    request.bucket = call.param("bucket");
+    request.filter = query.text("watch")?.unwrap_or_default().to_owned();
+    request.set_start(start.unwrap_or_default());
+    request.cursor = cursor.unwrap_or_default().into();
+    events::watch(call, request).await
+}
+
+async fn get_key(call: Call) -> Result<Response, ApiError> {
+    let query = call.query(&["consistency"])?;
+    let mut request = v1::GetKeyRequest::default();
+    request.namespace = query.namespace();
+    request.bucket = call.param("bucket");
+    request.key = call.param("key");
+    request.set_consistency(query.consistency()?);
+    let response: v1::GetKeyResponse = call.unary("KeyValueService/Get", &request).await?;
+    let v1::KeyEntry { value, revision, .. } = response.entry.unwrap_or_default();
+    let matches = |tags: &str| tags == "*" || tags.split(',').any(|tag| revision_of(tag) == Some(revision));
+    if !call.header("if-match")?.is_none_or(matches) {
+        let mut error = ServiceError::new(reason::EXPECTATION_FAILED, format!("the key has revision {revision}"));
+        error.actual = Some(revision);
+        return Err(with_precondition_status(error.into()));
+    }
+    let etag = [(ETAG, etag_of(revision))];
+    if call.header("if-none-match")?.is_some_and(matches) {
+        return Ok((StatusCode::NOT_MODIFIED, etag).into_response());
+    }
+    // The console shares this origin, so a browser must never render a stored value.
+    Ok((etag, [(CONTENT_TYPE, "application/octet-stream")], value).into_response())
+}
+
+async fn put_key(call: Call, body: Body) -> Result<Response, ApiError> {
+    let query = call.query(&["ttl"])?;
+    let mut request = v1::PutKeyRequest::default();
+    request.namespace = query.namespace();
+    request.bucket = call.param("bucket");
+    request.key = call.param("key");
+    request.ttl_us = query.micros("ttl")?;
+    (request.if_revision, request.if_exists) = condition_of(&call)?;
+    request.request_id = call.header("idempotency-key")?.unwrap_or_default().to_owned();
+    request.value = call.body(body).await?;
+    let response = call.unary("KeyValueService/Put", &request).await;
+    let v1::PutKeyResponse { revision, .. } = response.map_err(with_precondition_status)?;
+    Ok(([(ETAG, etag_of(revision))], Json(json!({ "revision": revision }))).into_response())
+}
+
+async fn delete_key(call: Call) -> Result<Response, ApiError> {
+    let mut request = v1::DeleteKeyRequest::default();
+    request.namespace = call.query(&[])?.namespace();
+    request.bucket = call.param("bucket");
+    request.key = call.param("key");
+    (request.if_revision, request.if_exists) = condition_of(&call)?;
+    request.request_id = call.header("idempotency-key")?.unwrap_or_default().to_owned();
+    let response = call.unary("KeyValueService/Delete", &request).await;
+    let v1::DeleteKeyResponse { revision, .. } = response.map_err(with_precondition_status)?;
+    Ok(Json(json!({ "revision": revision })).into_response())
+}
+
+/// Returns `if_revision` and `if_exists` of a write. An unsupported condition is an error, and is never ignored.
+fn condition_of(call: &Call) -> Result<(Option<u64>, bool), ApiError> {
+    match (call.header("if-match")?, call.header("if-none-match")?) {
+        (None, None) => Ok((None, false)),
+        (None, Some("*")) => Ok((Some(0), false)),
+        (Some("*"), None) => Ok((None, true)),
+        (Some(tag), None) => match revision_of(tag) {
+            Some(revision) => Ok((Some(revision), false)),
+            None => Err(ApiError::bad_request("If-Match must be * or one ETag, such as \"7\"")),
+        },
+        (None, Some(_)) => Err(ApiError::bad_request("If-None-Match must be * in a write")),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("send either If-Match or If-None-Match, not both")),
+    }
+}
+
+fn etag_of(revision: u64) -> String {
+    format!("\"{revision}\"")
+}
+
+/// Parses an ETag. Shells drop its quotes and compressing proxies mark it as weak, so both forms are accepted.
+fn revision_of(tag: &str) -> Option<u64> {
+    let digits = tag.trim().trim_start_matches("W/").trim_matches('"');
+    digits.parse().ok().filter(|revision| *revision > 0)
+}
+
+fn with_precondition_status(error: ApiError) -> ApiError {
+    if error.is(reason::EXPECTATION_FAILED) {
+        error.with_status(StatusCode::PRECONDITION_FAILED)
+    } else {
+        error
+    }
+}

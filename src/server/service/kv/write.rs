@@ -1,0 +1,153 @@
+//! Puts and deletes, with their conditions.
+
+use std::time::Duration;
+
+use mainstem_client::kv::format;
+use mainstem_client::{Expect, Message};
+
+use super::{Key, KeyValueHandler};
+use crate::base::reason;
+use crate::wire::v1;
+use crate::{RequestContext, ServiceError};
+
+/// Maximum number of compare-and-set attempts in one request.
+pub(super) const ATTEMPTS_MAX: u32 = 32;
+
+#[derive(Clone, Copy)]
+enum Condition {
+    Always,
+    Revision(u64),
+    HasValue(bool),
+}
+
+impl Condition {
+    fn new(if_revision: Option<u64>, if_exists: bool) -> Result<Self, ServiceError> {
+        match (if_revision, if_exists) {
+            (None, false) => Ok(Self::Always),
+            (None, true) | (Some(0), false) => Ok(Self::HasValue(if_exists)),
+            (Some(revision), false) => Ok(Self::Revision(revision)),
+            (Some(_), true) => Err(ServiceError::new(
+                reason::BAD_REQUEST,
+                "set either if_revision or if_exists, not both",
+            )),
+        }
+    }
+}
+
+pub(super) struct Written {
+    pub revision: u64,
+    pub epoch: u64,
+}
+
+pub(super) fn contended(key: &Key) -> ServiceError {
+    let message = format!("{key} changed {ATTEMPTS_MAX} times during the request; nothing was stored, try again");
+    ServiceError::new(reason::KEY_CONTENDED, message)
+}
+
+/// A shard deduplicates across subjects, so the message ID includes the key and the operation.
+fn message_id(key: &Key, operation: &str, request_id: &str) -> Option<String> {
+    (!request_id.is_empty()).then(|| format!("{operation}-{:032x}", key.hash_with(request_id)))
+}
+
+impl KeyValueHandler {
+    pub async fn put(
+        &self,
+        context: &RequestContext,
+        request: v1::PutKeyRequest,
+    ) -> Result<v1::PutKeyResponse, ServiceError> {
+        let key = Key::new(request.namespace, request.bucket, request.key)?;
+        let condition = Condition::new(request.if_revision, request.if_exists)?;
+        let mut message =
+            format::value_message(key.subject(), request.value, request.ttl_us.map(Duration::from_micros));
+        message.message_id = message_id(&key, "put", &request.request_id);
+        let mut response = v1::PutKeyResponse::default();
+        response.revision = self.write_if(context, &key, message, condition).await?.revision;
+        Ok(response)
+    }
+
+    pub async fn delete(
+        &self,
+        context: &RequestContext,
+        request: v1::DeleteKeyRequest,
+    ) -> Result<v1::DeleteKeyResponse, ServiceError> {
+        let key = Key::new(request.namespace, request.bucket, request.key)?;
+        let condition = Condition::new(request.if_revision, request.if_exists)?;
+        let mut message = format::delete_marker(key.subject());
+        message.message_id = message_id(&key, "delete", &request.request_id);
+        let mut response = v1::DeleteKeyResponse::default();
+        response.revision = self.write_if(context, &key, message, condition).await?.revision;
+        Ok(response)
+    }
+
+    async fn write_if(
+        &self,
+        context: &RequestContext,
+        key: &Key,
+        message: Message,
+        condition: Condition,
+    ) -> Result<Written, ServiceError> {
+        let needs_value = match condition {
+            Condition::Always => return self.write(context, key, message, None).await,
+            Condition::Revision(revision) => return self.write(context, key, message, Some(revision)).await,
+            Condition::HasValue(needs_value) => needs_value,
+        };
+        // Write before reading, even on an impossible revision. The shard then recognizes a retry, whose first attempt
+        // may have made the condition false.
+        let mut revision = if needs_value { u64::MAX } else { 0 };
+        for _ in 0..ATTEMPTS_MAX {
+            if let Some(written) = self.compare_and_set(context, key, message.clone(), revision).await? {
+                return Ok(written);
+            }
+            let last = self.last(context, key).await?.map(|last| last.entry);
+            revision = last.as_ref().map_or(0, |entry| entry.revision);
+            let has_value = last.is_some_and(|entry| entry.value.is_some());
+            if has_value != needs_value {
+                return Err(key.explain(ServiceError {
+                    actual: Some(if has_value { revision } else { 0 }),
+                    ..ServiceError::new(reason::EXPECTATION_FAILED, "the condition is not met")
+                }));
+            }
+        }
+        Err(contended(key))
+    }
+
+    /// Returns `None` if the key's last message, which may be a delete marker, does not have this revision.
+    pub(super) async fn compare_and_set(
+        &self,
+        context: &RequestContext,
+        key: &Key,
+        message: Message,
+        revision: u64,
+    ) -> Result<Option<Written>, ServiceError> {
+        match self.write(context, key, message, Some(revision)).await {
+            Err(error) if error.reason == reason::EXPECTATION_FAILED => Ok(None),
+            written => written.map(Some),
+        }
+    }
+
+    async fn write(
+        &self,
+        context: &RequestContext,
+        key: &Key,
+        message: Message,
+        revision: Option<u64>,
+    ) -> Result<Written, ServiceError> {
+        let request = v1::PublishRequest {
+            namespace: key.bucket.namespace.clone(),
+            stream: key.bucket.stream.clone(),
+            messages: vec![message.into()],
+            expect: revision.map(|revision| Expect::subject_last_sequence(key.subject(), revision).into()),
+            ..Default::default()
+        };
+        let response = self
+            .publish
+            .publish(context, request)
+            .await
+            .map_err(|error| key.explain(error))?;
+        let ack = response.acks.first().filter(|ack| ack.sequence > 0);
+        Ok(Written {
+            revision: ack.map_or(format::OUTDATED_REVISION, |ack| ack.sequence),
+            epoch: response.epoch,
+        })
+    }
+}
