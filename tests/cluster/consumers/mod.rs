@@ -2,6 +2,7 @@
 //! of node failures.
 
 pub(super) mod admin;
+mod decoded;
 mod delivery;
 pub(super) mod filters;
 pub(super) mod keyed_naks;
