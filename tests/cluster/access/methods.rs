@@ -1,14 +1,17 @@
-//! Calls every method of the protocol with and without the permission that it needs.
+//! Calls every method of the protocol with and without the permission that it needs, over gRPC and as JSON.
 
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use mainstem::wire::{DESCRIPTOR_SET, v1};
 use prost::Message as _;
+use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
+use serde_json::{Value, json};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use super::{DENIED, closed, consumer_spec, create_consumer, failure, message, reason, spec};
+use super::matrix::{Caller, EVERYONE, Matrix, ack_token, is_allowed};
+use super::{DENIED, consumer_spec, failure, message, reason, spec};
 use crate::harness::{Api, Failure};
 
 /// A codec for messages that are already encoded.
@@ -49,7 +52,8 @@ impl Decoder for Raw {
 }
 
 /// Sends one request message to any kind of method, and returns the first response message.
-async fn call(api: &Api, path: &str, request: Vec<u8>) -> Result<Bytes, Failure> {
+async fn call_grpc(api: &Api, method: &MethodDescriptor, request: Vec<u8>) -> Result<Bytes, Failure> {
+    let path = format!("/mainstem.v1.{}", name_of(method));
     let mut grpc = tonic::client::Grpc::new(api.transport());
     grpc.ready().await.unwrap();
     let requests = tonic::Request::new(tokio_stream::once(request.into()));
@@ -57,27 +61,56 @@ async fn call(api: &Api, path: &str, request: Vec<u8>) -> Result<Bytes, Failure>
     Ok(responses.message().await?.unwrap_or_default())
 }
 
-/// Returns the path of every public method, by its name.
-fn methods() -> BTreeMap<String, String> {
-    let descriptors = prost_types::FileDescriptorSet::decode(DESCRIPTOR_SET).unwrap();
-    let mut methods = BTreeMap::new();
-    for file in descriptors.file.iter().filter(|file| file.package() == "mainstem.v1") {
-        for service in &file.service {
-            for method in &service.method {
-                let path = format!("/mainstem.v1.{}/{}", service.name(), method.name());
-                assert_eq!(methods.insert(method.name().to_owned(), path), None);
+/// Calls a method over gRPC. A unary method must grant or deny the same request as JSON in the same way.
+async fn call(caller: &Caller, method: &MethodDescriptor, stream: &str) -> Result<Bytes, Failure> {
+    let (name, (_, request)) = (name_of(method), case(method, stream));
+    let result = call_grpc(&caller.grpc, method, request.clone()).await;
+    if !method.is_client_streaming() && !method.is_server_streaming() {
+        let request = DynamicMessage::decode(method.input(), request.as_slice()).unwrap();
+        let reply = caller.http.call(&name, &serde_json::to_value(request).unwrap()).await;
+        match &result {
+            Ok(_) => assert_eq!(reply.status, 200, "{name}: {reply:?}"),
+            Err(error) => {
+                assert_eq!(reply.reason(), error.reason, "{name}: {reply:?}");
+                assert_eq!(reply.json()["retry"], error.retry, "{name}");
+                if error.reason == DENIED {
+                    assert_eq!(reply.status, 403, "{name}");
+                    assert_eq!(reply.json()["message"], error.message, "{name}");
+                }
             }
         }
+    }
+    result
+}
+
+fn name_of(method: &MethodDescriptor) -> String {
+    format!("{}/{}", method.parent_service().name(), method.name())
+}
+
+/// Returns every public method, by its name.
+fn methods() -> BTreeMap<String, MethodDescriptor> {
+    let pool = DescriptorPool::decode(DESCRIPTOR_SET).unwrap();
+    let mut methods = BTreeMap::new();
+    for service in pool
+        .services()
+        .filter(|service| service.package_name() == "mainstem.v1")
+    {
+        methods.extend(service.methods().map(|method| (name_of(&method), method)));
     }
     methods
 }
 
-/// Stands for every authenticated user.
-const EVERYONE: &str = "*";
-
-/// Returns a request for a method, and the names of the users who may send it. Each user is named after its only
-/// action. No request changes anything that another request depends on.
-fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
+/// Returns a request for a method, and the names of the users who may send it. No request changes anything that
+/// another request depends on.
+fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
+    let encode = |request: Value| {
+        DynamicMessage::deserialize(method.input(), request)
+            .unwrap()
+            .encode_to_vec()
+    };
+    let bucket = || encode(json!({"bucket": stream}));
+    let key = || encode(json!({"bucket": stream, "key": "key"}));
+    let lock = |id: &str| encode(json!({"bucket": stream, "key": "lock", id: "1"}));
     macro_rules! request {
         ($type:ident $(, $field:ident: $value:expr)*) => {
             v1::$type { $($field: $value.into(),)* ..Default::default() }.encode_to_vec()
@@ -86,7 +119,14 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
     let worker = || consumer_spec(stream, "worker", &[]);
     let by_sequence = v1::GetBySequence { shard: 0, sequence: 1 };
     let any_grant = "publish read consume observe manage operate";
-    match method {
+    match method.name() {
+        "CreateBucket" => ("manage", bucket()),
+        "Get" if method.parent_service().name() == "KeyValueService" => ("read", key()),
+        "Put" | "Delete" => ("publish", key()),
+        "Keys" | "Watch" => ("read", bucket()),
+        "AcquireLock" => ("publish-read", lock("request_id")),
+        "RenewLock" | "ReleaseLock" => ("publish-read", lock("lock_id")),
+        "Tail" => ("read", encode(json!({"stream": stream}))),
         "WhoAmI" | "GetServerInfo" | "ListStreams" | "ListMirrors" | "ListNamespaceQuotas" => (EVERYONE, Vec::new()),
         "SetAccessMode" | "GetAccessReport" | "CreateUser" | "GetUser" | "ListUsers" | "UpdateUser" | "DeleteUser"
         | "CreateRole" | "ListRoles" | "UpdateRole" | "DeleteRole" | "SetNamespaceQuota" => ("", Vec::new()),
@@ -126,14 +166,13 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
         ),
         "UndeleteStream" => ("manage", request!(UndeleteStreamRequest, name: stream)),
         "PurgeStream" => ("manage", request!(PurgeStreamRequest, name: stream, filter: "none")),
-        // These need both `manage` and `operate`.
         "CreateMirror" => (
-            "mirror",
+            "manage-operate",
             request!(CreateMirrorRequest, name: stream, cluster: "unlinked"),
         ),
-        "PromoteMirror" => ("mirror", request!(PromoteMirrorRequest, name: stream)),
-        "RejoinMirror" => ("mirror", request!(RejoinMirrorRequest, name: stream)),
-        "DetachMirror" => ("mirror", request!(DetachMirrorRequest, name: stream)),
+        "PromoteMirror" => ("manage-operate", request!(PromoteMirrorRequest, name: stream)),
+        "RejoinMirror" => ("manage-operate", request!(RejoinMirrorRequest, name: stream)),
+        "DetachMirror" => ("manage-operate", request!(DetachMirrorRequest, name: stream)),
         "Publish" => (
             "publish",
             request!(PublishRequest, stream: stream, messages: [message(stream)]),
@@ -198,22 +237,8 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
             request!(SettleDeadLettersRequest, stream: stream, name: "worker"),
         ),
         "Consume" => ("consume", request!(ConsumeRequest, stream: stream, consumer: "worker")),
-        "Pull" => {
-            let mut pull = v1::PullRequest::default();
-            (pull.stream, pull.consumer) = (stream.into(), "worker".into());
-            ("consume", pull.encode_to_vec())
-        }
-        "Settle" => {
-            let token = mainstem::model::ack_token::AckToken {
-                stream: stream.into(),
-                consumer: "worker".into(),
-                sequence: 1,
-                ..Default::default()
-            };
-            let mut settle = v1::SettleRequest::default();
-            settle.acks.push(v1::TokenAck::new(token.to_text(), v1::AckKind::Done));
-            ("consume", settle.encode_to_vec())
-        }
+        "Pull" => ("consume", encode(json!({"stream": stream, "consumer": "worker"}))),
+        "Settle" => ("consume", encode(json!({"acks": [{"token": ack_token(stream)}]}))),
         "ConsumeSession" => {
             let open = v1::ConsumeOpen {
                 stream: stream.into(),
@@ -229,56 +254,28 @@ fn case(method: &str, stream: &str) -> (&'static str, Vec<u8>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_method_requires_its_permission() {
-    let (_cluster, admin) = closed().await;
-    admin.create_simple("orders", 1).await;
-    admin.publish("orders", vec![message("orders")]).await.unwrap();
-    create_consumer(&admin, consumer_spec("orders", "worker", &[]))
-        .await
-        .unwrap();
-    let mut users = BTreeMap::new();
-    for (name, grants) in [
-        ("nothing", &[][..]),
-        (
-            "neighbour",
-            &[
-                "publish,read,consume,observe,manage other",
-                "publish,read,consume,observe,manage other/*",
-            ],
-        ),
-        ("publish", &["publish orders"]),
-        ("read", &["read orders"]),
-        ("consume", &["consume orders"]),
-        ("observe", &["observe orders"]),
-        ("manage", &["manage orders"]),
-        ("operate", &["operate */*"]),
-        ("mirror", &["manage orders", "operate */*"]),
-    ] {
-        users.insert(name, admin.as_new_user(name, grants).await);
-    }
-    let anonymous = admin.with_authorization(None);
+    let matrix = Matrix::start().await;
+    let (users, anonymous) = (&matrix.users, &matrix.anonymous);
     let methods = methods();
-    assert!(methods.len() >= 60, "{methods:?}");
-    for (method, path) in &methods {
-        let (allowed, request) = case(method, "orders");
-        let expected = if method == "WhoAmI" {
+    assert!(methods.len() >= 60, "{:?}", methods.keys());
+    for (method, descriptor) in &methods {
+        let (allowed, _) = case(descriptor, "orders");
+        let expected = if descriptor.name() == "WhoAmI" {
             "OK"
         } else {
             "AUTHENTICATION_REQUIRED"
         };
         assert_eq!(
-            reason(call(&anonymous, path, request.clone()).await),
+            reason(call(anonymous, descriptor, "orders").await),
             expected,
             "{method}"
         );
-        for (name, api) in &users {
-            let is_listed = |name: &str| allowed.split(' ').any(|allowed| allowed == name);
-            let inherits = *name == "mirror" && (is_listed("manage") || is_listed("operate"));
-            let result = call(api, path, request.clone()).await;
+        for (name, caller) in users {
+            let result = call(caller, descriptor, "orders").await;
             let is_denied = reason(result.clone()) == DENIED;
-            let is_allowed = allowed == EVERYONE || is_listed(name) || inherits;
-            assert_eq!(is_denied, !is_allowed, "{method} as {name}: {result:?}");
+            assert_eq!(is_denied, !is_allowed(name, allowed), "{method} as {name}: {result:?}");
         }
-        let as_neighbour = async |stream| call(&users["neighbour"], path, case(method, stream).1).await;
+        let as_neighbour = async |stream| call(&users["neighbour"], descriptor, stream).await;
         if allowed != EVERYONE {
             let (existing, missing) = (
                 failure(as_neighbour("orders").await),
@@ -289,24 +286,29 @@ async fn every_method_requires_its_permission() {
                 missing.message.replace("absent", "orders"),
                 "{method}"
             );
-        } else if method != "GetServerInfo" {
+        } else if descriptor.name() != "GetServerInfo" {
             let response = as_neighbour("orders").await.unwrap();
             assert!(!String::from_utf8_lossy(&response).contains("orders"), "{method}");
         }
     }
 
-    let undecodable = call(&anonymous, &methods["Publish"], vec![0xff; 16]).await;
+    let undecodable = call_grpc(&anonymous.grpc, &methods["PublishService/Publish"], vec![0xff; 16]).await;
     assert_eq!(
         reason(undecodable),
         "AUTHENTICATION_REQUIRED",
         "the body is not decoded"
     );
-    let denial = failure(call(&users["read"], &methods["Publish"], case("Publish", "orders").1).await);
+    let undecodable = anonymous
+        .http
+        .call("PublishService/Publish", &json!({"stream": 1}))
+        .await;
+    assert_eq!(undecodable.status, 401, "the body is not parsed");
+    let denial = failure(call(&users["read"], &methods["PublishService/Publish"], "orders").await);
     assert_eq!(
         denial.message,
         "user \"read\" may not publish to stream \"orders\"; an administrator can allow it with `mainstem grant read \
          publish orders`"
     );
-    let wildcard = failure(call(&users["read"], &methods["Fetch"], case("Fetch", "*").1).await);
+    let wildcard = failure(call(&users["read"], &methods["ReadService/Fetch"], "*").await);
     assert!(!wildcard.message.contains("mainstem grant"), "{wildcard:?}");
 }

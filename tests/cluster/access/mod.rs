@@ -1,8 +1,10 @@
 //! Authentication, authorization, revocation and per-user quotas.
 
 mod credentials;
+mod matrix;
 mod methods;
 mod quotas;
+mod routes;
 mod sessions;
 mod subjects;
 mod visibility;
