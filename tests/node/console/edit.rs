@@ -31,6 +31,11 @@ async fn destructive_actions_state_their_effect_and_need_the_name() {
         400,
         "Restart at",
     );
+    check(
+        web.submit(&url("s/edit"), &[("replicas", "")]).await,
+        400,
+        "Replicas: expected",
+    );
 
     let count = async || api.read_all("s").await.unwrap().len();
     let none = ("", "");

@@ -207,9 +207,9 @@ impl Search<'_> {
             scan.unread.end = start;
             page.messages.reverse();
             let bytes: usize = page.messages.iter().flat_map(parts).map(<[u8]>::len).sum();
-            if page.messages.len() * WINDOW_GROWTH <= batch && bytes * WINDOW_GROWTH <= READ_BYTES_MAX {
-                scan.window = scan.window.saturating_mul(WINDOW_GROWTH as u64);
-            }
+            let headroom = |max: usize, used: usize| max.checked_div(used).unwrap_or(WINDOW_GROWTH);
+            let growth = headroom(batch, page.messages.len()).min(headroom(READ_BYTES_MAX, bytes));
+            scan.window = scan.window.saturating_mul(growth.clamp(1, WINDOW_GROWTH) as u64);
         }
         let mut matches = page.messages.iter().filter(|message| self.matches(message));
         scan.unlisted = matches

@@ -143,6 +143,15 @@ if (indicator) {
   timer = setTimeout(update, UPDATE_INTERVAL_MS);
 }
 
+// Inserts a row in time order, because a search can be further ahead in one shard than in another.
+function insertMatch(row) {
+  const list = document.querySelector("#matches .messages");
+  const isForward = new URLSearchParams(location.search).get("order") === "oldest";
+  const time = (message) => message.querySelector(".time").textContent;
+  const follows = (other) => (isForward ? time(other) > time(row) : time(other) < time(row));
+  list.insertBefore(row, [...list.querySelectorAll(".message")].find(follows) ?? null);
+}
+
 // Requests the remaining steps of a message search, until the server ends the search or the user stops it.
 async function continueSearch(status) {
   const [bar, counts, outcome, button] = status.children;
@@ -158,7 +167,7 @@ async function continueSearch(status) {
       const page = new DOMParser().parseFromString(await response.text(), "text/html");
       const next = page.getElementById("progress");
       if (!next) throw new Error((page.querySelector("#content .notice.bad, .empty p") ?? page.body).textContent);
-      document.querySelector("#matches .messages").append(...page.querySelectorAll("#matches .message"));
+      page.querySelectorAll("#matches .message").forEach(insertMatch);
       document.getElementById("list-end").replaceWith(page.getElementById("list-end"));
       bar.value = next.querySelector("progress").value;
       counts.textContent = next.querySelector(".counts").textContent;

@@ -5,6 +5,7 @@ use maud::{Markup, html};
 use super::fields::Value::{Choice, Count, Duration, Limit, List, Name, Size, SmallSize, Switch, Text};
 use super::fields::{self, Field, field};
 use super::form::Form;
+use crate::console::bad_request;
 use crate::console::call::{Call, Outcome};
 use crate::console::pages::stream::Selected;
 use crate::console::view::format;
@@ -116,6 +117,9 @@ pub async fn edit(call: &Call) -> Outcome {
         let paths = fields::apply(EDITABLE, &mut spec, &call.form)?;
         if paths.is_empty() {
             return Ok(form.cancel_url.clone());
+        }
+        if spec.replicas == 0 {
+            return Err(bad_request("Replicas: expected a number from 1 to 7").into());
         }
         let mut effects = losses(&current, &spec);
         if !effects.is_empty() {
