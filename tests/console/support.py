@@ -73,12 +73,10 @@ class Node:
         self.process.kill()
         self.process.wait()
 
-    def run(self, *arguments: str, check: bool = True) -> str:
+    def run(self, *arguments: str, check: bool = True, stdin: str = "") -> str:
         """Runs a `mainstem` command against this node, and returns its standard output."""
         command = [self.program, "--server", self.address, *arguments]
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=self.environment, timeout=90
-        )
+        done = subprocess.run(command, input=stdin, capture_output=True, text=True, env=self.environment, timeout=90)
         assert done.returncode == 0 or not check, done.stderr
         return done.stdout
 

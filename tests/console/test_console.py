@@ -168,6 +168,8 @@ def test_pages_fit_a_phone(browser: Browser, node: Node) -> None:
 
     paths = ["/", "/streams", "/consumers", "/buckets", "/nodes", "/regions", "/access", "/login"]
     paths += [stream + tab for tab in ("", "/messages", "/messages/0/1", "/publish", "/settings", "/consumers")]
+    paths += [stream + form for form in ("/edit", "/delete", "/new-consumer")]
+    paths += ["/streams/new", f"/streams/default/KV_config/keys/edit?key={'k' * 200}"]
     for path in [*paths, f"{stream}/consumers/{'c' * 64}", "/streams/default/KV_config/keys"]:
         browser.open(node, path)
         browser.script("for (const details of document.querySelectorAll('.message')) details.open = true")
