@@ -5,6 +5,7 @@ use std::fmt;
 use mainstem_client::kv::{format, names};
 use mainstem_client::{ClientError, Entry};
 
+use super::requirements::Requirements;
 use crate::ServiceError;
 use crate::base::reason;
 use crate::grpc_errors::grpc_code;
@@ -57,13 +58,18 @@ impl Bucket {
 pub(super) struct Key {
     pub bucket: Bucket,
     name: String,
+    pub requirements: Requirements,
 }
 
 impl Key {
     pub fn new(namespace: String, bucket: String, name: String) -> Result<Self, ServiceError> {
         let bucket = Bucket::new(namespace, bucket)?;
         names::check_key(&bucket.prefix, &name, reason::BAD_REQUEST.word).map_err(bad_request)?;
-        Ok(Self { bucket, name })
+        Ok(Self {
+            bucket,
+            name,
+            requirements: Requirements::default(),
+        })
     }
 
     pub fn subject(&self) -> String {

@@ -6,6 +6,7 @@
 mod bucket;
 mod leases;
 mod lock;
+mod requirements;
 mod watch;
 mod write;
 

@@ -8,7 +8,7 @@ use mainstem_client::{Expect, Message};
 use super::{Key, KeyValueHandler};
 use crate::base::reason;
 use crate::wire::v1;
-use crate::{RequestContext, ServiceError};
+use crate::{RequestContext, ServiceError, StreamView};
 
 /// Maximum number of compare-and-set attempts in one request.
 pub(super) const ATTEMPTS_MAX: u32 = 32;
@@ -55,7 +55,8 @@ impl KeyValueHandler {
         context: &RequestContext,
         request: v1::PutKeyRequest,
     ) -> Result<v1::PutKeyResponse, ServiceError> {
-        let key = Key::new(request.namespace, request.bucket, request.key)?;
+        let mut key = Key::new(request.namespace, request.bucket, request.key)?;
+        key.requirements.expiry_markers = request.ttl_us.is_some();
         let condition = Condition::new(request.if_revision, request.if_exists)?;
         let mut message =
             format::value_message(key.subject(), request.value, request.ttl_us.map(Duration::from_micros));
@@ -139,9 +140,11 @@ impl KeyValueHandler {
             expect: revision.map(|revision| Expect::subject_last_sequence(key.subject(), revision).into()),
             ..Default::default()
         };
+        let requirements = key.requirements;
+        let check = move |stream: &StreamView| requirements.check(stream);
         let response = self
             .publish
-            .publish(context, request)
+            .publish_if(context, &request, &check)
             .await
             .map_err(|error| key.explain(error))?;
         let ack = response.acks.first().filter(|ack| ack.sequence > 0);

@@ -68,6 +68,8 @@ struct PreparedPart {
     ingest: Ingest,
 }
 
+type StreamCheck = dyn Fn(&StreamView) -> Result<(), ServiceError> + Sync;
+
 /// Handles unary publishes and publish sessions.
 pub struct PublishHandler {
     pub(super) broker: Arc<Broker>,
@@ -86,6 +88,16 @@ impl PublishHandler {
         context: &RequestContext,
         request: v1::PublishRequest,
     ) -> Result<v1::PublishResponse, ServiceError> {
+        self.publish_if(context, &request, &|_| Ok(())).await
+    }
+
+    /// Like [`publish`](Self::publish), but stores nothing unless the stream that receives the messages passes `check`.
+    pub(crate) async fn publish_if(
+        &self,
+        context: &RequestContext,
+        request: &v1::PublishRequest,
+        check: &StreamCheck,
+    ) -> Result<v1::PublishResponse, ServiceError> {
         let (received, mut retries) = (Instant::now(), 0);
         let permission = if request.stream.is_empty() {
             // The stream is known only after the subject has been looked up.
@@ -96,7 +108,7 @@ impl PublishHandler {
         loop {
             self.admission.ensure_accepting_changes(context, permission)?;
             context.check_rate(Rate::Publish)?;
-            match self.publish_messages(context, &request, received).await {
+            match self.publish_messages(context, request, check, received).await {
                 Ok(response) => return Ok(response),
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
@@ -140,6 +152,7 @@ impl PublishHandler {
         &self,
         context: &RequestContext,
         request: &v1::PublishRequest,
+        check: &StreamCheck,
         received: Instant,
     ) -> Result<v1::PublishResponse, ServiceError> {
         let broker = &self.broker;
@@ -206,6 +219,7 @@ impl PublishHandler {
         };
         let ready = self.prepare(context, &stream, parts, request.expect.as_ref());
         let ready = ready.map_err(counted)?;
+        check(&stream).map_err(counted)?;
         context.charge(Rate::Publish, ready.iter().map(|part| part.batch.len() as u64).sum());
         let (tx, mut rx) = mpsc::channel(ready.len());
         let submitted = self.submit_all(ready, stream.revision, (request, checked, deadline), &tx);

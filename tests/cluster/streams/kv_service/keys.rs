@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{call, delete, put, start};
 use crate::harness::http::Http;
-use crate::harness::{TIMEOUT, until};
+use crate::harness::{Node, TIMEOUT, cli, until};
 
 #[tokio::test]
 async fn bucket_is_shared_with_the_library_and_nats() {
@@ -152,4 +152,27 @@ async fn invalid_requests_name_the_cause_and_store_nothing() {
         assert!(reply.json()["message"].as_str().unwrap().contains(words), "{reply:?}");
     }
     assert!(client.bucket("b").history(">").await.unwrap().is_empty());
+}
+
+#[track_caller]
+fn run(node: &Node, line: &str) {
+    let output = cli(&node.client_addr(), node.place(), line).output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+#[tokio::test]
+async fn ttl_is_rejected_unless_watches_can_report_the_expiry() {
+    let (node, http, client) = start("").await;
+    client.delete_bucket("b").await.unwrap();
+    run(&node, "kv create b --max-value-size 256");
+    let rejected = put(&http, "k?ttl=1h", "x").await;
+    assert!(
+        rejected.status == 400 && rejected.text().contains("kv edit b --marker-ttl"),
+        "{rejected:?}"
+    );
+    let lock = json!({"lockId": call(&http, "AcquireLock", json!({})).await.ok()["lockId"]});
+    assert_eq!(call(&http, "ReleaseLock", lock).await.ok()["released"], true);
+
+    run(&node, "kv edit b --marker-ttl 1h --max-value-size 512");
+    put(&http, "k?ttl=1h", "x").await.ok();
 }

@@ -1,0 +1,25 @@
+//! The properties that a bucket must have to accept a write.
+
+use crate::base::reason;
+use crate::model::instruction::MARKER_BYTES;
+use crate::{ServiceError, StreamView};
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Requirements {
+    /// The value has a TTL, so watches need a delete marker when it expires.
+    pub expiry_markers: bool,
+}
+
+impl Requirements {
+    pub fn check(self, stream: &StreamView) -> Result<(), ServiceError> {
+        if self.expiry_markers && stream.spec.delete_marker_ttl_us.is_none() {
+            let name = stream.spec.name.strip_prefix("KV_").unwrap_or_default();
+            let message = format!(
+                "bucket {name:?} has no marker TTL, so watches would not report that the key has expired; omit the TTL, \
+                 or run `mainstem kv edit {name} --marker-ttl 1h` and raise a --max-value-size below {MARKER_BYTES}"
+            );
+            return Err(ServiceError::new(reason::HEADER_NOT_ALLOWED, message));
+        }
+        Ok(())
+    }
+}
