@@ -80,7 +80,7 @@ pub use self::consume::pull::{BoundConsumer, Puller};
 pub use self::consume::{ConsumerHandler, ConsumerReconciler, DeadLetterHandler, DeliveryHandler};
 pub use self::error::ServiceError;
 pub use self::input::Input;
-pub use self::kv::KeyValueHandler;
+pub use self::kv::{BucketGeneration, KeyValueHandler};
 pub use self::link_rights::LinkOperation;
 pub use self::namespace_quota::NamespaceQuotas;
 pub use self::outgoing::Frames;

@@ -18,7 +18,7 @@ fn variants(operation: &str) -> Vec<(&'static str, &'static str, Header)> {
         "listKeys" => vec![("read", "", None), ("read", "?watch=*", EVENTS)],
         "putKey" | "deleteKey" => vec![
             ("publish", "", None),
-            ("publish", "", Some(("if-match", "\"999\""))),
+            ("publish", "", Some(("if-match", "\"0-999\""))),
             ("publish-read", "", Some(("if-match", "*"))),
         ],
         other => panic!("add the operation {other}, and the users who may call it"),

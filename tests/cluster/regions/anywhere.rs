@@ -102,8 +102,16 @@ async fn use_key_value_service(us: &Region, far: &Bucket) {
     for _ in 0..2 {
         create.send("PUT", path, "1").await.unwrap().ok();
         assert_eq!(value(far, "plain").await.as_deref(), Some("1"));
-        assert_eq!(http.get(path).await.text(), "1");
-        http.send("DELETE", path, "").await.unwrap().ok();
+        let current = http.get(path).await;
+        assert_eq!(current.text(), "1");
+        let etag = current.header("etag").unwrap();
+        let foreign = http.header("if-match", format!("\"0-{}", etag.split_once('-').unwrap().1));
+        assert_eq!(foreign.send("DELETE", path, "").await.unwrap().status, 412);
+        http.header("if-match", etag)
+            .send("DELETE", path, "")
+            .await
+            .unwrap()
+            .ok();
         assert_eq!(http.get(path).await.reason(), "KEY_NOT_FOUND");
     }
     http.get("/v1/kv/b").await.ok();

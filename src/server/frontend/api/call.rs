@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::{FromRequestParts, RawPathParams};
 use bytes::{BufMut as _, Bytes};
 use http::request::Parts;
-use http::{HeaderValue, Request, StatusCode, Version, header};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Version, header};
 use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 use tonic::{Code, Status};
@@ -136,6 +136,26 @@ impl Call {
 
     /// Like [`unary`](Self::unary), for messages in the protobuf encoding.
     pub async fn unary_encoded(&self, method: &str, message: Bytes) -> Result<Bytes, ApiError> {
+        Ok(self.exchange(method, message, HeaderMap::new()).await?.0)
+    }
+
+    /// Like [`unary`](Self::unary), but also sends and returns metadata.
+    pub async fn unary_with<R: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+        metadata: HeaderMap,
+    ) -> Result<(R, HeaderMap), ApiError> {
+        let (response, metadata) = self.exchange(method, request.encode_to_vec().into(), metadata).await?;
+        Ok((R::decode(response).map_err(ApiError::internal)?, metadata))
+    }
+
+    async fn exchange(
+        &self,
+        method: &str,
+        message: Bytes,
+        metadata: HeaderMap,
+    ) -> Result<(Bytes, HeaderMap), ApiError> {
         let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + message.len());
         frame.put_u8(0);
         frame.put_u32(u32::try_from(message.len()).map_err(ApiError::internal)?);
@@ -154,6 +174,7 @@ impl Call {
         }
         let body = tonic::body::Body::new(Full::new(Bytes::from(frame)));
         let mut request = request.body(body).map_err(ApiError::internal)?;
+        request.headers_mut().extend(metadata);
         *request.extensions_mut() = self.head.extensions.clone();
 
         let Ok(response) = self.api.grpc.clone().oneshot(request).await;
@@ -163,7 +184,7 @@ impl Call {
         let frame = body.to_bytes();
         match status {
             Some(status) if status.code() != Code::Ok => Err(status.into()),
-            Some(_) if frame.len() >= FRAME_HEADER_BYTES => Ok(frame.slice(FRAME_HEADER_BYTES..)),
+            Some(_) if frame.len() >= FRAME_HEADER_BYTES => Ok((frame.slice(FRAME_HEADER_BYTES..), head.headers)),
             Some(_) | None => Err(ApiError::internal("the call ended without a response")),
         }
     }

@@ -1,13 +1,14 @@
-//! The short routes of buckets and keys. A key's ETag is its revision.
+//! The short routes of buckets and keys.
 
 use axum::body::Body;
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::json;
 
+use super::etag::ETag;
 use super::json::parse_cursor;
 use super::{ApiError, Call, events};
 use crate::base::reason;
@@ -92,15 +93,18 @@ async fn get_key(call: Call) -> Result<Response, ApiError> {
     request.bucket = call.param("bucket");
     request.key = call.param("key");
     request.set_consistency(query.consistency()?);
-    let response: v1::GetKeyResponse = call.unary("KeyValueService/Get", &request).await?;
+    let (response, metadata): (v1::GetKeyResponse, _) = call
+        .unary_with("KeyValueService/Get", &request, HeaderMap::new())
+        .await?;
     let v1::KeyEntry { value, revision, .. } = response.entry.unwrap_or_default();
-    let matches = |tags: &str| tags == "*" || tags.split(',').any(|tag| revision_of(tag) == Some(revision));
+    let current = ETag::from_response(&metadata, revision)?;
+    let matches = |tags: &str| tags == "*" || tags.split(',').any(|tag| ETag::parse(tag) == Some(current));
     if !call.header("if-match")?.is_none_or(matches) {
-        let mut error = ServiceError::new(reason::EXPECTATION_FAILED, format!("the key has revision {revision}"));
+        let mut error = ServiceError::new(reason::EXPECTATION_FAILED, format!("the key has the ETag {current}"));
         error.actual = Some(revision);
         return Err(with_precondition_status(error.into()));
     }
-    let etag = [(ETAG, etag_of(revision))];
+    let etag = [(ETAG, current.to_string())];
     if call.header("if-none-match")?.is_some_and(matches) {
         return Ok((StatusCode::NOT_MODIFIED, etag).into_response());
     }
@@ -115,12 +119,14 @@ async fn put_key(call: Call, body: Body) -> Result<Response, ApiError> {
     request.bucket = call.param("bucket");
     request.key = call.param("key");
     request.ttl_us = query.micros("ttl")?;
-    (request.if_revision, request.if_exists) = condition_of(&call)?;
+    let mut metadata = HeaderMap::new();
+    (request.if_revision, request.if_exists) = condition_of(&call, &mut metadata)?;
     request.request_id = call.header("idempotency-key")?.unwrap_or_default().to_owned();
     request.value = call.body(body).await?;
-    let response = call.unary("KeyValueService/Put", &request).await;
-    let v1::PutKeyResponse { revision, .. } = response.map_err(with_precondition_status)?;
-    Ok(([(ETAG, etag_of(revision))], Json(json!({ "revision": revision }))).into_response())
+    let response = call.unary_with("KeyValueService/Put", &request, metadata).await;
+    let (v1::PutKeyResponse { revision, .. }, metadata) = response.map_err(with_precondition_status)?;
+    let current = ETag::from_response(&metadata, revision)?;
+    Ok(([(ETAG, current.to_string())], Json(json!({ "revision": revision }))).into_response())
 }
 
 async fn delete_key(call: Call) -> Result<Response, ApiError> {
@@ -128,36 +134,32 @@ async fn delete_key(call: Call) -> Result<Response, ApiError> {
     request.namespace = call.query(&[])?.namespace();
     request.bucket = call.param("bucket");
     request.key = call.param("key");
-    (request.if_revision, request.if_exists) = condition_of(&call)?;
+    let mut metadata = HeaderMap::new();
+    (request.if_revision, request.if_exists) = condition_of(&call, &mut metadata)?;
     request.request_id = call.header("idempotency-key")?.unwrap_or_default().to_owned();
-    let response = call.unary("KeyValueService/Delete", &request).await;
-    let v1::DeleteKeyResponse { revision, .. } = response.map_err(with_precondition_status)?;
+    let response = call.unary_with("KeyValueService/Delete", &request, metadata).await;
+    let (v1::DeleteKeyResponse { revision, .. }, _) = response.map_err(with_precondition_status)?;
     Ok(Json(json!({ "revision": revision })).into_response())
 }
 
 /// Returns `if_revision` and `if_exists` of a write. An unsupported condition is an error, and is never ignored.
-fn condition_of(call: &Call) -> Result<(Option<u64>, bool), ApiError> {
+fn condition_of(call: &Call, metadata: &mut HeaderMap) -> Result<(Option<u64>, bool), ApiError> {
     match (call.header("if-match")?, call.header("if-none-match")?) {
         (None, None) => Ok((None, false)),
         (None, Some("*")) => Ok((Some(0), false)),
         (Some("*"), None) => Ok((None, true)),
-        (Some(tag), None) => match revision_of(tag) {
-            Some(revision) => Ok((Some(revision), false)),
-            None => Err(ApiError::bad_request("If-Match must be * or one ETag, such as \"7\"")),
+        (Some(tag), None) => match ETag::parse(tag) {
+            Some(tag) => {
+                tag.require_generation(metadata);
+                Ok((Some(tag.revision), false))
+            }
+            None => Err(ApiError::bad_request(
+                "If-Match must be * or the ETag header of one response",
+            )),
         },
         (None, Some(_)) => Err(ApiError::bad_request("If-None-Match must be * in a write")),
         (Some(_), Some(_)) => Err(ApiError::bad_request("send either If-Match or If-None-Match, not both")),
     }
-}
-
-fn etag_of(revision: u64) -> String {
-    format!("\"{revision}\"")
-}
-
-/// Parses an ETag. Shells drop its quotes and compressing proxies mark it as weak, so both forms are accepted.
-fn revision_of(tag: &str) -> Option<u64> {
-    let digits = tag.trim().trim_start_matches("W/").trim_matches('"');
-    digits.parse().ok().filter(|revision| *revision > 0)
 }
 
 fn with_precondition_status(error: ApiError) -> ApiError {

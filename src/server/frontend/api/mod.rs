@@ -7,6 +7,7 @@ mod call;
 mod connect;
 mod cors;
 mod error;
+mod etag;
 mod events;
 mod jobs;
 mod json;

@@ -5,9 +5,10 @@ use mainstem_client::kv::names::stream_of;
 use tonic::{Request, Response, Status};
 
 use super::regions::{self, Forward};
-use super::{Frames, Grpc, context_of, response_with_permit};
+use super::{Frames, GENERATION_HEADER, Grpc, context_of, response_with_permit};
+use crate::base::reason;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
-use crate::service::{Service, Usage};
+use crate::service::{BucketGeneration, Service, ServiceError, Usage};
 use crate::wire::v1;
 
 use v1::key_value_service_client::KeyValueServiceClient;
@@ -15,8 +16,6 @@ use v1::key_value_service_server::KeyValueService;
 
 grpc!(KeyValueService {
     kv.create_bucket: CreateBucketRequest -> CreateBucketResponse;
-    #[routed] kv.put: PutKeyRequest -> PutKeyResponse;
-    #[routed] kv.delete: DeleteKeyRequest -> DeleteKeyResponse;
     #[routed] kv.keys: ListKeysRequest -> ListKeysResponse;
     #[routed] kv.acquire_lock: AcquireLockRequest -> AcquireLockResponse;
     #[routed] kv.renew_lock: RenewLockRequest -> RenewLockResponse;
@@ -24,8 +23,21 @@ grpc!(KeyValueService {
 }
     async fn get(&self, request: Request<v1::GetKeyRequest>) -> Result<Response<v1::GetKeyResponse>, Status> {
         routed!(self.0, request);
-        let (response, memory) = self.0.kv.get(&context_of(&request)?, request.into_inner()).await?;
-        Ok(response_with_permit(response, Some(memory)))
+        let (response, generation, memory) = self.0.kv.get(&context_of(&request)?, request.into_inner()).await?;
+        Ok(with_generation(response_with_permit(response, Some(memory)), generation))
+    }
+
+    async fn put(&self, request: Request<v1::PutKeyRequest>) -> Result<Response<v1::PutKeyResponse>, Status> {
+        routed!(self.0, request);
+        let (context, required) = (context_of(&request)?, required_generation(&request)?);
+        let (response, generation) = self.0.kv.put(&context, request.into_inner(), required).await?;
+        Ok(with_generation(Response::new(response), generation))
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteKeyRequest>) -> Result<Response<v1::DeleteKeyResponse>, Status> {
+        routed!(self.0, request);
+        let (context, required) = (context_of(&request)?, required_generation(&request)?);
+        Ok(Response::new(self.0.kv.delete(&context, request.into_inner(), required).await?))
     }
 
     type WatchStream = Frames<v1::WatchKeysResponse>;
@@ -34,6 +46,21 @@ grpc!(KeyValueService {
         watch(&self.0, request).await.map(Response::new)
     }
 );
+
+fn required_generation<T>(request: &Request<T>) -> Result<Option<BucketGeneration>, ServiceError> {
+    let Some(value) = request.metadata().get(GENERATION_HEADER) else {
+        return Ok(None);
+    };
+    let number = value.to_str().unwrap_or_default().parse::<u64>();
+    let number =
+        number.map_err(|error| ServiceError::new(reason::BAD_REQUEST, format!("{GENERATION_HEADER}: {error}")))?;
+    Ok(Some(BucketGeneration(number)))
+}
+
+fn with_generation<T>(mut response: Response<T>, generation: BucketGeneration) -> Response<T> {
+    response.metadata_mut().insert(GENERATION_HEADER, generation.0.into());
+    response
+}
 
 /// Serves `Watch`. The request's extensions must contain the caller's `RequestContext`.
 pub(crate) async fn watch(

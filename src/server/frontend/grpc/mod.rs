@@ -50,6 +50,10 @@ use v1::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
 /// Maximum size of a request to the access service, which decodes `WhoAmI` requests of unauthenticated callers.
 const ACCESS_REQUEST_BYTES_MAX: usize = 1 << 20;
 
+/// Metadata from which the HTTP API builds ETags: a bucket's generation in a response, or the generation that a write
+/// requires.
+pub(crate) const GENERATION_HEADER: &str = "mainstem-bucket-generation";
+
 /// Implements all gRPC services of a node.
 #[derive(Clone)]
 struct Grpc(Arc<Service>);

@@ -168,7 +168,12 @@ pub(super) async fn forward<Q: Routable>(
         call.await
     };
     let response = response.map_err(|status| forwarded::for_client(&status, &cluster))?;
-    Q::finish(response.into_inner(), service, &cluster).map(Some)
+    let generation = response.metadata().get(super::GENERATION_HEADER).cloned();
+    let mut response = Q::finish(response.into_inner(), service, &cluster)?;
+    if let Some(generation) = generation {
+        response.metadata_mut().insert(super::GENERATION_HEADER, generation);
+    }
+    Ok(Some(response))
 }
 
 /// Checks a linked cluster's right to a purge. The gateway cannot, because it does not decode requests.

@@ -4,6 +4,7 @@
 //! storage format is that of `mainstem_client::kv`.
 
 mod bucket;
+mod generation;
 mod leases;
 mod lock;
 mod requirements;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use mainstem_client::{BucketSettings, Entry};
 
 use self::bucket::{Bucket, Key};
+pub use self::generation::BucketGeneration;
 use self::leases::ObservedLeases;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
@@ -89,15 +91,15 @@ impl KeyValueHandler {
         &self,
         context: &RequestContext,
         request: v1::GetKeyRequest,
-    ) -> Result<(v1::GetKeyResponse, BytePermit), ServiceError> {
+    ) -> Result<(v1::GetKeyResponse, BucketGeneration, BytePermit), ServiceError> {
         let key = Key::new(request.namespace, request.bucket, request.key)?;
-        let last = self.last_with(context, &key, request.consistency).await?;
+        let (last, generation) = self.last_and_generation(context, &key, request.consistency).await?;
         let Some(last) = last.filter(|last| last.entry.value.is_some()) else {
             return Err(ServiceError::new(reason::KEY_NOT_FOUND, format!("{key} has no value")));
         };
         let mut response = v1::GetKeyResponse::default();
         response.entry = Some(to_proto(last.entry));
-        Ok((response, last.memory))
+        Ok((response, generation, last.memory))
     }
 
     pub async fn keys(
@@ -165,6 +167,29 @@ impl KeyValueHandler {
             }
         }
         Ok(response)
+    }
+
+    /// Repeats the read if the generation changes meanwhile, because the entry could then belong to either generation.
+    async fn last_and_generation(
+        &self,
+        context: &RequestContext,
+        key: &Key,
+        consistency: i32,
+    ) -> Result<(Option<LastEntry>, BucketGeneration), ServiceError> {
+        let current = || {
+            let stream = self.publish.broker.stream(&key.bucket.namespace, &key.bucket.stream);
+            stream.ok().map(|stream| BucketGeneration::of(&stream))
+        };
+        for _ in 0..write::ATTEMPTS_MAX {
+            let before = current();
+            let last = self.last_with(context, key, consistency).await?;
+            if let Some(generation) = before
+                && before == current()
+            {
+                return Ok((last, generation));
+            }
+        }
+        Err(write::contended(key))
     }
 
     async fn last(&self, context: &RequestContext, key: &Key) -> Result<Option<LastEntry>, ServiceError> {

@@ -1,5 +1,6 @@
 //! The properties that a bucket must have to accept a write.
 
+use super::BucketGeneration;
 use crate::base::reason;
 use crate::model::instruction::MARKER_BYTES;
 use crate::{ServiceError, StreamView};
@@ -8,10 +9,19 @@ use crate::{ServiceError, StreamView};
 pub(super) struct Requirements {
     /// The value has a TTL, so watches need a delete marker when it expires.
     pub expiry_markers: bool,
+    /// The generation to which the expected revision belongs.
+    pub generation: Option<BucketGeneration>,
 }
 
 impl Requirements {
     pub fn check(self, stream: &StreamView) -> Result<(), ServiceError> {
+        if self
+            .generation
+            .is_some_and(|expected| expected != BucketGeneration::of(stream))
+        {
+            let message = "the bucket has been recreated, restored or promoted by force; read the key again";
+            return Err(ServiceError::new(reason::EXPECTATION_FAILED, message));
+        }
         if self.expiry_markers && stream.spec.delete_marker_ttl_us.is_none() {
             let name = stream.spec.name.strip_prefix("KV_").unwrap_or_default();
             let message = format!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstem_client::kv::format;
 use mainstem_client::{Expect, Message};
 
-use super::{Key, KeyValueHandler};
+use super::{BucketGeneration, Key, KeyValueHandler};
 use crate::base::reason;
 use crate::wire::v1;
 use crate::{RequestContext, ServiceError, StreamView};
@@ -37,6 +37,7 @@ impl Condition {
 pub(super) struct Written {
     pub revision: u64,
     pub epoch: u64,
+    pub generation: BucketGeneration,
 }
 
 pub(super) fn contended(key: &Key) -> ServiceError {
@@ -50,28 +51,35 @@ fn message_id(key: &Key, operation: &str, request_id: &str) -> Option<String> {
 }
 
 impl KeyValueHandler {
+    /// Stores a value. Fails if `generation` is given and differs from the bucket's.
     pub async fn put(
         &self,
         context: &RequestContext,
         request: v1::PutKeyRequest,
-    ) -> Result<v1::PutKeyResponse, ServiceError> {
+        generation: Option<BucketGeneration>,
+    ) -> Result<(v1::PutKeyResponse, BucketGeneration), ServiceError> {
         let mut key = Key::new(request.namespace, request.bucket, request.key)?;
+        key.requirements.generation = generation;
         key.requirements.expiry_markers = request.ttl_us.is_some();
         let condition = Condition::new(request.if_revision, request.if_exists)?;
         let mut message =
             format::value_message(key.subject(), request.value, request.ttl_us.map(Duration::from_micros));
         message.message_id = message_id(&key, "put", &request.request_id);
+        let written = self.write_if(context, &key, message, condition).await?;
         let mut response = v1::PutKeyResponse::default();
-        response.revision = self.write_if(context, &key, message, condition).await?.revision;
-        Ok(response)
+        response.revision = written.revision;
+        Ok((response, written.generation))
     }
 
+    /// Deletes a key. Fails if `generation` is given and differs from the bucket's.
     pub async fn delete(
         &self,
         context: &RequestContext,
         request: v1::DeleteKeyRequest,
+        generation: Option<BucketGeneration>,
     ) -> Result<v1::DeleteKeyResponse, ServiceError> {
-        let key = Key::new(request.namespace, request.bucket, request.key)?;
+        let mut key = Key::new(request.namespace, request.bucket, request.key)?;
+        key.requirements.generation = generation;
         let condition = Condition::new(request.if_revision, request.if_exists)?;
         let mut message = format::delete_marker(key.subject());
         message.message_id = message_id(&key, "delete", &request.request_id);
@@ -142,15 +150,21 @@ impl KeyValueHandler {
         };
         let requirements = key.requirements;
         let check = move |stream: &StreamView| requirements.check(stream);
-        let response = self
-            .publish
-            .publish_if(context, &request, &check)
-            .await
-            .map_err(|error| key.explain(error))?;
+        let mut response = self.publish.publish_if(context, &request, &check).await;
+        if let Err(error) = &response
+            && error.reason == reason::EXPECTATION_FAILED
+            && error.actual.is_none()
+        {
+            // The generation differs, but this node's view of the catalog may be older than the caller's.
+            self.publish.control.catch_up().await?;
+            response = self.publish.publish_if(context, &request, &check).await;
+        }
+        let response = response.map_err(|error| key.explain(error))?;
         let ack = response.acks.first().filter(|ack| ack.sequence > 0);
         Ok(Written {
             revision: ack.map_or(format::OUTDATED_REVISION, |ack| ack.sequence),
             epoch: response.epoch,
+            generation: BucketGeneration::new(&response.stream_id, response.epoch),
         })
     }
 }

@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 use super::{call, delete, put, start};
 use crate::harness::http::Http;
 use crate::harness::{Node, TIMEOUT, cli, until};
+use crate::regions::forwarding::{Region, link};
+use crate::regions::mirrors::ALL;
 
 #[tokio::test]
 async fn bucket_is_shared_with_the_library_and_nats() {
@@ -32,7 +34,7 @@ async fn bucket_is_shared_with_the_library_and_nats() {
     library.update("a/b.c", "2", 1).await.unwrap();
     nats.update("a/b.c", "<html>".into(), 2).await.unwrap();
     let value = http.get("/v1/kv/b/a/b.c").await;
-    assert_eq!((&*value.text(), value.header("etag")), ("<html>", Some("\"3\"")));
+    assert_eq!(value.text(), "<html>");
     assert_eq!(value.header("content-type"), Some("application/octet-stream"));
     delete(&http, "a/b.c").await.ok();
     assert!(library.get("a/b.c").await.unwrap().is_none() && nats.get("a/b.c").await.unwrap().is_none());
@@ -175,4 +177,49 @@ async fn ttl_is_rejected_unless_watches_can_report_the_expiry() {
 
     run(&node, "kv edit b --marker-ttl 1h --max-value-size 512");
     put(&http, "k?ttl=1h", "x").await.ok();
+}
+
+#[tokio::test]
+async fn etag_does_not_match_in_a_recreated_bucket() {
+    let (node, http, client) = start("").await;
+    let old = put(&http, "k", "old").await;
+    client.delete_bucket("b").await.unwrap();
+    run(&node, "kv create b");
+    assert_eq!(put(&http, "k", "new").await.ok()["revision"], old.ok()["revision"]);
+    let etag = old.header("etag").unwrap();
+    let stale = http.header("if-match", etag);
+    assert_eq!(put(&stale, "k", "lost").await.status, 412);
+    assert_eq!(delete(&stale, "k").await.status, 412);
+    assert_eq!(http.header("if-none-match", etag).get("/v1/kv/b/k").await.text(), "new");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etag_is_valid_in_every_region_until_a_forced_promotion() {
+    let (eu, us) = tokio::join!(Region::start("eu", &[]), Region::start("us", &[]));
+    run(&eu.node, "kv create b");
+    link(&eu, &us, ALL).await;
+    let (far, near) = (Http::new(eu.node.client_addr()), Http::new(us.node.client_addr()));
+    let first = put(&far, "k", "1").await;
+    let second = put(
+        &near.header("if-match", first.header("etag").unwrap()),
+        "k?cluster=eu",
+        "2",
+    )
+    .await;
+    let etag = second.header("etag").unwrap();
+    let cached = near.header("if-none-match", etag);
+    run(&us.node, "mirror create KV_b --from eu");
+    until("the mirror has the value", async || {
+        cached.get("/v1/kv/b/k?consistency=local").await.status == 304
+    })
+    .await;
+
+    drop(eu);
+    run(&us.node, "mirror promote KV_b --force --yes");
+    assert_eq!(put(&near.header("if-match", etag), "k", "3").await.status, 412);
+    let current = cached.get("/v1/kv/b/k").await;
+    assert_eq!(current.text(), "2");
+    put(&near.header("if-match", current.header("etag").unwrap()), "k", "3")
+        .await
+        .ok();
 }

@@ -139,7 +139,7 @@ pub async fn create(call: &Call) -> Outcome {
             &form.cancel_url,
             [("filter", request.key.as_str()), ("done", "created")],
         );
-        call.service().kv.put(&call.context, request).await?;
+        call.service().kv.put(&call.context, request, None).await?;
         Ok(location)
     };
     form.reply(change.await, |title, body| selected.subpage(title, body))
@@ -165,7 +165,7 @@ pub async fn edit(call: &Call) -> Outcome {
                 "This permanently deletes the key's history now, and its value after {ttl}."
             )])?;
         }
-        call.service().kv.put(&call.context, request).await?;
+        call.service().kv.put(&call.context, request, None).await?;
         Ok(url(&form.cancel_url, [("filter", form.name), ("done", "saved")]))
     };
     form.reply(change.await, |title, body| selected.subpage(title, body))
@@ -191,7 +191,7 @@ pub async fn delete(call: &Call) -> Outcome {
         request.bucket = bucket.to_owned();
         request.key = form.name.to_owned();
         request.if_revision = Some(stored.sequence);
-        call.service().kv.delete(&call.context, request).await?;
+        call.service().kv.delete(&call.context, request, None).await?;
         Ok(format!("{}?done=deleted", form.cancel_url))
     };
     form.reply(change.await, |title, body| selected.subpage(title, body))
