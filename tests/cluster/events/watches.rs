@@ -51,3 +51,22 @@ async fn watch_resets_if_it_may_have_missed_a_deletion() {
     let mut source = Source::connect(&http, &outdated, "").await;
     assert_eq!(source.expect("reset").await["reason"], "BAD_CURSOR");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_resets_until_its_bucket_is_recreated() {
+    let node = node_with_keys().await;
+    let http = http(&node);
+    let mut live = Source::open(&http, WATCH, "").await;
+    live.backlog("key").await;
+    let offline = live.last_id.clone();
+    run(&node, "stream rm KV_settings --yes");
+    live.expect("reset").await;
+    for id in [&offline, &live.last_id] {
+        Source::connect(&http, WATCH, id).await.expect("reset").await;
+    }
+    assert_eq!(http.get(WATCH).await.status, 404, "a new watch fails");
+    run(&node, "kv create settings");
+    run(&node, "kv put settings shop.c 1");
+    let mut restarted = Source::open(&http, WATCH, &live.last_id).await;
+    assert_eq!(restarted.backlog("key").await, ["shop.c"]);
+}

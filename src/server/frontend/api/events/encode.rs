@@ -17,6 +17,14 @@ pub(super) const RESET_ID: &str = "reset";
 const RETRY_DELAY_MS: Range<u32> = 500..1500;
 /// Enough for an event with one small message.
 const INITIAL_CAPACITY: usize = 512;
+/// Errors after which a watcher's values may be outdated. A missing bucket can be recreated or restored.
+const WATCH_RESET_REASONS: [reason::Reason; 5] = [
+    reason::WATCH_EXPIRED,
+    reason::BAD_CURSOR,
+    reason::STREAM_NOT_FOUND,
+    reason::STREAM_REMOVED,
+    reason::STREAM_RESTORING,
+];
 
 /// A response of a session.
 pub(super) trait Frame: Send + 'static {
@@ -73,7 +81,7 @@ impl Frame for v1::WatchKeysResponse {
     }
 
     fn resets_after(error: &ApiError) -> bool {
-        error.is(reason::WATCH_EXPIRED) || error.is(reason::BAD_CURSOR)
+        WATCH_RESET_REASONS.into_iter().any(|reason| error.is(reason))
     }
 }
 

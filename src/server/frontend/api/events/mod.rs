@@ -62,12 +62,19 @@ pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response,
 
 /// Follows the keys of a bucket.
 pub(super) async fn watch(call: Call, mut request: v1::WatchKeysRequest) -> Result<Response, ApiError> {
-    match call.header(LAST_EVENT_ID)? {
-        None | Some("") => {}
-        Some(RESET_ID) => request.cursor.clear(),
-        Some(id) => request.cursor = cursor_of(id)?,
+    let last_id = call.header(LAST_EVENT_ID)?.unwrap_or_default();
+    let is_resumed = !last_id.is_empty() || !request.cursor.is_empty();
+    match last_id {
+        "" => {}
+        RESET_ID => request.cursor.clear(),
+        id => request.cursor = cursor_of(id)?,
     }
-    serve(grpc::watch(&call.service, session_request(&call, request))).await
+    match serve(grpc::watch(&call.service, session_request(&call, request))).await {
+        Err(error) if is_resumed && v1::WatchKeysResponse::resets_after(&error) => {
+            Ok(respond(Events::reset(&error).into_bytes().into()))
+        }
+        response => response,
+    }
 }
 
 /// Reports a retryable error with status 200, because `EventSource` never reconnects after any other status.
@@ -103,7 +110,6 @@ async fn serve<F: Frame>(
     };
     let (opened, frames) = match tokio::time::timeout(OPEN_TIMEOUT, open).await {
         Ok(Ok(session)) => session,
-        Ok(Err(error)) if F::resets_after(&error) => return Ok(respond(Events::reset(&error).into_bytes().into())),
         Ok(Err(error)) => return Err(error),
         Err(_) => return Err(ServiceError::expired().into()),
     };
