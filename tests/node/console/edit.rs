@@ -118,3 +118,16 @@ async fn invalid_values_are_named_and_kept() {
     }
     assert_eq!(web.get(&url("s")).await.status, 404);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subjects_of_a_bucket_are_not_editable() {
+    let node = Node::start(Options::plain()).await;
+    let web = Web::of(&node);
+    web.submit("/buckets/new", &[("name", "b")]).await;
+    web.submit("/streams/new", &[("name", "s")]).await;
+    for (path, has_field) in [("KV_b/edit", false), ("s/edit", true)] {
+        let form = web.get(&url(path)).await;
+        assert_eq!(form.body.contains("name=\"subjects\""), has_field, "{path}");
+        check(form, 200, "name=\"description\"");
+    }
+}

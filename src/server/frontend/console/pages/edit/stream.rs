@@ -7,6 +7,7 @@ use super::fields::{self, Field, field};
 use super::form::Form;
 use crate::console::bad_request;
 use crate::console::call::{Call, Outcome};
+use crate::console::pages::buckets;
 use crate::console::pages::stream::Selected;
 use crate::console::view::format;
 use crate::console::view::layout::{Page, Section};
@@ -22,6 +23,7 @@ const FIXED: &[Field<StreamSpec>] = &[
         |s| Choice(&mut s.retention, &["limits", "interest", "work queue"])),
 ];
 
+/// The subjects must be first, because the form of a bucket omits them.
 #[rustfmt::skip]
 const EDITABLE: &[Field<StreamSpec>] = &[
     field("subjects", "Subjects", "Separated by spaces. Default: NAME and NAME.>", |s| List(&mut s.subjects)),
@@ -106,15 +108,20 @@ pub async fn create(call: &Call) -> Outcome {
 pub async fn edit(call: &Call) -> Outcome {
     let (selected, stream) = load(call).await?;
     let current = stream.spec.clone().unwrap_or_default();
+    let editable = if buckets::require_name(&selected).is_ok() {
+        &EDITABLE[1..]
+    } else {
+        EDITABLE
+    };
     let form = Form {
-        fields: fields::render(EDITABLE, &current, &call.form),
+        fields: fields::render(editable, &current, &call.form),
         button: "Save",
         ..form(call, &selected, &stream, "Edit stream")
     };
     let change = async {
         form.require_submitted()?;
         let mut spec = current.clone();
-        let paths = fields::apply(EDITABLE, &mut spec, &call.form)?;
+        let paths = fields::apply(editable, &mut spec, &call.form)?;
         if paths.is_empty() {
             return Ok(form.cancel_url.clone());
         }
