@@ -21,6 +21,7 @@ pub use self::generation::BucketGeneration;
 use self::leases::ObservedLeases;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
+use crate::model::instruction::MARKER_BYTES;
 use crate::wire::v1::{self, get_result};
 use crate::{PublishHandler, ReadHandler, RequestContext, ServiceError, StreamHandler};
 
@@ -65,6 +66,11 @@ impl KeyValueHandler {
         request: v1::CreateBucketRequest,
     ) -> Result<v1::CreateBucketResponse, ServiceError> {
         let bucket = Bucket::new(request.namespace, request.bucket)?;
+        if request.max_value_bytes.is_some_and(|max| max < MARKER_BYTES) {
+            let message =
+                format!("max_value_bytes must be at least {MARKER_BYTES}, because it also limits delete markers");
+            return Err(ServiceError::new(reason::BAD_REQUEST, message));
+        }
         let settings = BucketSettings {
             history: request.history,
             replicas: request.replicas,

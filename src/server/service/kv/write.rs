@@ -50,6 +50,17 @@ fn message_id(key: &Key, operation: &str, request_id: &str) -> Option<String> {
     (!request_id.is_empty()).then(|| format!("{operation}-{:032x}", key.hash_with(request_id)))
 }
 
+fn explain_deletion(key: &Key, mut error: ServiceError) -> ServiceError {
+    if error.reason == reason::MESSAGE_TOO_LARGE {
+        error.message = format!(
+            "the delete marker of {key} exceeds the bucket's size limit; raise the limit with `mainstem kv edit {} \
+             --max-value-size SIZE`",
+            key.bucket.name
+        );
+    }
+    error
+}
+
 impl KeyValueHandler {
     /// Stores a value. Fails if `generation` is given and differs from the bucket's.
     pub async fn put(
@@ -83,8 +94,9 @@ impl KeyValueHandler {
         let condition = Condition::new(request.if_revision, request.if_exists)?;
         let mut message = format::delete_marker(key.subject());
         message.message_id = message_id(&key, "delete", &request.request_id);
+        let written = self.write_if(context, &key, message, condition).await;
         let mut response = v1::DeleteKeyResponse::default();
-        response.revision = self.write_if(context, &key, message, condition).await?.revision;
+        response.revision = written.map_err(|error| explain_deletion(&key, error))?.revision;
         Ok(response)
     }
 

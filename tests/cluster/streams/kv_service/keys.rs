@@ -223,3 +223,17 @@ async fn etag_is_valid_in_every_region_until_a_forced_promotion() {
         .await
         .ok();
 }
+
+#[tokio::test]
+async fn size_limit_must_fit_a_delete_marker() {
+    let (node, http, _) = start("max_value_bytes=512").await;
+    delete(&http.header("idempotency-key", "x".repeat(600)), "k").await.ok();
+    let small = http.send("PUT", "/v1/kv/c?max_value_bytes=511", "").await.unwrap();
+    assert!(
+        small.status == 400 && small.text().contains("at least 512"),
+        "{small:?}"
+    );
+    run(&node, "kv create c --max-value-size 16");
+    let deletion = http.send("DELETE", "/v1/kv/c/k", "").await.unwrap();
+    assert!(deletion.text().contains("kv edit c --max-value-size"), "{deletion:?}");
+}
