@@ -73,6 +73,7 @@ async fn a_closed_node_accepts_keys_only_in_the_authorization_header() {
     let browser = browser.header("cookie", login.header("set-cookie").unwrap().split(';').next().unwrap());
     assert_eq!(browser.get("/").await.status, 200);
     let denied = browser.post(PUBLISH, "").await;
+    assert!(denied.text().contains("Authorization: Bearer"), "{denied:?}");
     assert_eq!(
         (denied.status, denied.header("www-authenticate")),
         (401, Some("Bearer"))

@@ -56,6 +56,10 @@ async fn published_bodies_are_read_in_the_form_of_the_cli() {
     assert_error(&http.get(&format!("{MESSAGES}?cluster=mars")).await, 404, "mars");
     assert_error(&http.get(&format!("{MESSAGES}?namespace=other")).await, 404, "orders");
     assert_error(&http.get("/v1/streams/orders").await, 404, "openapi.json");
+    for (path, status) in [("/v1/streams/orders", 404), ("/v1/kv/b", 405)] {
+        let reply = http.send("DELETE", path, "").await.unwrap();
+        assert_error(&reply, status, "/mainstem.v1.StreamService");
+    }
     assert_error(
         &http.header("content-encoding", "gzip").post(PUBLISH, "x").await,
         415,

@@ -37,6 +37,8 @@ use crate::service::{Service, ServiceError};
 
 const SHORT_PREFIX: &str = "/v1/";
 const METHOD_PREFIX: &str = "/mainstem.v1.";
+const ROUTES_HINT: &str = "/v1/openapi.json lists the short routes, and other operations are methods such as \
+                           POST /mainstem.v1.StreamService/CreateStream";
 
 /// Headers of every response. The console shares the origin, so a browser must never render or run stored bytes.
 const SECURITY_HEADERS: [(&str, &str); 4] = [
@@ -172,14 +174,10 @@ async fn openapi() -> impl IntoResponse {
 }
 
 async fn not_found() -> ApiError {
-    ApiError::new(
-        reason::METHOD_UNKNOWN,
-        "unknown path; /v1/openapi.json lists the routes",
-    )
-    .with_status(StatusCode::NOT_FOUND)
+    ApiError::new(reason::METHOD_UNKNOWN, format!("unknown path; {ROUTES_HINT}")).with_status(StatusCode::NOT_FOUND)
 }
 
 async fn method_not_allowed(method: Method) -> ApiError {
-    let message = format!("this path does not accept {method}; use a method from the Allow header");
+    let message = format!("this path does not accept {method}; use a method from the Allow header; {ROUTES_HINT}");
     ApiError::new(reason::METHOD_UNKNOWN, message).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }

@@ -20,7 +20,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum CredentialError {
     #[error(
         "the cluster is closed, and the request has neither an API key nor a registered client certificate; the \
-         command line reads a key from --key-file, MAINSTEM_KEY or its context"
+         command line reads a key from --key-file, MAINSTEM_KEY or its context, and an HTTP client sends \
+         `Authorization: Bearer KEY`"
     )]
     Missing,
     #[error(

@@ -71,6 +71,10 @@ impl KeyValueHandler {
     ) -> Result<(v1::PutKeyResponse, BucketGeneration), ServiceError> {
         let mut key = Key::new(request.namespace, request.bucket, request.key)?;
         key.requirements.generation = generation;
+        if request.ttl_us == Some(0) {
+            let message = "the TTL must be greater than 0; omit it for a value that does not expire";
+            return Err(ServiceError::new(reason::BAD_REQUEST, message));
+        }
         key.requirements.expiry_markers = request.ttl_us.is_some();
         let condition = Condition::new(request.if_revision, request.if_exists)?;
         let mut message =

@@ -137,7 +137,7 @@ async fn invalid_requests_name_the_cause_and_store_nothing() {
             "/v1/kv/BUCKET/KEY",
         ),
         (put(&http, "k", &"x".repeat(2_000)).await, "too large for bucket"),
-        (put(&http, "k?ttl=0s", "").await, "TTL"),
+        (put(&http, "k?ttl=0s", "").await, "TTL must be greater than 0"),
         (put(&http.header("if-match", ""), "k", "").await, "If-Match"),
         (put(&http.header("if-match", "\"1\", \"2\""), "k", "").await, "If-Match"),
         (
