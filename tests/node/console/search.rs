@@ -25,6 +25,7 @@ async fn search_finds_every_match_once_in_both_orders() {
         name: "Trace".into(),
         value: "abc".into(),
     });
+    messages[3].payload = "ΟΔΟΣΑ".into();
     for batch in messages.chunks(500) {
         api.publish("s", batch.to_vec()).await.unwrap();
     }
@@ -37,6 +38,7 @@ async fn search_finds_every_match_once_in_both_orders() {
         assert_eq!(found, expected, "{options}");
         assert_eq!(find("the+preview").await, ["s.1"]);
         assert_eq!(find("trace:+abc").await, ["s.2"]);
+        assert_eq!(find("%CE%9F%CE%94%CE%9F%CE%A3").await, ["s.3"], "final sigma");
         assert!(find("rot&filter=s.0").await.is_empty());
     }
 

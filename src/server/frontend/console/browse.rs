@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 
 use super::call::Call;
+use super::view::format::fold_case;
 use super::view::message::{PREVIEW_BYTES, Preview};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
@@ -225,7 +226,7 @@ impl Search<'_> {
     }
 
     fn matches(&self, stored: &v1::StoredMessage) -> bool {
-        let contains = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_lowercase().contains(&self.text);
+        let contains = |bytes: &[u8]| fold_case(&String::from_utf8_lossy(bytes)).contains(&self.text);
         let mut headers = stored.message.iter().flat_map(|message| &message.headers);
         self.text.is_empty()
             || parts(stored).any(contains)

@@ -60,7 +60,7 @@ pub async fn run(call: &Call, selected: &Selected) -> Result<Step, ServiceError>
         call,
         stream: &selected.stream,
         filters: selected.filters((!filter.is_empty()).then(|| filter.to_owned())),
-        text: call.query.get("q").trim().to_lowercase(),
+        text: format::fold_case(call.query.get("q").trim()),
         is_forward: is_forward(call),
         consistency: selected.consistency(),
     };

@@ -5,6 +5,16 @@ use crate::model::date::format_us;
 /// Shown in place of a value that is unknown or does not apply.
 pub const NONE: &str = "–";
 
+/// Normalizes text for a case-insensitive search. Lowercasing is not enough, because `Σ` becomes `ς` at the end of a word.
+pub fn fold_case(text: &str) -> String {
+    let lower = text.to_lowercase();
+    if lower.contains('ς') {
+        lower.replace('ς', "σ")
+    } else {
+        lower
+    }
+}
+
 /// Formats a number with thousands separators.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();

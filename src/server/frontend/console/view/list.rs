@@ -15,7 +15,7 @@ pub struct SearchText(String);
 
 impl SearchText {
     pub fn of(call: &Call) -> Self {
-        Self(call.query.get("q").trim().to_lowercase())
+        Self(format::fold_case(call.query.get("q").trim()))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -24,7 +24,7 @@ impl SearchText {
 
     /// Returns true if any of `texts` contains the search text, ignoring case.
     pub fn matches<'a>(&self, texts: impl IntoIterator<Item = &'a String>) -> bool {
-        self.is_empty() || texts.into_iter().any(|text| text.to_lowercase().contains(&self.0))
+        self.is_empty() || texts.into_iter().any(|text| format::fold_case(text).contains(&self.0))
     }
 }
 
