@@ -96,6 +96,9 @@ struct State<T> {
     ended: bool,
     /// The client has disconnected.
     is_disconnected: bool,
+    /// See [`Sender::send_on_demand`].
+    is_on_demand: bool,
+    /// Set while the transport waits for a frame.
     waker: Option<Waker>,
     /// Counts the session towards the node's session limit until the response body is dropped.
     permit: Option<SessionPermit>,
@@ -133,6 +136,7 @@ pub(super) fn outgoing<T>(memory: ByteBudget, permit: SessionPermit) -> (Sender<
             taken: Instant::now(),
             ended: false,
             is_disconnected: false,
+            is_on_demand: false,
             waker: None,
             permit: Some(permit),
         }),
@@ -148,11 +152,22 @@ pub(super) fn outgoing<T>(memory: ByteBudget, permit: SessionPermit) -> (Sender<
 }
 
 impl<T> Sender<T> {
+    /// Reserves memory only while the transport waits for a frame, and releases it when the transport takes the frame.
+    /// A slow client then holds none of the node's read memory, even if its session has no credit limit.
+    pub(super) fn send_on_demand(&self) {
+        self.shared.state.lock().is_on_demand = true;
+    }
+
+    fn wants_frame(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.queue.len() < QUEUED_FRAMES_MAX && (!state.is_on_demand || state.waker.is_some())
+    }
+
     /// Reserves memory for a frame, waiting until earlier frames have been sent and the node has memory. The queue then
     /// has a free slot for the frame. Cancel safe.
     pub(super) async fn reserve(&self) -> Result<FramePermit, Disconnected> {
         let wait = async {
-            until(&self.shared.taken, || self.has_capacity().then_some(())).await;
+            until(&self.shared.taken, || self.wants_frame().then_some(())).await;
             let mut session = self.share(SESSION_STEP).await;
             if FrameSize::of(&self.memory) != FrameSize::Large {
                 session.merge(self.share(SESSION_BYTES - SESSION_STEP).await);
@@ -345,7 +360,7 @@ impl<T> Stream for Frames<T> {
         let polled = match state.queue.pop_front() {
             Some((frames, room)) => {
                 state.current = frames.into_iter();
-                state.sending = room;
+                state.sending = room.filter(|_| !state.is_on_demand);
                 state.taken = Instant::now();
                 Poll::Ready(state.current.next())
             }

@@ -59,14 +59,16 @@ async fn stalled_clients_block_neither_readers_nor_shutdown() {
         stalled.push(Source::connect(&http, ORDERS, "").await);
     }
     let used = async || node.metric("mainstem_base_budget_used_bytes{budget=\"read\"}").await as usize;
-    until("the read memory is exhausted", async || used().await > 12 * MIB).await;
+    for source in &mut stalled {
+        source.read_until("message").await;
+    }
     let mut reader = Source::open(&http, &format!("{ORDERS}?from=new"), "").await;
     http.post("/v1/pub/orders", "live").await.ok();
     assert_eq!(reader.expect("message").await[0]["payload"], "live");
-    until("stalled clients have released memory", async || {
-        used().await <= 12 * MIB
-    })
-    .await;
+    until("stalled clients have released memory", async || used().await == 0).await;
+    for _ in 1..12 {
+        stalled[0].expect("message").await;
+    }
     node.term();
     assert!(node.wait_exit().await.success());
 }

@@ -60,11 +60,17 @@ impl Source {
     /// Returns the name and data of the next event. A heartbeat has null data.
     async fn next(&mut self) -> Option<(String, Value)> {
         let (mut name, mut data) = ("message".to_owned(), Value::Null);
+        let mut scanned = 0;
         loop {
-            let Some(end) = self.buffer.iter().position(|byte| b"\r\n".contains(byte)) else {
+            let Some(end) = self.buffer[scanned..]
+                .iter()
+                .position(|byte| matches!(byte, b'\r' | b'\n'))
+            else {
+                scanned = self.buffer.len();
                 self.buffer.extend_from_slice(&self.response.chunk().await.unwrap()?);
                 continue;
             };
+            let end = end + std::mem::take(&mut scanned);
             let line: Vec<u8> = self.buffer.drain(..=end).collect();
             match str::from_utf8(&line[..end]).unwrap().split_once(": ") {
                 None if end == 0 => return Some((name, data)),

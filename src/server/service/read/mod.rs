@@ -109,6 +109,9 @@ impl ReadHandler {
     ) -> Result<Frames<Result<v1::ReadSessionResponse, ServiceError>>, ServiceError> {
         let permit = self.admission.open_session(&context, SessionKind::Read)?;
         let (output, frames) = outgoing(self.admission.read_memory.clone(), permit);
+        if format == Format::Decoded {
+            output.send_on_demand();
+        }
         let session = session::run(self.clone(), context, input, output, format);
         self.admission.tasks.spawn(SessionKind::Read.task_name(), session);
         Ok(frames)
