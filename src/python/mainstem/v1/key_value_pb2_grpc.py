@@ -103,7 +103,7 @@ class KeyValueServiceServicer(object):
 
     def Watch(self, request, context):
         """Streams the current values, and then every change. After UNAVAILABLE, call it again on any node with the last cursor.
-        After WATCH_EXPIRED or STREAM_REPLACED, discard the values and call it again without a cursor.
+        After WATCH_EXPIRED, BAD_CURSOR or STREAM_REMOVED, discard the values and call it again without a cursor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
