@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use mainstem::client::{ConsumerConfig, Start, proto};
 
 use super::app::{App, CONSUMER, bounded};
-use super::case::{Event, Feature, Fill, Protocol};
+use super::case::{Entry, Event, Feature, Fill, Protocol};
 use super::deployment::eventually;
 use super::workload::{BYSTANDER, Workload};
 
@@ -68,7 +68,8 @@ async fn publish_batch(w: &mut Workload) {
 /// Terminates more messages than the advisory stream can hold, so that advisories stay queued during the event.
 async fn queue_advisories(w: &Workload) {
     // Queued advisories are not backed up or mirrored, and a second consumer would affect deletions on ack.
-    let is_replaced = w.case.changes_writer() || matches!(w.case.event, Event::Restore | Event::Recreation);
+    let is_lost = w.case.entry == Entry::Standalone && matches!(w.case.event, Event::DamagedDisk | Event::DamagedTable);
+    let is_replaced = is_lost || w.case.changes_writer() || matches!(w.case.event, Event::Restore | Event::Recreation);
     let stream = if is_replaced || w.case.kind.deletes_on_ack() {
         BYSTANDER
     } else {
