@@ -39,4 +39,6 @@ install_client() {
 
 prepare "${groups[@]}"
 [[ $name != tools ]] || once client "$(client_checksum)" install_client
+# The tests use no plugins, and pytest must not load those that a concurrent call is still installing.
+export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
 exec "$venv/bin/$1" "${@:2}"
