@@ -305,3 +305,24 @@ async fn session_starts_with_a_valid_key_and_ends_when_it_is_revoked() {
     assert_eq!(session.get("/?live=1").await.status, 401);
     assert!(!node.has_logged(&[key.expose()]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_quota_only_slows_a_search() {
+    let (node, api, _) = closed_node().await;
+    let mut messages = vec![message("other", "x".repeat(30_000)); 12];
+    messages.push(message("other", "needle"));
+    api.publish("other", messages).await.unwrap();
+    let limited = v1::User {
+        roles: vec!["admin".into()],
+        quota: Some(v1::UserQuota {
+            read_bytes_per_second: 100_000,
+            ..v1::UserQuota::default()
+        }),
+        ..user("limited", &[])
+    };
+    let web = log_in(&Web::of(&node), &api.create_user(limited).await).await;
+    for (order, next) in [("&order=oldest", "Newer"), ("", "Older")] {
+        let path = format!("/streams/default/other/messages?q=needle{order}");
+        assert_eq!(super::pages::all_pages(&web, &path, next, "subject").await, ["other"]);
+    }
+}

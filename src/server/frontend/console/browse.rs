@@ -240,6 +240,7 @@ impl Search<'_> {
         max_messages: u32,
     ) -> Result<(v1::FetchResponse, Cursor, Option<BytePermit>), ServiceError> {
         let spec = &self.stream.view.spec;
+        let allowed = self.call.context.pace_read().await;
         let request = v1::FetchRequest {
             namespace: spec.namespace.clone(),
             stream: spec.name.clone(),
@@ -247,7 +248,7 @@ impl Search<'_> {
             start: Some(v1::StartPosition { at: Some(start) }),
             filters: self.filters.clone(),
             max_messages,
-            max_bytes: READ_BYTES_MAX as u32,
+            max_bytes: allowed.min(READ_BYTES_MAX as u64) as u32,
             consistency: self.consistency.into(),
             ..v1::FetchRequest::default()
         };

@@ -164,6 +164,12 @@ impl RequestContext {
         }
     }
 
+    /// Waits until the user may read, and returns the maximum size of that read. Cancel safe.
+    pub async fn pace_read(&self) -> u64 {
+        self.throttle(Rate::Read).await;
+        self.burst(Rate::Read)
+    }
+
     /// Returns the number of bytes that a session should transfer at most before it checks the rate again.
     pub(crate) fn burst(&self, rate: Rate) -> u64 {
         self.limit(rate).unwrap_or(u64::MAX)
