@@ -69,6 +69,7 @@ def test_edits_keep_all_other_settings(browser: Browser, node: Node) -> None:
         assert "42" in browser.text(".properties")
         after = json.loads(node.run(*info, "--json"))
         assert after == {**before, field: 42, "revision": before["revision"] + 1, "shards": after["shards"]}
+    assert "1s 500ms, 1m 30s" in browser.text(".properties")
 
 
 def test_keys_are_added_edited_and_deleted(browser: Browser, node: Node) -> None:

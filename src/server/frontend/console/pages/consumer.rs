@@ -261,7 +261,7 @@ fn settings_card(consumer: &v1::Consumer) -> Markup {
             (property("Ack policy", format::words(spec.ack().as_str_name(), "ACK_POLICY_", "explicit")))
             (property("Ack wait", format::exact_duration(spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US))))
             @if !spec.backoff_us.is_empty() {
-                (property("Backoff", ui::codes(spec.backoff_us.iter().copied().map(format::exact_duration))))
+                (property("Backoff", format::durations(&spec.backoff_us)))
             }
             (property("Delivery limit", settings::limit(positive(spec.max_deliver.into()), format::count)))
             (property("Unacknowledged limit", format::count(positive(spec.max_ack_pending.into()).unwrap_or(ACK_PENDING_DEFAULT))))

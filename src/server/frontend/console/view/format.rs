@@ -75,6 +75,11 @@ pub fn exact_duration(us: u64) -> String {
     humantime::format_duration(std::time::Duration::from_micros(us)).to_string()
 }
 
+/// Separates the steps with commas, because one step can consist of several words.
+pub fn durations(steps_us: &[u64]) -> String {
+    Vec::from_iter(steps_us.iter().copied().map(exact_duration)).join(", ")
+}
+
 pub fn ago(time_us: u64, now_us: u64) -> String {
     match now_us.saturating_sub(time_us) {
         0..2_000_000 => "just now".to_owned(),

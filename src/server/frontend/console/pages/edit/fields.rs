@@ -68,9 +68,7 @@ impl Value<'_> {
             Self::Size(bytes) => bytes.map(exact_size),
             Self::SmallSize(bytes) => bytes.map(|bytes| exact_size(bytes.into())),
             Self::Duration(us) => us.map(format::exact_duration),
-            Self::Durations(steps) => {
-                Some(Vec::from_iter(steps.iter().copied().map(format::exact_duration)).join(", "))
-            }
+            Self::Durations(steps) => Some(format::durations(steps)),
             Self::Time(us) => us.map(format::time),
             Self::Start(_) => None,
             Self::Switch(is_on) => Some(SWITCH[usize::from(**is_on)].to_owned()),
