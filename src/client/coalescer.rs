@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(*sent.lock(), [SLOW, 7]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn concurrent_calls_share_requests() {
         let coalescer = Coalescer::new(4, 100);
         let sent = Arc::new(Mutex::new(Vec::new()));
