@@ -175,7 +175,7 @@ impl KeyValueHandler {
         Ok(response)
     }
 
-    /// Repeats the read if the generation changes meanwhile, because the entry could then belong to either generation.
+    /// Retries if the generation changes during the read, because the entry could then belong to either generation.
     async fn last_and_generation(
         &self,
         context: &RequestContext,

@@ -45,7 +45,7 @@ impl Selected {
         })
     }
 
-    /// Like [`Self::of`], but fails unless the caller may perform one of `actions`, so that nobody fills in a form that
+    /// Like [`Self::of`], but fails unless the caller may perform one of `actions`, so that no user fills in a form that
     /// the service is certain to deny.
     pub async fn for_any_of(call: &Call, actions: &'static [Action]) -> Result<Self, ServiceError> {
         let permission = Permission::any_of(actions, call.params.get("namespace"), call.params.get("stream"));
