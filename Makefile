@@ -16,19 +16,19 @@ MAINSTEM_COMMIT := $(if $(wildcard .git),$(shell git describe --always --dirty -
 endif
 export MAINSTEM_COMMIT
 
-# By default, the dev profile uses an installed RocksDB if one is available, and deploy/rocksdb.sh compiles it otherwise.
+# By default, the dev profile uses an installed RocksDB if one is available, and deploy/build/rocksdb.sh compiles it otherwise.
 # - ROCKSDB_PREFIX=dir: every profile uses the shared library that is installed in dir.
-# - ROCKSDB=source: every profile uses deploy/rocksdb.sh.
+# - ROCKSDB=source: every profile uses deploy/build/rocksdb.sh.
 # - ROCKSDB=crate: every profile uses the much slower build of the librocksdb-sys crate.
 ifdef ROCKSDB_PREFIX
 unexport ROCKSDB_STATIC
-ROCKSDB_ENV := lib=$$(deploy/rocksdb-installed.sh "$(abspath $(ROCKSDB_PREFIX))"); printf 'export ROCKSDB_LIB_DIR=%q\n' "$$lib"
+ROCKSDB_ENV := lib=$$(deploy/build/rocksdb-installed.sh "$(abspath $(ROCKSDB_PREFIX))"); printf 'export ROCKSDB_LIB_DIR=%q\n' "$$lib"
 else ifeq ($(ROCKSDB),crate)
 ROCKSDB_ENV := echo 'export ROCKSDB_COMPILE=1'
 else ifeq ($(ROCKSDB),source)
 ROCKSDB_ENV := echo 'export ROCKSDB_DEV_LIB_DIR='
 else ifeq ($(ROCKSDB),)
-ROCKSDB_ENV := printf 'export ROCKSDB_DEV_LIB_DIR=%q\n' "$$(deploy/rocksdb-installed.sh --detect "$(CARGO_TARGET_DIR)")"
+ROCKSDB_ENV := printf 'export ROCKSDB_DEV_LIB_DIR=%q\n' "$$(deploy/build/rocksdb-installed.sh --detect "$(CARGO_TARGET_DIR)")"
 else
 $(error ROCKSDB must be source or crate, not '$(ROCKSDB)'; use ROCKSDB_PREFIX for an installed library)
 endif
@@ -61,9 +61,9 @@ help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 deps: ## Check the build dependencies, and install the missing ones
-	@deploy/deps.sh >&2
+	@deploy/build/deps.sh >&2
 	@mkdir -p "$(CARGO_TARGET_DIR)"
-	@{ deploy/deps.sh --env; $(ROCKSDB_ENV); } >"$(ENV_FILE).$$$$"; mv "$(ENV_FILE).$$$$" "$(ENV_FILE)"
+	@{ deploy/build/deps.sh --env; $(ROCKSDB_ENV); } >"$(ENV_FILE).$$$$"; mv "$(ENV_FILE).$$$$" "$(ENV_FILE)"
 
 env: deps ## Set up a shell for the demo's binary, the Python client and `cargo`: eval "$(make env)"
 	@cat "$(ENV_FILE)"
@@ -71,14 +71,14 @@ env: deps ## Set up a shell for the demo's binary, the Python client and `cargo`
 	@echo "export PATH=\"$(CARGO_TARGET_DIR)/debug:$$(src/python/venv.sh --bin):\$$PATH\""
 
 python: ## Install the Python client and nats-py in a virtual environment, which `make env` puts on the PATH
-	@deploy/deps.sh python
+	@deploy/build/deps.sh python
 	@src/python/venv.sh python -c ''
 
 # Every cargo command selects the whole workspace, so that dependencies get the same features and are compiled only once.
 # `--bin` then restricts the build to what that binary needs.
 build: deps ## Build the optimised binary (server and command line); PGO=1 adds profile-guided optimisation
 ifeq ($(PGO),1)
-	@$(WITH_ENV) deploy/pgo.sh "$(dir $(MAINSTEM))"
+	@$(WITH_ENV) deploy/build/pgo.sh "$(dir $(MAINSTEM))"
 else
 	@$(WITH_ENV) cargo build --release --locked --workspace --bin mainstem
 endif
@@ -95,7 +95,7 @@ install: build ## Install the optimised binary in ~/.local/bin, or under another
 	@[[ ":$$PATH:" == *":$(PREFIX)/bin:"* ]] || echo "add it to your PATH: export PATH=\"$(PREFIX)/bin:\$$PATH\""
 
 dist: $(if $(PROGRAM),,build) ## Build a tarball, a .deb and the Python wheel in DIST=dir; PROGRAM=file packages another binary
-	@deploy/dist.sh "$(or $(PROGRAM),$(MAINSTEM))" "$(DIST)"
+	@deploy/build/dist.sh "$(or $(PROGRAM),$(MAINSTEM))" "$(DIST)"
 
 NEXT_STEPS := @[[ -n "$(PROGRAM)" ]] || printf '%s\n' '' \
     '  To continue with the binary that was just built, follow docs/start/quick-start.md after:' '' \
@@ -105,67 +105,67 @@ NEXT_STEPS := @[[ -n "$(PROGRAM)" ]] || printf '%s\n' '' \
     '  This build is unoptimised. `make install` puts a much faster one into $(PREFIX)/bin.'
 
 demo: $(if $(PROGRAM),,build-dev) ## Publish a file to three nodes and kill the leader; PROGRAM=file uses another binary
-	@deploy/demo.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
+	@deploy/demo/demo.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
 	$(NEXT_STEPS)
 
 demo-regions: $(if $(PROGRAM),,build-dev) python ## Deploy two secure regions, lose one and fail back; PROGRAM=file uses another binary
-	@PYTHON="$$(src/python/venv.sh --bin)/python" deploy/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
+	@PYTHON="$$(src/python/venv.sh --bin)/python" deploy/demo/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
 	$(NEXT_STEPS)
 
 # The Python tests use the development binary, or PROGRAM=file.
 TESTED := MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM_DEV)))" \
     MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker"
 PYTEST := $(TESTED) src/python/venv.sh --all pytest -p no:cacheprovider
-RUN_TESTS := $(WITH_ENV) set -f; $(TESTED) exec env -u MAKEFLAGS -u MFLAGS "$${PYTHON:-python3}" tests/runner/main.py
+RUN_TESTS := $(WITH_ENV) set -f; $(TESTED) exec env -u MAKEFLAGS -u MFLAGS "$${PYTHON:-python3}" tests/support/runner/main.py
 
 test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests whose names contain the text
-	@deploy/deps.sh python
+	@deploy/build/deps.sh python
 	@$(RUN_TESTS) quick $(ONLY)
 
 test-all: ## Run every test of CI, including those that need further tools
 test-rest: ## Run the tests that `make test` omits
 test-all test-rest: test-%: build-dev
-	@deploy/deps.sh python console curl go monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
+	@deploy/build/deps.sh python console curl go monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
 	@$(RUN_TESTS) $* $(ONLY)
 
 test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client and the manual
-	@deploy/deps.sh curl
+	@deploy/build/deps.sh curl
 	$(TESTED) src/python/venv.sh pytest src/python/tests
-	$(TESTED) src/python/venv.sh pytest tests/manual
+	$(TESTED) src/python/venv.sh pytest tests/external/manual
 
 test-console: $(if $(PROGRAM),,build-dev) ## Test the web console in Chromium
-	@deploy/deps.sh python console
-	$(PYTEST) tests/console
+	@deploy/build/deps.sh python console
+	$(PYTEST) tests/external/console
 
 test-monitoring: $(if $(PROGRAM),,build-dev) ## Test the alert rules and the dashboard with Prometheus
-	@deploy/deps.sh python monitoring
-	$(PYTEST) tests/monitoring
+	@deploy/build/deps.sh python monitoring
+	$(PYTEST) tests/external/monitoring
 
 test-backup: $(if $(PROGRAM),,build-dev) ## Test backups with a local S3 server
-	@deploy/deps.sh python
-	$(PYTEST) tests/backup
+	@deploy/build/deps.sh python
+	$(PYTEST) tests/external/backup
 
 test-openapi: $(if $(PROGRAM),,build-dev) ## Test the HTTP routes against their OpenAPI document, with schemathesis
-	@deploy/deps.sh python
-	$(PYTEST) tests/openapi
+	@deploy/build/deps.sh python
+	$(PYTEST) tests/external/openapi
 
 test-go: $(if $(PROGRAM),,build-dev) ## Generate Go stubs, and run the manual's Go program across a leader kill
-	@deploy/deps.sh python go
-	$(PYTEST) tests/go
+	@deploy/build/deps.sh python go
+	$(PYTEST) tests/external/go
 
 test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in temporary directories, and run the demo with them
-	@deploy/deps.sh python deb dist-test helm
-	$(PYTEST) tests/dist
+	@deploy/build/deps.sh python deb dist-test helm
+	$(PYTEST) tests/external/dist
 
 test-kubernetes: $(if $(PROGRAM),,build-dev) ## Install, scale and repair the Helm chart on a private Kubernetes control plane
-	@deploy/deps.sh python network helm kubernetes
-	$(TESTED) src/python/venv.sh python tests/kubernetes/isolated.py
+	@deploy/build/deps.sh python network helm kubernetes
+	$(TESTED) src/python/venv.sh python tests/external/kubernetes/isolated.py
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
 RELEASED ?= 3a0114e 3f70641 4385113
 
 $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
-	@$(WITH_ENV) deploy/released.sh "$*" "$@"
+	@$(WITH_ENV) deploy/build/released.sh "$*" "$@"
 
 # Binaries before 4385113 do not record the directory of a shared RocksDB.
 test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Upgrade a cluster of each release node by node, under load
@@ -199,7 +199,7 @@ torture: export MAINSTEM_BIN ?= $(abspath $(MAINSTEM))
 torture: build
 endif
 torture: deps ## Try new seeds of the randomised tests: make torture MINUTES=30, or ROUNDS=100 SCHEDULES=200 SEEDS=500
-	@$(WITH_ENV) ROUNDS=$(ROUNDS) SCHEDULES=$(SCHEDULES) SEEDS=$(SEEDS) tests/runner/torture.sh
+	@$(WITH_ENV) ROUNDS=$(ROUNDS) SCHEDULES=$(SCHEDULES) SEEDS=$(SEEDS) tests/support/runner/torture.sh
 
 clean-data: ## Remove the temporary files of interrupted demos and tests
 	rm -rf -- "$${TMPDIR:-/tmp}"/mainstem-demo.* "$${TMPDIR:-/tmp}"/mainstem-test-*

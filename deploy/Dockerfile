@@ -34,7 +34,7 @@ COPY . .
 # The commit that `mainstem --version` names. The build context has no .git.
 ARG COMMIT=
 RUN make install MAINSTEM_COMMIT="$COMMIT" CARGO_TARGET_DIR=/src/target PREFIX=/out
-RUN deploy/deps.sh python && deploy/licenses.py >/out/THIRD-PARTY-LICENSES
+RUN deploy/build/deps.sh python && deploy/build/licenses.py >/out/THIRD-PARTY-LICENSES
 
 FROM ${BASE}
 RUN groupadd --gid 10001 mainstem \

@@ -37,7 +37,7 @@ pip_install() { "$venv/bin/python" -Im pip install "${pip_flags[@]}" --no-compil
 # Runs pip from its wheel, which is faster than ensurepip and also works where Debian has removed that module.
 create() {
   local wheel
-  wheel=$(PYTHON=$python "$root/deploy/deps.sh" --pip-wheel)
+  wheel=$(PYTHON=$python "$root/deploy/build/deps.sh" --pip-wheel)
   echo "installing Python packages in $venv"
   "$python" -Im venv --clear --without-pip "$venv"
   "$venv/bin/python" -I "$wheel/pip" install "${pip_flags[@]}" --no-compile --ignore-installed -r "$here/requirements/build.txt"

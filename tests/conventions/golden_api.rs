@@ -1,6 +1,6 @@
 //! Checks that the public protocol stays backward compatible with older clients.
 //!
-//! `tests/golden/mainstem.v1.bin` is the last accepted protocol, as an encoded `FileDescriptorSet` without comments.
+//! `tests/support/golden/mainstem.v1.bin` is the last accepted protocol, as an encoded `FileDescriptorSet` without comments.
 //! Additions pass. `UPDATE=1 cargo test --workspace --test conventions golden_api` rewrites the file, so that the additions
 //! are protected too. It also accepts breaking changes, which must never happen after a release: review every change to
 //! that file.
@@ -184,7 +184,7 @@ fn current() -> FileDescriptorSet {
 }
 
 fn golden_file() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/mainstem.v1.bin")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/support/golden/mainstem.v1.bin")
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Checks that released commands, flags, settings, metrics and error reasons still exist, because scripts and alerts
-//! depend on them. `tests/golden/released.txt` lists the released names; entries are never removed from it.
+//! depend on them. `tests/support/golden/released.txt` lists the released names; entries are never removed from it.
 
 use std::collections::BTreeSet;
 
@@ -79,7 +79,7 @@ fn current_names() -> BTreeSet<String> {
 
 #[test]
 fn released_names_still_exist() {
-    let released = std::fs::read_to_string(root().join("tests/golden/released.txt")).unwrap();
+    let released = std::fs::read_to_string(root().join("tests/support/golden/released.txt")).unwrap();
     let current = current_names();
     let gone: Vec<_> = released.lines().filter(|name| !current.contains(*name)).collect();
     assert!(gone.is_empty(), "released names are missing: {gone:#?}");

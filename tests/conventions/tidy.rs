@@ -228,7 +228,7 @@ fn every_module_has_its_layer_and_is_listed_in_lib_rs() {
     let unlisted: Vec<_> = declared.iter().filter(|m| !lib.contains(&format!("[`{m}`]"))).collect();
     assert!(
         unlisted.is_empty(),
-        "not in the table of src/server/lib.rs: {unlisted:?}"
+        "not in the table of src/mainstem/lib.rs: {unlisted:?}"
     );
 }
 

@@ -38,7 +38,7 @@ fn foreign_wal(dir: &Path) -> PathBuf {
 
 /// Extracts a data directory written by the first release, and returns its WAL.
 fn first_release_wal(dir: &Path) -> PathBuf {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-v1.tar.gz");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/golden/data-v1.tar.gz");
     let done = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir).status();
     assert!(done.unwrap().success());
     last_wal(&dir.join("data"))

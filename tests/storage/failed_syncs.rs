@@ -1,4 +1,4 @@
-//! Injects fsync and write failures. Each scenario runs in a child process under the fault library in `tests/faults`.
+//! Injects fsync and write failures. Each scenario runs in a child process under the fault library in `tests/support/faults`.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;

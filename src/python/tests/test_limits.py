@@ -19,7 +19,7 @@ from mainstem.v1.consumer_pb2 import ListConsumersRequest, ListConsumersResponse
 from .conftest import ANY_PORT, Server, cli, program, until
 from .nats_support import TIMEOUT, listener, run
 
-GOLDEN = Path(__file__).parents[3] / "tests" / "golden"
+GOLDEN = Path(__file__).parents[3] / "tests" / "support" / "golden"
 WEEK = 7 * 86_400
 LARGE_SETTINGS: dict[str, Any] = {
     "filters": [f"*.{n}" for n in range(500)],

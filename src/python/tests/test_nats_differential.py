@@ -32,7 +32,7 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     binary = Path(os.environ.get("NATS_REFERENCE") or cache / "mainstem/nats/nats-server")
     if not binary.exists():
-        reason = f"{binary} is missing: run `deploy/deps.sh nats`, or set NATS_REFERENCE"
+        reason = f"{binary} is missing: run `deploy/build/deps.sh nats`, or set NATS_REFERENCE"
         assert not os.environ.get("MAINSTEM_REQUIRE_TOOLS"), reason
         pytest.skip(reason)
     folder = tmp_path_factory.mktemp("reference")

@@ -1,6 +1,6 @@
 //! Provides the RocksDB library, so that `cargo build` and `make` compile it in the same way.
 
-#[path = "../../../deploy/rpath.rs"]
+#[path = "../../../deploy/build/rpath.rs"]
 mod rpath;
 
 use std::env;
@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 type Result = std::result::Result<(), Box<dyn std::error::Error>>;
 
-const SCRIPT: &str = "../../../deploy/rocksdb.sh";
+const SCRIPT: &str = "../../../deploy/build/rocksdb.sh";
 
 fn main() -> Result {
     rpath::main();

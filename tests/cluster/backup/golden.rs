@@ -1,5 +1,5 @@
 //! The data directories (format 2) and backups (format 1) of cluster versions 3 and 4 stay readable.
-//! `tests/golden/write-release.sh` wrote each directory and its backup with the same content.
+//! `tests/support/golden/write-release.sh` wrote each directory and its backup with the same content.
 
 use std::process::Command;
 use std::time::UNIX_EPOCH;
@@ -7,8 +7,11 @@ use std::time::UNIX_EPOCH;
 use super::{Shell, wait_for_backup_support};
 use crate::harness::{Node, Options, until};
 
-const VERSION_3: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/release-4385113.tar.gz");
-const VERSION_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/cluster-v4.tar.gz");
+const VERSION_3: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/support/golden/release-4385113.tar.gz"
+);
+const VERSION_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/golden/cluster-v4.tar.gz");
 
 /// Returns a shell in the unpacked archive. It has no server yet.
 fn unpack(archive: &str) -> Shell {
@@ -129,10 +132,13 @@ async fn backup_of_version_4_is_restored() {
     assert_version_4_content(&shell).await;
 }
 
-/// `tests/golden/write-regions.sh` wrote the archive.
+/// `tests/support/golden/write-regions.sh` wrote the archive.
 #[tokio::test(flavor = "multi_thread")]
 async fn region_of_version_4_keeps_the_names_users_and_failover_of_its_link() {
-    let mut shell = unpack(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/regions-v4.tar.gz"));
+    let mut shell = unpack(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/support/golden/regions-v4.tar.gz"
+    ));
     let mut node = Node::new("us", Options::plain().flag("--cluster-name", "us"));
     node.set_data(&shell.home.path().join("data"));
     node.restart().await;

@@ -1,4 +1,4 @@
-//! `mainstem backup` with a directory. The tests with an S3 server are in `tests/backup`.
+//! `mainstem backup` with a directory. The tests with an S3 server are in `tests/external/backup`.
 
 mod failures;
 mod golden;

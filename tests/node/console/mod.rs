@@ -1,4 +1,4 @@
-//! The web console's HTTP routes. `tests/console` has the tests that need a browser.
+//! The web console's HTTP routes. `tests/external/console` has the tests that need a browser.
 
 mod access;
 mod edit;

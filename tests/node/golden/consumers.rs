@@ -1,6 +1,6 @@
 //! Consumers, work queues and buckets written by an earlier version resume where they stopped.
 //!
-//! `tests/golden/consumers-v1.tar.gz` is created and used like the archive of the `data` module. Its `expected.tsv`
+//! `tests/support/golden/consumers-v1.tar.gz` is created and used like the archive of the `data` module. Its `expected.tsv`
 //! also has the state of the consumers.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! A data directory written by an earlier version can be opened, read completely, and written to.
 //!
-//! `tests/golden/data-v1.tar.gz` contains the directory of a killed node (`data/`) and the data that it served
+//! `tests/support/golden/data-v1.tar.gz` contains the directory of a killed node (`data/`) and the data that it served
 //! (`expected.tsv`). Format 1 is released, so this archive must not change. Each later format has its own archive.
 
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ const ARCHIVE: &str = "data-v1.tar.gz";
 
 fn archive(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/golden")
+        .join("tests/support/golden")
         .join(name)
 }
 

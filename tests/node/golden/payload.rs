@@ -1,4 +1,4 @@
-//! `tests/golden/data-v2.tar.gz` is a directory of format 2, in which both the log and the state point to payload files.
+//! `tests/support/golden/data-v2.tar.gz` is a directory of format 2, in which both the log and the state point to payload files.
 //! It was written by `cargo test --workspace --test node golden::payload -- --ignored`, and must not change.
 
 use mainstem::wire::v1;

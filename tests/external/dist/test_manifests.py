@@ -1,0 +1,110 @@
+"""Checks the Compose files, the Kubernetes manifest and the Helm chart without a container engine."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
+KUBERNETES = DEPLOY / "kubernetes/cluster.yml"
+
+
+def check_node(program: Path, arguments: list[str], environment: dict[str, str], secrets: set[str]) -> None:
+    """Checks that the server accepts a container's settings, and that they create a closed cluster."""
+    command = [str(program), *arguments, "--data-dir", "/var/lib/mainstem", "--print-config"]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert f'admin_key_file = "{environment["MAINSTEM_ADMIN_KEY_FILE"]}"' in result.stdout
+    assert {environment[f"MAINSTEM_{name}_FILE"] for name in ("TOKEN", "ADMIN_KEY", "KEY")} <= secrets
+
+
+@pytest.mark.parametrize(("name", "count"), [("cluster", 3), ("supercluster", 6)])
+def test_compose_creates_closed_clusters(program: Path, name: str, count: int) -> None:
+    compose = yaml.safe_load((DEPLOY / f"compose/{name}.yml").read_text())
+    nodes = [service for service in compose["services"].values() if service["command"][0] == "server"]
+    assert len(nodes) == count
+    for node in nodes:
+        check_node(program, node["command"], node["environment"], {f"/run/secrets/{name}" for name in node["secrets"]})
+    ignored = (DEPLOY / "compose/.gitignore").read_text().split()
+    assert {Path(secret["file"]).name for secret in compose["secrets"].values()} <= set(ignored)
+
+
+def check_kubernetes(program: Path, manifest: str, directory: Path) -> None:
+    """Checks the resources against their schemas, and the settings of the nodes against the server."""
+    documents: list[Any] = [document for document in yaml.safe_load_all(manifest) if document["kind"] != "PodMonitor"]
+    (pod,) = (document["spec"]["template"]["spec"] for document in documents if document["kind"] == "StatefulSet")
+    (container,) = pod["containers"]
+    environment: dict[str, str] = {}
+    for variable in container["env"]:
+        value = variable.get("value", "mainstem")
+        environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], value)
+    (volume,) = pod["volumes"]
+    (mount,) = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == volume["name"])
+    sources = [source for entry in volume["projected"]["sources"] for source in entry.values()]
+    files = {f"{mount}/{item['path']}" for source in sources for item in source["items"]}
+    check_node(program, container["args"], environment, files)
+    assert {value for value in environment.values() if value.startswith(mount)} <= files
+    assert {"mainstem", "mainstem.mainstem.svc"} <= set(environment["MAINSTEM_CONSOLE_HOSTS"].split(","))
+
+    path = directory / "manifest.yml"
+    path.write_text(yaml.safe_dump_all(documents))
+    command = [str(Path(sys.executable).with_name("kubernetes-validate")), "--strict", str(path)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stdout + result.stderr
+    # A resource without a schema causes only a warning.
+    assert result.stdout.count("passed for resource") == len(documents), result.stdout
+
+
+def test_kubernetes_manifest(program: Path, tmp_path: Path) -> None:
+    check_kubernetes(program, KUBERNETES.read_text(), tmp_path)
+
+
+def helm(command: str, values: str) -> subprocess.CompletedProcess[str]:
+    """Runs Helm on the chart, without access to any cluster."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    binary = shutil.which("helm") or shutil.which(cache / "mainstem/helm/bin/helm")
+    assert binary, "helm is missing: run `deploy/build/deps.sh helm`"
+    flags = [f"--kubeconfig={os.devnull}", "--kube-version=1.34.0", "--namespace=mainstem", f"--set=image=m,{values}"]
+    arguments = [binary, *command.split(), str(DEPLOY / "helm"), *flags]
+    return subprocess.run(arguments, capture_output=True, text=True, timeout=60)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        "tls.enabled=false,nats.enabled=false,scaleGuard=false,backup.claim=backups",
+        "tls.secret=tls,zones=true,podMonitor.enabled=true,backup.url=s3://acme/prod,backup.secret=aws,"
+        "gateway.secret=links,gateway.remotes={us us:7414 allow=read},env.MAINSTEM_MESSAGE_IDS_MAX=64000000",
+    ],
+    ids=["plaintext", "everything"],
+)
+def test_helm_chart(program: Path, tmp_path: Path, values: str) -> None:
+    linted = helm("lint --strict", values)
+    assert linted.returncode == 0, linted.stdout + linted.stderr
+    rendered = helm("template mainstem", values)
+    assert rendered.returncode == 0, rendered.stderr
+    check_kubernetes(program, rendered.stdout, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("values", "error"),
+    [
+        ("replicas=2", "replicas"),
+        ("replicaCount=5", "replicaCount"),
+        ("tls.secret=", "set tls.secret"),
+        ("backup.url=/tmp", "set backup.claim"),
+        ("gateway.remotes={us us:7414}", "set gateway.secret"),
+    ],
+)
+def test_helm_chart_rejects_unsafe_values(values: str, error: str) -> None:
+    result = helm("template mainstem", f"tls.secret=tls,{values}")
+    assert result.returncode != 0
+    assert error in result.stderr

@@ -1,0 +1,145 @@
+"""Builds and runs the Rust and Python tests. Use it through `make test` or `make test-all`.
+
+Tests start as soon as their program is compiled. cargo-nextest cannot do that, does not run pytest, and would be
+another tool to compile.
+"""
+
+from __future__ import annotations
+
+import argparse
+import atexit
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from itertools import chain
+from pathlib import Path
+
+import suites
+from jobs import Job, Run
+
+CARGO_TEST = ["cargo", "test", "--locked", "--workspace"]
+PYTEST = ["pytest", "-q", "-rsfE", "--color=no", "-p", "no:cacheprovider"]
+VENV = "src/python/venv.sh"
+
+
+def matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def list_tests(run: Run, name: str, command: list[str], pattern: str) -> list[str]:
+    """Returns the lines of a test listing that match `pattern`. An empty listing is a failure."""
+    listing = subprocess.run(command, capture_output=True, text=True)
+    tests = re.findall(pattern, listing.stdout, re.MULTILINE)
+    if listing.returncode or not tests:
+        run.record(f"listing {name}", listing.stdout + listing.stderr, succeeded=False)
+    return tests
+
+
+def python_jobs(run: Run) -> Iterator[Job]:
+    # The tests of one file share a server.
+    for path in [*sorted(Path("src/python/tests").glob("test_*.py")), Path("tests/support/runner")]:
+        yield Job(str(path), [VENV, *PYTEST, str(path)])
+    listing = [VENV, *PYTEST, "--collect-only", "tests/external/manual"]
+    for page in list_tests(run, "tests/external/manual", listing, r"::test_examples_run\[(.*)\]$"):
+        yield Job(page, [VENV, *PYTEST, f"tests/external/manual/test_manual.py::test_examples_run[{page}]"])
+    yield Job("tests/external/manual", [VENV, *PYTEST, "tests/external/manual", "-k", "not test_examples_run"])
+    for directory in suites.NEED_TOOLS:
+        yield Job(directory, [VENV, "--all", *PYTEST, directory])
+
+
+def rust_jobs(run: Run, targets: list[str]) -> Iterator[Job]:
+    """Compiles the test programs, and yields the jobs of each as soon as it is ready."""
+    # Unlike `cargo test`, `cargo build` can continue after an error.
+    command = ["nice", "cargo", "build", "--locked", "--workspace", "--keep-going", *targets]
+    with subprocess.Popen([*command, "--message-format=json-render-diagnostics"], stdout=subprocess.PIPE) as cargo:
+        atexit.register(cargo.terminate)
+        for artifact in map(json.loads, cargo.stdout or ()):
+            if not (program := artifact.get("executable")) or not artifact["profile"]["test"]:
+                continue
+            name, directory = artifact["target"]["name"], Path(artifact["manifest_path"]).parent
+            if name in suites.PROCESS_PER_TEST:
+                for test in list_tests(run, name, [program, "--list"], r"^(.*): test$"):
+                    yield Job(f"{name}/{test}", [program, "--show-output", "--exact", test], directory)
+            else:
+                yield Job(name, [program, "--nocapture"], directory)
+    if cargo.returncode:
+        run.record("compiling the Rust tests", "See the compiler's errors above.", succeeded=False)
+    yield Job("doc", [*CARGO_TEST, "--no-fail-fast", "--doc"])
+
+
+def execute(run: Run, jobs: Iterable[Job]) -> None:
+    cores = len(os.sched_getaffinity(0))
+    # Most tests wait for server processes. The CPU-bound ones use the time that those leave.
+    waiting = ThreadPoolExecutor(int(os.environ.get("JOBS") or min(3 * cores // 2, 24)))
+    loaded = ThreadPoolExecutor(max(cores // 2, 1))
+    computing = ThreadPoolExecutor(cores)
+    foreground: list[Future[None]] = []
+    background: list[Future[None]] = []
+    alone = []
+    for job in jobs:
+        if matches(job.name, suites.ALONE):
+            alone.append(job)
+        elif matches(job.name, suites.CPU_BOUND):
+            job = replace(job, command=["nice", "-n", "19", *job.command], timeout_seconds=4 * job.timeout_seconds)
+            background.append(computing.submit(run.execute, job))
+        else:
+            foreground.append((loaded if matches(job.name, suites.LOADED) else waiting).submit(run.execute, job))
+    for future in foreground:
+        future.result()
+    for job in alone:
+        run.execute(job)
+    for future in background:
+        future.result()
+
+
+def select(run: Run, suite: str, only: list[str]) -> Iterator[Job]:
+    """Yields the jobs of a suite. A pattern that matches nothing is a failure, so no renamed test drops out."""
+    quick = suite == "quick" and not only
+    patterns = [f"*{text}*" for text in only] or (suites.QUICK if quick else ["*"])
+    names = []
+    for job in chain(python_jobs(run), rust_jobs(run, suites.QUICK_TARGETS if quick else ["--tests"])):
+        names.append(job.name)
+        if matches(job.name, patterns) and not (suite == "rest" and matches(job.name, suites.QUICK)):
+            yield job
+    for pattern in patterns if quick else [*patterns, *suites.ALONE]:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            run.record(pattern, "No test matches this pattern.", succeeded=False)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("suite", choices=["quick", "rest", "all"])
+    parser.add_argument("only", nargs="*", help="run the jobs whose names contain one of these texts")
+    arguments = parser.parse_args()
+    # As in .cargo/config.toml.
+    os.environ.setdefault("PROPTEST_RNG_SEED", os.environ.get("SEED") or "1")
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+
+    run, started = Run(), time.monotonic()
+    try:
+        execute(run, select(run, arguments.suite, arguments.only))
+    except KeyboardInterrupt:
+        run.record("interrupted", "`make clean-data` removes the files of the unfinished tests.", succeeded=False)
+    finally:
+        run.stop()
+    report = Path(os.environ["CARGO_TARGET_DIR"], f"test-durations-{arguments.suite}.tsv")
+    report.write_text("\n".join(["job\tseconds\tCPU seconds", *sorted(run.durations), ""]))
+    for name in run.failures:
+        print(f"failed: {name}")
+    if run.failures:
+        print("To run one again: make test ONLY=NAME")
+    print(f"{run.summary()} in {time.monotonic() - started:.0f} s")
+    return bool(run.failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
