@@ -6,7 +6,7 @@
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
-files=(src/cli/table.rs src/server/frontend/nats/mod.rs src/server/raft/lib.rs)
+files=(src/cli/table.rs src/server/nats/lib.rs src/server/raft/lib.rs)
 trap 'sed -i "/^pub fn build_time_probe/d" "${files[@]}"' EXIT
 
 build() { cargo build --quiet --locked --bin mainstem --examples; }

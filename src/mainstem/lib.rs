@@ -7,7 +7,8 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`node`] | Configuration, startup and shutdown |
-//! | [`frontend`], [`gateway`] | The gRPC, NATS and HTTP APIs; links to other clusters |
+//! | [`frontend`], [`gateway`] | The gRPC and HTTP APIs; links to other clusters |
+//! | [`nats`] | The NATS and JetStream listener |
 //! | [`service`] | Client operations, independent of the protocol |
 //! | [`broker`] | Data plane: routing, publishing, reading and consumers |
 //! | [`bus`] | Core NATS messages, which are not stored |
@@ -30,6 +31,7 @@ pub use mainstem_control as control;
 pub use mainstem_core::{base, machine, wire};
 pub use mainstem_frontend as frontend;
 pub use mainstem_gateway as gateway;
+pub use mainstem_nats as nats;
 pub use mainstem_node as node;
 pub use mainstem_raft as raft;
 pub use mainstem_service as service;

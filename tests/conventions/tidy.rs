@@ -14,6 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["control"],
     &["broker", "bus"],
     &["service"],
+    &["nats"],
     &["frontend", "gateway"],
     &["node"],
 ];

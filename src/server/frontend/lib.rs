@@ -10,10 +10,9 @@ pub mod api;
 pub mod console;
 pub mod grpc;
 pub mod http;
-pub mod nats;
 
-use mainstem_bus as bus;
 use mainstem_client::model;
 use mainstem_control as control;
 use mainstem_core::{base, machine, wire};
+pub use mainstem_nats as nats;
 use mainstem_service as service;

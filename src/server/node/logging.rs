@@ -38,8 +38,8 @@ fn wants_colour(env: impl Fn(&str) -> Option<OsString>) -> bool {
 }
 
 /// Layers that are crates of their own. Log filters name them as the `mainstem` crate re-exports them.
-const LAYER_CRATES: [&str; 9] = [
-    "broker", "bus", "control", "frontend", "gateway", "node", "raft", "service", "storage",
+const LAYER_CRATES: [&str; 10] = [
+    "broker", "bus", "control", "frontend", "gateway", "nats", "node", "raft", "service", "storage",
 ];
 
 /// Rewrites a log filter directive for `mainstem::MODULE` to use the path at which the module is defined.
@@ -59,10 +59,27 @@ fn with_current_path(directive: &str) -> String {
     }
 }
 
+/// Applies a directive for the frontend to the NATS listener too, because `frontend::nats` is a released path.
+fn with_nats_listener(directive: String) -> String {
+    let Some(rest) = directive.trim_start().strip_prefix("mainstem_frontend") else {
+        return directive;
+    };
+    match rest.strip_prefix("::nats") {
+        Some(rest) => format!("mainstem_nats{rest}"),
+        None if rest.starts_with(':') => directive,
+        None => format!("{directive},mainstem_nats{rest}"),
+    }
+}
+
 /// Builds the filter directives, and silences openraft unless the filter names it. openraft warns about every call to
 /// an offline node, whereas this crate reports such a node once.
 fn directives(level: &str) -> String {
-    let level = level.split(',').map(with_current_path).collect::<Vec<_>>().join(",");
+    let level = level
+        .split(',')
+        .map(with_current_path)
+        .map(with_nats_listener)
+        .collect::<Vec<_>>()
+        .join(",");
     if level.contains("openraft") {
         level
     } else if ["debug", "trace"].contains(&level.trim()) {
@@ -89,6 +106,10 @@ mod tests {
         assert_eq!(
             directives("info,mainstem::machine::shard=debug,mainstem::api=trace"),
             "info,mainstem_core::machine::shard=debug,mainstem_frontend::grpc=trace,openraft=off"
+        );
+        assert_eq!(
+            directives("mainstem::frontend=warn,mainstem::frontend::nats::jetstream=debug"),
+            "mainstem_frontend=warn,mainstem_nats=warn,mainstem_nats::jetstream=debug,openraft=off"
         );
         assert_eq!(with_current_path("mainstem::monitor"), "mainstem_frontend::http");
         assert_eq!(with_current_path("mainstem::node::logging::tests"), module_path!());

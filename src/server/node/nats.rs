@@ -150,7 +150,10 @@ pub(super) fn serve(
         payload_max: config.payload_max.as_usize(),
         connections_max: config.connections_max as usize,
         pending_max: config.pending_max.as_usize(),
-        monitor: listeners.monitor.clone(),
+        unready: Box::new({
+            let monitor = listeners.monitor.clone();
+            move || monitor.unready()
+        }),
         monitor_address: listeners.monitor_address,
         monitor_details: config.monitor_details,
         tags: tags.map(|(key, value)| format!("{key}:{value}")).collect(),

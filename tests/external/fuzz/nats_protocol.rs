@@ -1,7 +1,7 @@
 //! Checks that the NATS parser never panics, makes progress, and needs only a bounded buffer.
 #![no_main]
 
-#[path = "../../../src/server/frontend/nats/protocol.rs"]
+#[path = "../../../src/server/nats/protocol.rs"]
 mod protocol;
 
 use protocol::{CONTROL_LINE_MAX, parse};
