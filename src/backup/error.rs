@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mainstem_client::ClientError;
+use mainstem_client::current::ClientError;
 
 use super::manifest::{FORMAT, NAME_LENGTH_MAX};
 use super::{Damage, Location, RunId};

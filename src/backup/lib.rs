@@ -24,7 +24,7 @@ mod verify;
 
 use std::time::{Duration, Instant, SystemTime};
 
-use mainstem_client::{ClientError, RetryClass};
+use mainstem_client::current::{ClientError, RetryClass};
 
 pub use error::Error;
 pub use manifest::{RunId, backup_name};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use mainstem_client::proto::{AccessBackup, RestoredShard, StreamSpec};
+use mainstem_client::current::proto::{AccessBackup, RestoredShard, StreamSpec};
 
 use super::Error;
 use super::manifest::{Manifest, RunId, Segment, ShardBackup, StreamBackup};
@@ -228,7 +228,7 @@ impl Source {
         self.earlier.as_ref().map(|run| &run.id)
     }
 
-    /// Reads the users, roles and quotas of that run, for [`Client::restore_access`](mainstem_client::Client::restore_access).
+    /// Reads the users, roles and quotas of that run, for [`Client::restore_access`](mainstem_client::current::Client::restore_access).
     pub async fn access(&self, store: &Store) -> Result<Vec<AccessBackup>, Error> {
         let object = self.earlier.as_ref().and_then(|run| run.manifest.access.as_ref());
         object.ok_or(Error::NoUsers)?.read(store).await

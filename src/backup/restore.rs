@@ -1,8 +1,8 @@
 //! Restores streams according to their plans.
 
 use futures_util::{StreamExt as _, future, stream};
-use mainstem_client::Client;
-use mainstem_client::proto::{BeginRestoreRequest, RestoredShard, Stream, StreamSpec};
+use mainstem_client::current::Client;
+use mainstem_client::current::proto::{BeginRestoreRequest, RestoredShard, Stream, StreamSpec};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 

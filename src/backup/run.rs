@@ -6,9 +6,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem_client::Client;
-use mainstem_client::model::access::{NamePattern, SYSTEM_NAMESPACE};
-use mainstem_client::proto::{DiscardPolicy, RetentionPolicy, Stream, StreamSpec, StreamState};
+use mainstem_client::current::BucketName;
+use mainstem_client::current::Client;
+use mainstem_client::current::model::access::{NamePattern, SYSTEM_NAMESPACE};
+use mainstem_client::current::proto::{DiscardPolicy, RetentionPolicy, Stream, StreamSpec, StreamState};
 use prost::Message as _;
 
 use super::Error;
@@ -187,7 +188,7 @@ impl Backup {
         let mut streams = self.list_streams(client, store).await?;
         let matches = |pattern: &NamePattern, stream: &Stream| {
             let name = stream.spec.as_ref().map_or("", |spec| &spec.name);
-            pattern.matches(name) || name.strip_prefix("KV_").is_some_and(|bucket| pattern.matches(bucket))
+            pattern.matches(name) || BucketName::of_stream(name).is_some_and(|bucket| pattern.matches(bucket.as_str()))
         };
         streams.retain(|stream| {
             let is_selected = self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches(pattern, stream));

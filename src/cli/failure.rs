@@ -132,6 +132,13 @@ impl Failure {
     }
 }
 
+/// The methods of types that both client APIs share return the released error.
+impl From<mainstem_client::ClientError> for Failure {
+    fn from(error: mainstem_client::ClientError) -> Self {
+        ClientError::from(error).into()
+    }
+}
+
 impl From<ClientError> for Failure {
     fn from(e: ClientError) -> Self {
         let exit = if e.is_expectation_failed() {
@@ -147,7 +154,7 @@ impl From<ClientError> for Failure {
         } else {
             Exit::Failed
         };
-        let tls = e.details().tls;
+        let tls = e.details.tls;
         let outcome = match e.retry {
             _ if tls == Some(TlsMismatch::Required) => "nothing was changed",
             RetryClass::DidNotHappen => "nothing was changed",

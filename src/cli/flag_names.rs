@@ -109,8 +109,8 @@ fn differences(reason: &str, details: &HashMap<String, String>) -> Option<String
 /// Converts the error of a create or edit request into a failure that names flags instead of protocol fields. An error
 /// without details keeps the server's message.
 pub(super) fn failure(mut error: ClientError) -> Failure {
-    let details = error.details().metadata;
-    if let Some(message) = invalid_field(&details).or_else(|| differences(&error.reason, &details)) {
+    let details = &error.details.metadata;
+    if let Some(message) = invalid_field(details).or_else(|| differences(&error.reason, details)) {
         error.message = message;
     }
     error.into()

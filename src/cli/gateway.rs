@@ -444,9 +444,10 @@ impl GatewayArgs {
 }
 
 async fn set_sharing(client: &Client, name: &str, share: &[Share]) -> Result<(), Failure> {
-    let mut sharing = Sharing::default();
-    sharing.names = share.contains(&Share::Names);
-    sharing.users = share.contains(&Share::Users);
+    let sharing = Sharing {
+        names: share.contains(&Share::Names),
+        users: share.contains(&Share::Users),
+    };
     client.set_link_sharing(name, sharing).await.map_err(|error| {
         let mut failure = Failure::from(error).context("cannot apply --share");
         failure.outcome = "the link's addresses and rights were stored".into();

@@ -48,7 +48,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use mainstem_client as client;
+use mainstem_client::current as client;
 
 pub use arguments::{report_parse_error, with_shorthands};
 pub use connect::Globals;
@@ -197,7 +197,7 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
         .enable_all()
         .build()
         .map_err(|e| Failure::new(Exit::Failed, format!("cannot start: {e}")))?;
-    let result = runtime.block_on(client::ErrorDetails::scope(Box::pin(command)));
+    let result = runtime.block_on(Box::pin(command));
     // Do not wait for the runtime's threads, because one may be blocked on input that never arrives.
     runtime.shutdown_background();
     result

@@ -330,6 +330,7 @@ impl SubArgs {
                     }
                 }
                 ReadEvent::Heartbeat { .. } => out.flush()?,
+                _ => {}
             }
         }
         Ok(out.flush()?)

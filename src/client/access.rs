@@ -4,7 +4,8 @@ use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::{Bearer, Channel, Idempotency};
 use super::error::ClientError;
-use super::{ApiKey, Client};
+use crate::current::{ApiKey, Client};
+use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::access_service_client::AccessServiceClient;
 use crate::wire::v1::shared_user_service_client::SharedUserServiceClient;
@@ -18,17 +19,6 @@ fn access(channel: Channel) -> AccessServiceClient<Channel> {
 
 fn shared_users(channel: Channel) -> SharedUserServiceClient<Channel> {
     SharedUserServiceClient::new(channel)
-}
-
-/// Builds the credential that registers a key for a user. It contains the key's ID and hash, but not the key.
-impl From<&ApiKey> for v1::Credential {
-    fn from(key: &ApiKey) -> Self {
-        v1::Credential {
-            id: key.id().to_owned(),
-            kind: Some(v1::credential::Kind::KeySha256(key.sha256().to_vec().into())),
-            ..v1::Credential::default()
-        }
-    }
 }
 
 impl Client {
@@ -49,7 +39,7 @@ impl Client {
     /// used.
     ///
     /// ```no_run
-    /// use mainstem_client::{ApiKey, Client, ClientConfig, TlsConfig};
+    /// use mainstem_client::current::{ApiKey, Client, ClientConfig, TlsConfig};
     ///
     /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
     /// let key = ApiKey::parse(&std::fs::read_to_string("billing.key")?)?;
@@ -78,23 +68,23 @@ impl Client {
 
     /// Returns this client's user and effective grants, and the cluster's access mode.
     pub async fn who_am_i(&self) -> Result<v1::WhoAmIResponse, ClientError> {
-        let call = async |c| access(c).who_am_i(self.request(v1::WhoAmIRequest {})).await;
+        let call = async |c| access(c).who_am_i(self.request(v1::WhoAmIRequest::default())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Changes the access mode. To close a cluster, this client must be authenticated as an administrator.
     pub async fn set_access_mode(&self, mode: v1::AccessMode) -> Result<v1::SetAccessModeResponse, ClientError> {
-        let request = v1::SetAccessModeRequest {
+        let request = message!(v1::SetAccessModeRequest {
             mode: mode.into(),
             request_id: request_id(),
-        };
+        });
         let call = async |c| access(c).set_access_mode(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Returns the requests that were denied, or that a closed cluster would have denied.
     pub async fn access_report(&self) -> Result<v1::GetAccessReportResponse, ClientError> {
-        let request = v1::GetAccessReportRequest {};
+        let request = v1::GetAccessReportRequest::default();
         let call = async |c| access(c).get_access_report(self.request(request)).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -104,17 +94,17 @@ impl Client {
     /// To give the user a key, generate one with [`ApiKey::generate`] and add `Credential::from(&key)`. The cluster
     /// stores only a hash, so save the key before this call.
     pub async fn create_user(&self, user: v1::User) -> Result<v1::CreateUserResponse, ClientError> {
-        let request = v1::CreateUserRequest {
+        let request = message!(v1::CreateUserRequest {
             user: Some(user),
             request_id: request_id(),
-        };
+        });
         let call = async |c| access(c).create_user(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Returns a user.
     pub async fn get_user(&self, name: &str) -> Result<v1::User, ClientError> {
-        let request = v1::GetUserRequest { name: name.to_owned() };
+        let request = message!(v1::GetUserRequest { name: name.to_owned() });
         let call = async |c| access(c).get_user(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.user)
     }
@@ -128,20 +118,20 @@ impl Client {
         forced: bool,
     ) -> Result<v1::ListLockoutsResponse, ClientError> {
         let cluster = from.to_owned();
-        let request = v1::ListLockoutsRequest {
+        let request = message!(v1::ListLockoutsRequest {
             cluster,
             streams,
             forced,
-        };
+        });
         let call = async |c| shared_users(c).list_lockouts(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Creates the users that the linked cluster `from` still carries from before this cluster was rebuilt.
     pub async fn restore_users(&self, from: &str) -> Result<v1::RestoreUsersResponse, ClientError> {
-        let request = v1::RestoreUsersRequest {
+        let request = message!(v1::RestoreUsersRequest {
             cluster: from.to_owned(),
-        };
+        });
         let call = async |c| shared_users(c).restore_users(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -151,10 +141,10 @@ impl Client {
         let mut all = Vec::new();
         let mut page_token = String::new();
         loop {
-            let request = v1::ListUsersRequest {
+            let request = message!(v1::ListUsersRequest {
                 page_size: PAGE_SIZE,
                 page_token,
-            };
+            });
             let call = async |c| access(c).list_users(self.request(request.clone())).await;
             let mut page = self.connection.call(Idempotency::Safe, call).await?;
             all.append(&mut page.users);
@@ -176,20 +166,20 @@ impl Client {
 
     /// Deletes a user and its credentials.
     pub async fn delete_user(&self, name: &str) -> Result<v1::Propagation, ClientError> {
-        let request = v1::DeleteUserRequest {
+        let request = message!(v1::DeleteUserRequest {
             name: name.to_owned(),
             request_id: request_id(),
-        };
+        });
         let call = async |c| access(c).delete_user(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.propagation)
     }
 
     /// Creates a role. Succeeds with `existed` set if an identical role exists.
     pub async fn create_role(&self, role: v1::Role) -> Result<v1::CreateRoleResponse, ClientError> {
-        let request = v1::CreateRoleRequest {
+        let request = message!(v1::CreateRoleRequest {
             role: Some(role),
             request_id: request_id(),
-        };
+        });
         let call = async |c| access(c).create_role(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -199,10 +189,10 @@ impl Client {
         let mut all = Vec::new();
         let mut page_token = String::new();
         loop {
-            let request = v1::ListRolesRequest {
+            let request = message!(v1::ListRolesRequest {
                 page_size: PAGE_SIZE,
                 page_token,
-            };
+            });
             let call = async |c| access(c).list_roles(self.request(request.clone())).await;
             let mut page = self.connection.call(Idempotency::Safe, call).await?;
             all.append(&mut page.roles);
@@ -222,10 +212,10 @@ impl Client {
 
     /// Deletes a role. Fails while a user has the role.
     pub async fn delete_role(&self, name: &str) -> Result<v1::Propagation, ClientError> {
-        let request = v1::DeleteRoleRequest {
+        let request = message!(v1::DeleteRoleRequest {
             name: name.to_owned(),
             request_id: request_id(),
-        };
+        });
         let call = async |c| access(c).delete_role(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.propagation)
     }
@@ -236,17 +226,17 @@ impl Client {
         if quota.namespace.is_empty() {
             quota.namespace = self.namespace();
         }
-        let request = v1::SetNamespaceQuotaRequest {
+        let request = message!(v1::SetNamespaceQuotaRequest {
             quota: Some(quota),
             request_id: request_id(),
-        };
+        });
         let call = async |c| access(c).set_namespace_quota(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.propagation)
     }
 
     /// Lists the namespaces that have a quota, with their current usage.
     pub async fn namespace_quotas(&self) -> Result<Vec<v1::NamespaceUsage>, ClientError> {
-        let request = v1::ListNamespaceQuotasRequest {};
+        let request = v1::ListNamespaceQuotasRequest::default();
         let call = async |c| access(c).list_namespace_quotas(self.request(request)).await;
         Ok(self.connection.call(Idempotency::Safe, call).await?.namespaces)
     }

@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tonic::Request;
 
-use super::Client;
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::{Channel, Idempotency};
 use super::error::{ClientError, RetryClass};
 use super::message::{Expect, Message};
 use super::publisher::{Moment, PubAck};
 use super::reader::{Fetched, Start};
+use crate::current::Client;
+use crate::message;
 use crate::model::counter::INCREMENT;
 use crate::wire::v1;
 use crate::wire::v1::publish_service_client::PublishServiceClient;
@@ -22,7 +23,7 @@ use crate::wire::v1::stream_service_client::StreamServiceClient;
 /// Selects the messages that a purge deletes.
 ///
 /// ```
-/// use mainstem_client::Purge;
+/// use mainstem_client::current::Purge;
 ///
 /// let purge = Purge { keep: Some(10), filter: "orders.eu.>".into(), ..Purge::default() };
 /// assert!(purge.shards.is_empty(), "all shards");
@@ -43,11 +44,11 @@ pub struct Purge {
 impl Purge {
     /// A purge of the messages whose subject matches `filter`. Fails if the filter is empty, which would otherwise
     /// select every message.
-    pub fn matching(filter: impl Into<String>) -> Result<Self, ClientError> {
+    pub fn matching(filter: impl Into<String>) -> Result<Self, crate::ClientError> {
         let filter = filter.into();
         if filter.is_empty() {
             let message = "the purge filter is empty; to remove every message, use `Purge::default()`";
-            return Err(ClientError::invalid("INVALID_ARGUMENT", message));
+            return Err(ClientError::invalid("INVALID_ARGUMENT", message).into());
         }
         Ok(Purge {
             filter,
@@ -81,10 +82,10 @@ impl Client {
             spec.namespace = self.namespace();
         }
         let newer = crate::wire::newer_settings(&spec).join(", ");
-        let request = v1::CreateStreamRequest {
+        let request = message!(v1::CreateStreamRequest {
             spec: Some(spec),
             request_id: request_id(),
-        };
+        });
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {
@@ -99,10 +100,10 @@ impl Client {
 
     /// Returns a stream and the state of its shards.
     pub async fn get_stream(&self, name: &str) -> Result<v1::Stream, ClientError> {
-        let request = v1::GetStreamRequest {
+        let request = message!(v1::GetStreamRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
-        };
+        });
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {
@@ -123,13 +124,13 @@ impl Client {
         let mut all = Vec::new();
         let mut page_token = String::new();
         loop {
-            let request = v1::ListStreamsRequest {
+            let request = message!(v1::ListStreamsRequest {
                 namespace: self.namespace(),
                 page_size: 1_000,
                 page_token,
                 name_prefix: prefix.to_owned(),
                 include_removed,
-            };
+            });
             let mut response = self
                 .connection
                 .call(Idempotency::Safe, async |c| {
@@ -167,13 +168,13 @@ impl Client {
         if spec.namespace.is_empty() {
             spec.namespace = self.namespace();
         }
-        let request = v1::UpdateStreamRequest {
+        let request = message!(v1::UpdateStreamRequest {
             spec: Some(spec),
             update_mask: Some(prost_types::FieldMask { paths }),
             expected_revision,
             request_id: request_id(),
             stream_id: self.pinned_stream_id.as_deref().unwrap_or_default().to_owned(),
-        };
+        });
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {
@@ -188,14 +189,14 @@ impl Client {
     /// The data is kept for `grace_us` microseconds, during which [`Client::undelete_stream`] can restore it. `None`
     /// means one hour, and 0 deletes the data immediately.
     pub async fn delete_stream(&self, name: &str, grace_us: Option<u64>) -> Result<v1::Stream, ClientError> {
-        let request = v1::DeleteStreamRequest {
+        let request = message!(v1::DeleteStreamRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
             grace_us,
             expected_revision: None,
             request_id: request_id(),
             stream_id: self.resolve_stream_id(name).await?,
-        };
+        });
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {
@@ -207,12 +208,12 @@ impl Client {
 
     /// Restores the deleted stream with the given ID, or by default the most recently deleted stream with this name.
     pub async fn undelete_stream(&self, name: &str, stream_id: Option<String>) -> Result<v1::Stream, ClientError> {
-        let request = v1::UndeleteStreamRequest {
+        let request = message!(v1::UndeleteStreamRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
             stream_id,
             request_id: request_id(),
-        };
+        });
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {
@@ -240,9 +241,9 @@ impl Client {
         // published messages.
         let repeat = match upto {
             Some(Upto::BeforeSequence(_) | Upto::OnlySequence(_)) => Idempotency::Safe,
-            Some(Upto::Keep(_)) | None => Idempotency::Unsafe,
+            _ => Idempotency::Unsafe,
         };
-        let request = v1::PurgeStreamRequest {
+        let request = message!(v1::PurgeStreamRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
             shards: purge.shards,
@@ -250,7 +251,7 @@ impl Client {
             filter: purge.filter,
             request_id: request_id(),
             stream_id: self.resolve_stream_id(name).await?,
-        };
+        });
         let response = self
             .connection
             .call(repeat, async |c| {
@@ -262,14 +263,13 @@ impl Client {
 
     /// Deletes a single message. Returns `false` if no message has this sequence.
     pub async fn delete_message(&self, stream: &str, shard: u32, sequence: u64) -> Result<bool, ClientError> {
-        let request = v1::PurgeStreamRequest {
+        let request = message!(v1::PurgeStreamRequest {
             namespace: self.namespace(),
             name: stream.to_owned(),
             shards: vec![shard],
             upto: Some(v1::purge_stream_request::Upto::OnlySequence(sequence)),
             stream_id: self.resolve_stream_id(stream).await?,
-            ..v1::PurgeStreamRequest::default()
-        };
+        });
         let call = async |c| {
             self.connection
                 .require_version_2(&c, "removing a single message")
@@ -288,14 +288,14 @@ impl Client {
         filters: &[String],
         after: &str,
     ) -> Result<v1::ListSubjectsResponse, ClientError> {
-        let request = v1::ListSubjectsRequest {
+        let request = message!(v1::ListSubjectsRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             filters: filters.to_vec(),
             after: after.to_owned(),
             page_size: 0,
             consistency: self.consistency.into(),
-        };
+        });
         let call = async |c| reads(c).list_subjects(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -306,7 +306,7 @@ impl Client {
             .connection
             .call(Idempotency::Safe, async |c| {
                 ServerServiceClient::new(c)
-                    .get_server_info(self.request(v1::GetServerInfoRequest {}))
+                    .get_server_info(self.request(v1::GetServerInfoRequest::default()))
                     .await
             })
             .await?;
@@ -332,14 +332,14 @@ impl Client {
         } else {
             Idempotency::Unsafe
         };
-        let request = v1::PublishRequest {
+        let request = message!(v1::PublishRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             messages: messages.into_iter().map(Into::into).collect(),
             expect: expect.map(Into::into),
             first_sent_us_ago: None,
             atomic: false,
-        };
+        });
         self.publish_request(request, repeat).await
     }
 
@@ -350,13 +350,12 @@ impl Client {
         message: Message,
         first_sent: Moment,
     ) -> Result<Vec<PubAck>, ClientError> {
-        let request = v1::PublishRequest {
+        let request = message!(v1::PublishRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             messages: vec![message.into()],
             first_sent_us_ago: Some(first_sent.ago_us()),
-            ..v1::PublishRequest::default()
-        };
+        });
         self.publish_request(request, Idempotency::ById).await
     }
 
@@ -417,13 +416,13 @@ impl Client {
                 }
                 let before = may_be_stored.swap(true, Ordering::Relaxed);
                 let ago = started.ago_us();
-                let request = v1::PublishRequest {
+                let request = message!(v1::PublishRequest {
                     first_sent_us_ago: match request.first_sent_us_ago {
                         Some(earlier) => Some(earlier.saturating_add(ago)),
                         None => before.then_some(ago),
                     },
                     ..request.clone()
-                };
+                });
                 let response = PublishServiceClient::new(c)
                     .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX)
                     .publish(self.request(request))
@@ -463,7 +462,7 @@ impl Client {
         filters: Vec<String>,
         max_messages: u32,
     ) -> Result<(Fetched, Vec<v1::Truncated>), ClientError> {
-        let request = v1::FetchRequest {
+        let request = message!(v1::FetchRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             shards: Vec::new(),
@@ -473,7 +472,7 @@ impl Client {
             max_bytes: 0,
             wait_us: 0,
             consistency: self.consistency.into(),
-        };
+        });
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {

@@ -1,16 +1,17 @@
 //! Atomic publishing: a batch is stored completely or not at all.
 
-use super::Client;
 use super::error::ClientError;
 use super::message::Message;
 use super::publisher::PubAck;
+use crate::current::Client;
 use crate::idempotency::Idempotency;
+use crate::message;
 use crate::wire::v1;
 
 /// Preconditions of an atomic publish. If any of them fails, nothing is stored.
 ///
 /// ```
-/// use mainstem_client::Expectations;
+/// use mainstem_client::current::Expectations;
 ///
 /// let unchanged = Expectations::new().subject("account.anna", 17).subject("account.bert", 0);
 /// ```
@@ -49,14 +50,14 @@ impl From<Expectations> for Option<v1::Expectation> {
     fn from(expect: Expectations) -> Self {
         let subjects = expect.subjects.into_iter();
         let subjects: Vec<_> = subjects
-            .map(|(subject, last_sequence)| v1::SubjectExpectation { subject, last_sequence })
+            .map(|(subject, last_sequence)| message!(v1::SubjectExpectation { subject, last_sequence }))
             .collect();
         let is_any = expect.last_sequence.is_some() || !subjects.is_empty();
-        is_any.then_some(v1::Expectation {
+        is_any.then_some(message!(v1::Expectation {
             last_sequence: expect.last_sequence,
             subject: None,
             subjects,
-        })
+        }))
     }
 }
 
@@ -78,14 +79,14 @@ impl Client {
         for (message, n) in messages.iter_mut().zip(0..) {
             message.message_id.get_or_insert_with(|| format!("{batch:032x}-{n}"));
         }
-        let request = v1::PublishRequest {
+        let request = message!(v1::PublishRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             messages: messages.into_iter().map(Into::into).collect(),
             expect: expect.into(),
             first_sent_us_ago: None,
             atomic: true,
-        };
+        });
         self.publish_request(request, Idempotency::ById).await
     }
 }

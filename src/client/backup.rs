@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
-use super::Client;
 use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
+use crate::current::Client;
+use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::backup_service_client::BackupServiceClient;
 
@@ -65,14 +66,13 @@ impl Client {
         let (namespace, name) = name_of(stream);
         ShardExport {
             client: self.clone(),
-            request: Some(v1::ExportShardRequest {
+            request: Some(message!(v1::ExportShardRequest {
                 namespace,
                 name,
                 stream_id: stream.stream_id.clone(),
                 shard,
                 continuation,
-                ..v1::ExportShardRequest::default()
-            }),
+            })),
         }
     }
 
@@ -113,7 +113,7 @@ impl Client {
         after: Option<u64>,
     ) -> Result<v1::RestoreShardResponse, ClientError> {
         let (namespace, name) = name_of(stream);
-        let request = v1::RestoreShardRequest {
+        let request = message!(v1::RestoreShardRequest {
             namespace,
             name,
             stream_id: stream.stream_id.clone(),
@@ -121,7 +121,7 @@ impl Client {
             pieces,
             until_us,
             after,
-        };
+        });
         let call = async |c| backup(c).restore_shard(self.request(request.clone())).await;
         // Each shard has its own leader.
         let key = format!("{}/{shard}", stream.stream_id);
@@ -138,11 +138,11 @@ impl Client {
         config: String,
         consumers: Vec<String>,
     ) -> Result<v1::StreamSpec, ClientError> {
-        let request = v1::ConvertNatsStreamRequest {
+        let request = message!(v1::ConvertNatsStreamRequest {
             namespace: self.namespace(),
             config,
             consumers,
-        };
+        });
         let call = async |c| backup(c).convert_nats_stream(self.request(request.clone())).await;
         let response = self.connection.call(Idempotency::Safe, call).await?;
         response
@@ -157,12 +157,12 @@ impl Client {
         content: v1::import_nats_request::Content,
     ) -> Result<v1::RestoreShardResponse, ClientError> {
         let (namespace, name) = name_of(stream);
-        let request = v1::ImportNatsRequest {
+        let request = message!(v1::ImportNatsRequest {
             namespace,
             name,
             stream_id: stream.stream_id.clone(),
             content: Some(content),
-        };
+        });
         let call = async |c| backup(c).import_nats(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -174,12 +174,12 @@ impl Client {
         shards: Vec<v1::RestoredShard>,
     ) -> Result<v1::Stream, ClientError> {
         let (namespace, name) = name_of(stream);
-        let request = v1::FinishRestoreRequest {
+        let request = message!(v1::FinishRestoreRequest {
             namespace,
             name,
             stream_id: stream.stream_id.clone(),
             shards,
-        };
+        });
         let call = async |c| backup(c).finish_restore(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.stream)
     }
@@ -189,7 +189,7 @@ impl Client {
         let mut users = Vec::new();
         let mut page_token = String::new();
         loop {
-            let request = v1::ExportUsersRequest { page_token };
+            let request = message!(v1::ExportUsersRequest { page_token });
             let call = async |c| backup(c).export_users(self.request(request.clone())).await;
             let mut page = self.connection.call(Idempotency::Safe, call).await?;
             users.append(&mut page.users);
@@ -201,11 +201,11 @@ impl Client {
         let mut roles = self.list_roles().await?;
         roles.retain(|role| !role.built_in);
         let quotas = self.namespace_quotas().await?.into_iter();
-        Ok(v1::AccessBackup {
+        Ok(message!(v1::AccessBackup {
             users,
             roles,
             quotas: quotas.filter_map(|usage| usage.quota).collect(),
-        })
+        }))
     }
 
     /// Creates the roles, users and quotas that this cluster does not have. Existing ones are never changed.
@@ -250,26 +250,30 @@ impl Client {
 
     /// Records a successful run of a backup, so that the cluster can report when the next run is overdue.
     pub async fn record_backup(&self, record: v1::BackupRecord) -> Result<(), ClientError> {
-        let request = v1::RecordBackupRequest {
+        let request = message!(v1::RecordBackupRequest {
             backup: Some(record),
             request_id: request_id(),
-        };
+        });
         let call = async |c| backup(c).record_backup(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
 
     /// Lists the last successful run of each backup.
     pub async fn backups(&self) -> Result<v1::ListBackupsResponse, ClientError> {
-        let call = async |c| backup(c).list_backups(self.request(v1::ListBackupsRequest {})).await;
+        let call = async |c| {
+            backup(c)
+                .list_backups(self.request(v1::ListBackupsRequest::default()))
+                .await
+        };
         self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Deletes the cluster's record of a backup, so that it is no longer reported as overdue.
     pub async fn forget_backup(&self, name: &str) -> Result<(), ClientError> {
-        let request = v1::ForgetBackupRequest {
+        let request = message!(v1::ForgetBackupRequest {
             name: name.to_owned(),
             request_id: request_id(),
-        };
+        });
         let call = async |c| backup(c).forget_backup(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await.map(drop)
     }

@@ -4,12 +4,13 @@ use std::collections::HashSet;
 
 use tonic::{Code, Request};
 
-use super::Client;
 use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::liveness::{Inbox, READER_PROBE_DELAY};
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
+use crate::current::Client;
+use crate::message;
 use crate::model::NodeId;
 use crate::model::node_name::{self, Known};
 use crate::wire::v1;
@@ -32,7 +33,7 @@ const NODE_LOOKUP_TIMEOUT_US: u64 = 300_000;
 /// The shard or Raft group that a command applies to.
 ///
 /// ```
-/// use mainstem_client::Target;
+/// use mainstem_client::current::Target;
 ///
 /// let shard = Target::Shard { stream: "ORDERS".into(), index: 0 };
 /// assert_ne!(shard, Target::Group(7));
@@ -68,16 +69,20 @@ impl ClusterEvents {
 
 impl Client {
     fn address(&self, stream: String, index: u32) -> v1::ShardAddress {
-        v1::ShardAddress {
+        message!(v1::ShardAddress {
             namespace: self.namespace(),
             stream,
             index,
-        }
+        })
     }
 
     /// Returns the cluster's identity, settings and catalog leader.
     pub async fn cluster(&self) -> Result<v1::GetClusterResponse, ClientError> {
-        let call = async |c| cluster(c).get_cluster(self.request(v1::GetClusterRequest {})).await;
+        let call = async |c| {
+            cluster(c)
+                .get_cluster(self.request(v1::GetClusterRequest::default()))
+                .await
+        };
         self.connection.call(Idempotency::Safe, call).await
     }
 
@@ -87,10 +92,10 @@ impl Client {
     }
 
     async fn list_nodes(&self, include_removed: bool, patience_us: Option<u64>) -> Result<Vec<v1::Node>, ClientError> {
-        let request = v1::ListNodesRequest {
+        let request = message!(v1::ListNodesRequest {
             include_removed,
             patience_us,
-        };
+        });
         let call = async |c| cluster(c).list_nodes(self.request(request)).await;
         Ok(self.connection.call(Idempotency::Safe, call).await?.nodes)
     }
@@ -126,13 +131,12 @@ impl Client {
         stream: Option<&str>,
         shards: Vec<u32>,
     ) -> Result<v1::GetReportResponse, ClientError> {
-        let mut request = v1::GetReportRequest {
+        let mut request = message!(v1::GetReportRequest {
             namespace: self.namespace(),
             stream: stream.unwrap_or_default().to_owned(),
             shards,
             page_size: REPORT_PAGE_SIZE,
-            ..v1::GetReportRequest::default()
-        };
+        });
         let mut whole: Option<v1::GetReportResponse> = None;
         let mut seen = HashSet::new();
         loop {
@@ -160,17 +164,14 @@ impl Client {
     /// Unlike [`cluster_report`](Self::cluster_report), this omits shards and groups, so it stays fast on large
     /// clusters.
     pub async fn cluster_health(&self) -> Result<v1::GetReportResponse, ClientError> {
-        let request = v1::GetReportRequest {
-            page_size: 1,
-            ..v1::GetReportRequest::default()
-        };
+        let request = message!(v1::GetReportRequest { page_size: 1 });
         let report = self.report_page(&request).await?;
-        Ok(v1::GetReportResponse {
+        Ok(message!(v1::GetReportResponse {
             shards: Vec::new(),
             groups: Vec::new(),
             next_page_token: String::new(),
             ..report
-        })
+        }))
     }
 
     async fn report_page(&self, request: &v1::GetReportRequest) -> Result<v1::GetReportResponse, ClientError> {
@@ -181,7 +182,7 @@ impl Client {
     /// Subscribes to cluster events. The server polls for changes every `interval_us` microseconds (default: one
     /// second).
     pub async fn watch_cluster(&self, interval_us: Option<u64>) -> Result<ClusterEvents, ClientError> {
-        let request = v1::WatchEventsRequest { interval_us };
+        let request = message!(v1::WatchEventsRequest { interval_us });
         // No timeout: the stream is open for as long as the caller wants.
         let call = async |c: Channel| {
             let response = cluster(c.clone()).watch_events(Request::new(request)).await;
@@ -195,13 +196,13 @@ impl Client {
     /// up-to-date voter is chosen.
     pub async fn step_down(&self, target: Target, to_node: &str) -> Result<v1::StepDownResponse, ClientError> {
         use v1::step_down_request::Target as T;
-        let request = v1::StepDownRequest {
+        let request = message!(v1::StepDownRequest {
             target: Some(match target {
                 Target::Shard { stream, index } => T::Shard(self.address(stream, index)),
                 Target::Group(group) => T::GroupId(group),
             }),
             to_node: to_node.to_owned(),
-        };
+        });
         // Without a target node, a retry would transfer leadership a second time.
         let repeat = if to_node.is_empty() {
             Idempotency::Unsafe
@@ -222,7 +223,7 @@ impl Client {
         whole_group: bool,
     ) -> Result<v1::MoveReplicaResponse, ClientError> {
         use v1::move_replica_request::Target as T;
-        let request = v1::MoveReplicaRequest {
+        let request = message!(v1::MoveReplicaRequest {
             target: Some(match target {
                 Target::Shard { stream, index } => T::Shard(self.address(stream, index)),
                 Target::Group(group) => T::GroupId(group),
@@ -231,7 +232,7 @@ impl Client {
             to_node: to_node.to_owned(),
             whole_group,
             request_id: request_id(),
-        };
+        });
         let call = async |c| cluster(c).move_replica(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -247,33 +248,33 @@ impl Client {
     }
 
     async fn drain(&self, node: &str, leaders_only: bool) -> Result<v1::Node, ClientError> {
-        let request = v1::DrainNodeRequest {
+        let request = message!(v1::DrainNodeRequest {
             node: node.to_owned(),
             request_id: request_id(),
             leaders_only,
-        };
+        });
         let call = async |c| cluster(c).drain_node(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.node)
     }
 
     /// Makes a drained node eligible for leaders and replicas again.
     pub async fn undrain_node(&self, node: &str) -> Result<v1::Node, ClientError> {
-        let request = v1::UndrainNodeRequest {
+        let request = message!(v1::UndrainNodeRequest {
             node: node.to_owned(),
             request_id: request_id(),
-        };
+        });
         let call = async |c| cluster(c).undrain_node(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.node)
     }
 
     /// Removes a node permanently; see [`v1::RemoveNodeRequest`] for the two ways to force it.
     pub async fn remove_node(&self, node: &str, force: bool, accept_loss: bool) -> Result<v1::Node, ClientError> {
-        let request = v1::RemoveNodeRequest {
+        let request = message!(v1::RemoveNodeRequest {
             node: node.to_owned(),
             force,
             accept_loss,
             request_id: request_id(),
-        };
+        });
         let call = async |c| cluster(c).remove_node(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.node)
     }
@@ -292,7 +293,7 @@ impl Client {
 
     /// Returns all cluster-wide settings and their defaults. Older servers fail with the code `Unimplemented`.
     pub async fn settings(&self) -> Result<v1::GetSettingsResponse, ClientError> {
-        let request = v1::GetSettingsRequest {};
+        let request = v1::GetSettingsRequest::default();
         let call = async |c| SettingsServiceClient::new(c).get_settings(self.request(request)).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -300,10 +301,10 @@ impl Client {
     /// Like [`update_settings`](Self::update_settings), but can also set the default number of replicas. Older servers
     /// fail with the code `Unimplemented`.
     pub async fn set_settings(&self, changes: v1::SettingValues) -> Result<v1::SettingValues, ClientError> {
-        let request = v1::SetSettingsRequest {
+        let request = message!(v1::SetSettingsRequest {
             settings: Some(changes),
             request_id: request_id(),
-        };
+        });
         let call = async |c| {
             SettingsServiceClient::new(c)
                 .set_settings(self.request(request.clone()))
@@ -314,21 +315,21 @@ impl Client {
 
     /// Returns the active cluster version, and the versions that the nodes support.
     pub async fn upgrade(&self) -> Result<v1::Upgrade, ClientError> {
-        let request = v1::GetUpgradeRequest {};
+        let request = v1::GetUpgradeRequest::default();
         let call = async |c| UpgradeServiceClient::new(c).get_upgrade(self.request(request)).await;
         required(self.connection.call(Idempotency::Safe, call).await?.upgrade)
     }
 
     /// Holds, releases or finishes an upgrade.
     pub async fn update_upgrade(&self, action: v1::UpgradeAction) -> Result<v1::Upgrade, ClientError> {
-        let request = v1::UpdateUpgradeRequest { action: action.into() };
+        let request = message!(v1::UpdateUpgradeRequest { action: action.into() });
         let call = async |c| UpgradeServiceClient::new(c).update_upgrade(self.request(request)).await;
         required(self.connection.call(Idempotency::Safe, call).await?.upgrade)
     }
 
     /// Returns the actions that the placement planner would take now, with the reason for each.
     pub async fn plan(&self) -> Result<v1::PlanResponse, ClientError> {
-        let call = async |c| cluster(c).plan(self.request(v1::PlanRequest {})).await;
+        let call = async |c| cluster(c).plan(self.request(v1::PlanRequest::default())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
 }

@@ -32,13 +32,13 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots
 });
 
-/// Connection settings for a [`Client`](crate::Client).
+/// Connection settings for a [`Client`](crate::current::Client).
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use mainstem_client::{Client, ClientConfig};
+/// use mainstem_client::current::{Client, ClientConfig};
 ///
-/// # fn example() -> Result<(), mainstem_client::ClientError> {
+/// # fn example() -> Result<(), mainstem_client::current::ClientError> {
 /// let mut config = ClientConfig::new(["10.0.0.1:7411", "10.0.0.2:7411"]);
 /// config.call_timeout = Duration::from_secs(5);
 /// let client = Client::new(config)?;
@@ -116,7 +116,11 @@ impl ClientConfig {
     }
 
     /// Validates the addresses and certificates without connecting.
-    pub fn check(&self) -> Result<(), ClientError> {
+    pub fn check(&self) -> Result<(), crate::ClientError> {
+        Ok(self.validate()?)
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), ClientError> {
         if self.addresses.is_empty() {
             return Err(ClientError::invalid(
                 reason::BAD_CONFIG,

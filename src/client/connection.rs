@@ -167,7 +167,7 @@ impl Connection {
         certificates: Certificates,
         parent: Option<&Self>,
     ) -> Result<Arc<Self>, ClientError> {
-        config.check()?;
+        config.validate()?;
         let addresses = config.addresses.iter().map(|name| Address::new(name)).collect();
         Ok(Arc::new(Connection {
             config,
@@ -342,7 +342,7 @@ impl Connection {
         let index = self.usable(name)?;
         let request = async {
             let mut client = ServerServiceClient::new(self.shared_channel(index)?);
-            Ok::<_, ClientError>(client.get_server_info(v1::GetServerInfoRequest {}).await?)
+            Ok::<_, ClientError>(client.get_server_info(v1::GetServerInfoRequest::default()).await?)
         };
         match tokio::time::timeout(PROBE_TIMEOUT, request).await {
             Ok(Ok(response)) if self.verify_cluster(index, response.get_ref()) => Some(index),
@@ -374,7 +374,7 @@ impl Connection {
             learned.stale = false;
         }
         let mut client = ServerServiceClient::new(channel);
-        let request = client.get_server_info(v1::GetServerInfoRequest {});
+        let request = client.get_server_info(v1::GetServerInfoRequest::default());
         // On failure, keep using the known nodes.
         if let Ok(Ok(response)) = tokio::time::timeout(PROBE_TIMEOUT, request).await {
             let info = response.into_inner();

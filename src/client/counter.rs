@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
-use super::Client;
 use super::error::ClientError;
 use super::message::Message;
 use super::reason;
+use crate::current::Client;
 use crate::idempotency::Idempotency;
+use crate::message;
 use crate::model::counter::{INCREMENT, increment_of};
 use crate::model::transform::Transform;
 use crate::wire::v1;
@@ -21,12 +22,11 @@ impl Client {
         let message = Message::new(subject, Bytes::new())
             .with_header(INCREMENT, by.to_string())
             .with_message_id(format!("{:032x}", rand::random::<u128>()));
-        let request = v1::PublishRequest {
+        let request = message!(v1::PublishRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             messages: vec![message.into()],
-            ..v1::PublishRequest::default()
-        };
+        });
         let response = self.publish_response(request, Idempotency::ById).await?;
         let total = response.acks.first().and_then(|ack| ack.total);
         total.ok_or_else(|| ClientError::bad_response("the server's response has no counter total".to_owned()))

@@ -19,6 +19,10 @@ fn cluster_uri(cluster: &str) -> String {
     format!("{CLUSTER_URI}{cluster}")
 }
 
+pub(crate) fn cluster_of(leader: &str) -> Option<&str> {
+    leader.strip_prefix(CLUSTER_URI)
+}
+
 /// Error reasons that the client produces or acts on. The server's reasons are listed in `docs/reference/errors.md`.
 pub mod reason {
     /// No server could be reached at any address.
@@ -43,7 +47,7 @@ pub mod reason {
     pub const BAD_MESSAGE: &str = "BAD_MESSAGE";
     /// The server's response violates the protocol or fails its checksum.
     pub const BAD_ANSWER: &str = "BAD_ANSWER";
-    /// A precondition of a publish failed. [`ClientError::actual`](super::ClientError::actual) holds the actual value.
+    /// A precondition of a publish failed. [`ClientError::actual`](crate::current::ClientError::actual) holds the actual value.
     pub const EXPECTATION_FAILED: &str = "EXPECTATION_FAILED";
     /// The stream has no such consumer.
     pub const CONSUMER_NOT_FOUND: &str = "CONSUMER_NOT_FOUND";
@@ -78,7 +82,7 @@ pub mod reason {
 /// A failed operation.
 ///
 /// ```no_run
-/// use mainstem_client::{Client, RetryClass};
+/// use mainstem_client::current::{Client, RetryClass};
 ///
 /// # async fn example(client: Client) {
 /// match client.get_stream("orders").await {
@@ -90,6 +94,7 @@ pub mod reason {
 /// ```
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message} [{reason}]")]
+#[non_exhaustive]
 pub struct ClientError {
     /// A stable, machine-readable reason, such as `STREAM_NOT_FOUND`.
     pub reason: String,
@@ -103,6 +108,8 @@ pub struct ClientError {
     pub actual: Option<u64>,
     /// The gRPC code.
     pub code: Code,
+    /// Structured details, such as the field that is invalid.
+    pub details: Box<ErrorDetails>,
 }
 
 impl ClientError {
@@ -129,6 +136,7 @@ impl ClientError {
             leader: None,
             actual: None,
             code,
+            details: Box::default(),
         }
     }
 
@@ -213,7 +221,7 @@ impl ClientError {
 
     /// Returns the linked cluster that is the stream's writer, if the error names one.
     pub fn cluster(&self) -> Option<&str> {
-        self.leader.as_deref()?.strip_prefix(CLUSTER_URI)
+        cluster_of(self.leader.as_deref()?)
     }
 
     /// Returns whether the stream, message or other resource does not exist.
@@ -254,8 +262,9 @@ impl ClientError {
         let retry = match e.retry() {
             v1::RetryClass::DidNotHappen => RetryClass::DidNotHappen,
             v1::RetryClass::CannotWork => RetryClass::CannotWork,
-            // Treat an unrecognized class conservatively, as an unknown outcome.
             v1::RetryClass::MayHaveHappened | v1::RetryClass::Unspecified => RetryClass::MayHaveHappened,
+            // Treat an unrecognized class conservatively, as an unknown outcome.
+            _ => RetryClass::MayHaveHappened,
         };
         ClientError {
             reason: e.reason.clone(),
@@ -264,20 +273,15 @@ impl ClientError {
             leader: e.leader.clone().or_else(|| e.cluster.as_deref().map(cluster_uri)),
             actual: e.actual_sequence,
             code,
+            details: Box::default(),
         }
     }
 }
 
 impl From<Status> for ClientError {
     fn from(status: Status) -> Self {
-        let error = Self::from_status(&status);
-        ErrorDetails::record(&error.reason, || {
-            let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN);
-            ErrorDetails {
-                metadata: info.map(|info| info.metadata).unwrap_or_default(),
-                tls: TlsMismatch::of(&status),
-            }
-        });
+        let mut error = Self::from_status(&status);
+        error.details.tls = TlsMismatch::of(&status);
         error
     }
 }
@@ -299,6 +303,10 @@ impl ClientError {
                 reason: info.reason,
                 message: status.message().to_owned(),
                 code: status.code(),
+                details: Box::new(ErrorDetails {
+                    metadata: info.metadata,
+                    tls: None,
+                }),
             };
         }
         if let Some(why) = connect_failure(status) {

@@ -1,25 +1,15 @@
-//! Structured details of a [`ClientError`].
-//!
-//! Applications can construct and destructure `ClientError`, so a new field would break them. The details are therefore
-//! kept in a task-local map. This interface is easy to misuse, so it serves only the command line and is not stable.
+//! Structured details of a [`ClientError`](crate::current::ClientError).
 
-use std::cell::RefCell;
 use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 
 use tonic::Status;
 
-use crate::error::ClientError;
 use crate::retry::cause;
 use crate::wire::TLS_REQUIRED_HEADER;
 
-tokio::task_local! {
-    /// The details of the latest error with each reason.
-    static LATEST: RefCell<HashMap<String, ErrorDetails>>;
-}
-
-/// Structured details of an error. See [`ClientError::details`].
+/// Structured details of an error.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ErrorDetails {
@@ -41,30 +31,6 @@ pub enum TlsMismatch {
     ServerCertificate,
     /// The server requires a valid client certificate.
     ClientCertificate,
-}
-
-impl ErrorDetails {
-    /// Runs `future`, within which [`ClientError::details`] is available.
-    pub fn scope<F: Future>(future: F) -> impl Future<Output = F::Output> {
-        LATEST.scope(RefCell::default(), future)
-    }
-
-    pub(crate) fn record(reason: &str, details: impl FnOnce() -> Self) {
-        // Outside a scope, the details are not wanted.
-        let _ = LATEST.try_with(|latest| latest.borrow_mut().insert(reason.to_owned(), details()));
-    }
-}
-
-impl ClientError {
-    /// Returns the details of the latest call in the current [`ErrorDetails::scope`] that failed with this reason.
-    ///
-    /// Read them before the next call, and give concurrent calls separate scopes. There are no details outside a scope,
-    /// or for errors from the background task of an open publisher or consumer.
-    #[doc(hidden)]
-    pub fn details(&self) -> ErrorDetails {
-        let details = LATEST.try_with(|latest| latest.borrow().get(&self.reason).cloned());
-        details.ok().flatten().unwrap_or_default()
-    }
 }
 
 impl TlsMismatch {
@@ -94,23 +60,20 @@ impl TlsMismatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ClientError;
 
     fn connect_error(cause: io::Error) -> ClientError {
         Status::from_error(Box::new(tonic::ConnectError(Box::new(cause)))).into()
     }
 
-    #[tokio::test]
-    async fn tls_mismatches_are_classified_by_type() {
+    #[test]
+    fn tls_mismatches_are_classified_by_type() {
         let tls_error = |cause: rustls::Error| connect_error(io::Error::new(io::ErrorKind::InvalidData, cause));
-        let untrusted = || tls_error(rustls::CertificateError::UnknownIssuer.into());
-        assert_eq!(untrusted().details().tls, None, "there is no scope");
-        ErrorDetails::scope(async {
-            assert_eq!(untrusted().details().tls, Some(TlsMismatch::ServerCertificate));
-            let plaintext = tls_error(rustls::InvalidMessage::InvalidContentType.into());
-            assert_eq!(plaintext.details().tls, Some(TlsMismatch::NotOffered));
-            let other = connect_error(io::Error::other("invalid peer certificate"));
-            assert_eq!(other.details().tls, None);
-        })
-        .await;
+        let untrusted = tls_error(rustls::CertificateError::UnknownIssuer.into());
+        assert_eq!(untrusted.details.tls, Some(TlsMismatch::ServerCertificate));
+        let plaintext = tls_error(rustls::InvalidMessage::InvalidContentType.into());
+        assert_eq!(plaintext.details.tls, Some(TlsMismatch::NotOffered));
+        let other = connect_error(io::Error::other("invalid peer certificate"));
+        assert_eq!(other.details.tls, None);
     }
 }

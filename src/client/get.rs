@@ -2,11 +2,12 @@
 
 use tonic::Code;
 
-use super::Client;
 use super::admin::{reads, required};
 use super::connection::Idempotency;
 use super::error::ClientError;
 use super::message::StoredMessage;
+use crate::current::Client;
+use crate::message;
 use crate::wire::v1;
 
 /// Maximum number of lookups in one `GetMany` request.
@@ -20,12 +21,12 @@ impl Client {
         stream: &str,
         by: v1::get_request::By,
     ) -> Result<(StoredMessage, Option<v1::Freshness>), ClientError> {
-        let request = v1::GetRequest {
+        let request = message!(v1::GetRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             by: Some(by),
             consistency: self.consistency.into(),
-        };
+        });
         // A local read goes to any node.
         let about = (self.consistency != v1::Consistency::Local).then_some(stream);
         let response = self
@@ -42,7 +43,7 @@ impl Client {
 
     /// Returns the message with this sequence.
     pub async fn get_by_sequence(&self, stream: &str, shard: u32, sequence: u64) -> Result<StoredMessage, ClientError> {
-        let by = v1::get_request::By::Sequence(v1::GetBySequence { shard, sequence });
+        let by = v1::get_request::By::Sequence(message!(v1::GetBySequence { shard, sequence }));
         Ok(self.get(stream, by).await?.0)
     }
 
@@ -50,7 +51,7 @@ impl Client {
     /// matching subjects must map to the same shard.
     pub async fn get_last_by_subject(&self, stream: &str, subject: &str) -> Result<StoredMessage, ClientError> {
         let subject = subject.to_owned();
-        let by = v1::get_request::By::LastBySubject(v1::GetLastBySubject { subject });
+        let by = v1::get_request::By::LastBySubject(message!(v1::GetLastBySubject { subject }));
         Ok(self.get(stream, by).await?.0)
     }
 
@@ -61,7 +62,7 @@ impl Client {
         shard: u32,
         time_us: u64,
     ) -> Result<StoredMessage, ClientError> {
-        let by = v1::get_request::By::FirstAtTime(v1::GetFirstAtTime { shard, time_us });
+        let by = v1::get_request::By::FirstAtTime(message!(v1::GetFirstAtTime { shard, time_us }));
         Ok(self.get(stream, by).await?.0)
     }
 
@@ -69,9 +70,9 @@ impl Client {
     /// means that the message does not exist.
     ///
     /// ```no_run
-    /// use mainstem_client::proto::{GetLastBySubject, get_request::By};
+    /// use mainstem_client::current::proto::{GetLastBySubject, get_request::By};
     ///
-    /// # async fn example(client: mainstem_client::Client) -> Result<(), mainstem_client::ClientError> {
+    /// # async fn example(client: mainstem_client::current::Client) -> Result<(), mainstem_client::current::ClientError> {
     /// let last = |subject: &str| By::LastBySubject(GetLastBySubject { subject: subject.to_owned() });
     /// for found in client.get_many("orders", vec![last("orders.eu"), last("orders.us")]).await? {
     ///     println!("{}", found?.subject);
@@ -87,12 +88,12 @@ impl Client {
         let mut left: Vec<v1::GetBy> = messages.into_iter().map(Into::into).collect();
         let mut found = Vec::with_capacity(left.len());
         while !left.is_empty() {
-            let request = v1::GetManyRequest {
+            let request = message!(v1::GetManyRequest {
                 namespace: self.namespace(),
                 stream: stream.to_owned(),
                 messages: left.iter().take(GET_MANY_MAX).cloned().collect(),
                 consistency: self.consistency.into(),
-            };
+            });
             let about = (self.consistency != v1::Consistency::Local).then_some(stream);
             let response = self
                 .connection
@@ -116,6 +117,7 @@ impl Client {
                         let code = Code::from_i32(missing.code);
                         Err(ClientError::local(code, &missing.reason, missing.message))
                     }
+                    _ => Err(ClientError::bad_response("the server sent an unknown kind of result")),
                 });
             }
         }

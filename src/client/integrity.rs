@@ -1,9 +1,10 @@
 //! Verification of stored data, and deletion of messages that no replica can read.
 
-use super::Client;
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
+use crate::current::Client;
+use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::integrity_service_client::IntegrityServiceClient;
 
@@ -14,12 +15,12 @@ fn integrity(channel: Channel) -> IntegrityServiceClient<Channel> {
 impl Client {
     /// Makes every node verify its data now. Poll [`Client::verification`] until no node is running.
     pub async fn start_verification(&self) -> Result<v1::VerifyDataResponse, ClientError> {
-        self.verify_data(v1::VerifyDataRequest { start: true }).await
+        self.verify_data(message!(v1::VerifyDataRequest { start: true })).await
     }
 
     /// Returns every node's verification progress and damaged batches.
     pub async fn verification(&self) -> Result<v1::VerifyDataResponse, ClientError> {
-        self.verify_data(v1::VerifyDataRequest { start: false }).await
+        self.verify_data(message!(v1::VerifyDataRequest { start: false })).await
     }
 
     async fn verify_data(&self, request: v1::VerifyDataRequest) -> Result<v1::VerifyDataResponse, ClientError> {
@@ -29,10 +30,10 @@ impl Client {
 
     /// Permanently deletes the messages of a batch that no replica can read.
     pub async fn accept_loss(&self, batch: &v1::DamagedBatch) -> Result<(), ClientError> {
-        let request = v1::AcceptLossRequest {
+        let request = message!(v1::AcceptLossRequest {
             shard_id: batch.shard_id,
             first_sequence: batch.first_sequence,
-        };
+        });
         let call = async |c| integrity(c).accept_loss(self.request(request)).await;
         self.connection.call(Idempotency::Safe, call).await.map(drop)
     }

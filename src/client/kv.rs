@@ -2,10 +2,9 @@
 //!
 //! The storage format is described in `docs/reference/buckets.md`.
 
+mod admin;
 mod compact;
-pub mod format;
-pub mod names;
-mod settings;
+mod errors;
 mod watch;
 
 use std::sync::Arc;
@@ -14,37 +13,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-pub use settings::BucketSettings;
+use mainstem_protocol::kv::{BucketName, BucketSettings, Entry, format};
 pub use watch::{Watch, WatchEvent, WatchFrom};
 
+use self::errors::{about_bucket, about_key, invalid};
 use self::format::is_delete_marker;
 use super::error::{ClientError, RetryClass, reason};
 use super::message::{Expect, Message, StoredMessage};
-use super::proto::get_request::By;
 use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
-use super::{Client, Purge, proto};
 use crate::coalescer::Coalescer;
+use crate::current::proto::get_request::By;
+use crate::current::{Client, Purge, proto};
 use crate::idempotency::Idempotency;
+use crate::message;
 use crate::model::instruction::{TTL, span_us};
 
 /// Limits for coalescing concurrent calls into one request.
 const GET_BATCH_MAX: usize = 1_000;
 const PUT_BATCH_MAX: usize = 1_000;
 const PUT_BATCH_BYTES_MAX: usize = 1 << 20;
-
-/// One revision of a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    /// The key.
-    pub key: String,
-    /// The value, or `None` if the key was deleted or has expired.
-    pub value: Option<Bytes>,
-    /// The revision number, which increases with each change to the key.
-    pub revision: u64,
-    /// The write time, in microseconds since the Unix epoch.
-    pub time_us: u64,
-}
 
 /// An [`Entry`] with additional metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +47,7 @@ pub struct EntryDetails {
 /// A key-value store backed by a dedicated stream.
 ///
 /// ```no_run
-/// use mainstem_client::{Client, ClientError};
+/// use mainstem_client::current::{Client, ClientError};
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;
@@ -77,7 +65,6 @@ pub struct Bucket {
     client: Client,
     name: String,
     stream: String,
-    prefix: String,
     ttl: Option<Duration>,
     /// The queue that coalesces concurrent reads. Clones of the bucket share it, as they do `puts`.
     gets: Arc<Coalescer<String, StoredMessage>>,
@@ -90,8 +77,7 @@ impl Client {
         Bucket {
             client: self.clone(),
             name: name.to_owned(),
-            stream: names::stream_of(name),
-            prefix: names::prefix_of(name),
+            stream: BucketName::new(name).stream(),
             ttl: None,
             gets: Arc::new(Coalescer::new(GET_BATCH_MAX, usize::MAX)),
             puts: Arc::new(Coalescer::new(PUT_BATCH_MAX, PUT_BATCH_BYTES_MAX)),
@@ -105,7 +91,7 @@ impl Bucket {
     /// A value expires after `ttl` unless it is overwritten. Each such write also replaces the history of the key.
     ///
     /// ```no_run
-    /// # async fn example(sessions: mainstem_client::Bucket) -> Result<(), mainstem_client::ClientError> {
+    /// # async fn example(sessions: mainstem_client::current::Bucket) -> Result<(), mainstem_client::current::ClientError> {
     /// sessions.with_ttl(std::time::Duration::from_secs(900)).put("user.17", "online").await?;
     /// # Ok(())
     /// # }
@@ -122,20 +108,28 @@ impl Bucket {
         format::value_message(self.subject(key), value.into(), self.ttl)
     }
 
+    fn name(&self) -> BucketName<'_> {
+        BucketName::new(&self.name)
+    }
+
+    fn check_filter(&self, keys: &str) -> Result<(), ClientError> {
+        self.name().check_filter(keys).map_err(invalid("BAD_FILTER"))
+    }
+
     fn subject(&self, key: &str) -> String {
-        format!("{}{key}", self.prefix)
+        self.name().subject(key)
     }
 
     fn entry(&self, message: StoredMessage) -> Entry {
-        format::entry_of(&self.prefix, message)
+        format::entry_of(self.name(), message)
     }
 
     fn explain(&self, error: ClientError) -> ClientError {
-        names::about_bucket(&self.name, error)
+        about_bucket(&self.name, error)
     }
 
     async fn last(&self, key: &str) -> Result<Option<StoredMessage>, ClientError> {
-        names::check_key(&self.prefix, key, "BAD_REQUEST")?;
+        self.name().check_key(key).map_err(invalid("BAD_REQUEST"))?;
         let (client, stream) = (self.client.clone(), self.stream.clone());
         let send = move |subjects| last_of_each(client.clone(), stream.clone(), subjects);
         match self.gets.call(self.subject(key), 0, send).await {
@@ -273,7 +267,7 @@ impl Bucket {
     }
 
     async fn write(&self, key: &str, message: Message, revision: Option<u64>) -> Result<u64, ClientError> {
-        names::check_key(&self.prefix, key, reason::BAD_MESSAGE)?;
+        self.name().check_key(key).map_err(invalid(reason::BAD_MESSAGE))?;
         let id = format!("{:032x}", rand::random::<u128>());
         let message = message.with_message_id(id.as_str());
         let written = match revision {
@@ -288,7 +282,7 @@ impl Bucket {
                 self.puts.call(message, bytes, send).await
             }
         };
-        written.map_err(|error| names::about_key(&self.name, key, error))
+        written.map_err(|error| about_key(&self.name, key, error))
     }
 
     /// Like [`update`](Self::update) for a valid key, but also returns the bucket's epoch, unless the ack was lost.
@@ -301,7 +295,7 @@ impl Bucket {
         let id = format!("{:032x}", rand::random::<u128>());
         let message = self.value_message(key, value).with_message_id(id.as_str());
         let written = Box::pin(self.write_at(message, id, revision)).await;
-        written.map_err(|error| names::about_key(&self.name, key, error))
+        written.map_err(|error| about_key(&self.name, key, error))
     }
 
     /// Writes a message with the given ID if its key is at `revision`. Returns the new revision and the ack's epoch.
@@ -327,7 +321,7 @@ impl Bucket {
 
     /// Returns the retained revisions of a key, including delete markers, oldest first.
     pub async fn history(&self, key: &str) -> Result<Vec<Entry>, ClientError> {
-        names::check_filter(&self.prefix, key)?;
+        self.check_filter(key)?;
         let reader = self.client.reader(&self.stream).from(Start::Beginning);
         let opened = reader.filter(self.subject(key)).stop_at_tail().open().await;
         let mut reader = opened.map_err(|error| self.explain(error))?;
@@ -360,7 +354,7 @@ async fn last_of_each(
     }
     let last = |subject: &String| {
         let subject = subject.clone();
-        By::LastBySubject(proto::GetLastBySubject { subject })
+        By::LastBySubject(message!(proto::GetLastBySubject { subject }))
     };
     match client.get_many(&stream, subjects.iter().map(last).collect()).await {
         Ok(found) => found,

@@ -1,9 +1,10 @@
 //! Management of links and mirrors, and clients for linked clusters.
 
-use super::Client;
 use super::admin::{request_id, required};
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
+use crate::current::Client;
+use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::gateway_service_client::GatewayServiceClient;
 
@@ -16,7 +17,7 @@ impl Client {
     /// calls.
     ///
     /// ```no_run
-    /// # use mainstem_client::{Client, ClientError, Message};
+    /// # use mainstem_client::current::{Client, ClientError, Message};
     /// # async fn example(client: Client) -> Result<(), ClientError> {
     /// let us = client.of_cluster("us")?;
     /// us.publisher("orders").open().await?.publish(&Message::new("orders.new", "hello")).await?.await?;
@@ -33,7 +34,11 @@ impl Client {
 
     /// Lists the links to other clusters, with their status on each node of this cluster.
     pub async fn remotes(&self) -> Result<v1::ListRemotesResponse, ClientError> {
-        let call = async |c| gateway(c).list_remotes(self.request(v1::ListRemotesRequest {})).await;
+        let call = async |c| {
+            gateway(c)
+                .list_remotes(self.request(v1::ListRemotesRequest::default()))
+                .await
+        };
         self.connection.call(Idempotency::Safe, call).await
     }
 
@@ -42,11 +47,11 @@ impl Client {
     /// If `renew` is set, the next cluster that responds under this name is accepted, even if it is not the cluster
     /// that was linked before.
     pub async fn set_remote(&self, remote: v1::Remote, renew: bool) -> Result<v1::Remote, ClientError> {
-        let request = v1::SetRemoteRequest {
+        let request = message!(v1::SetRemoteRequest {
             remote: Some(remote),
             renew,
             request_id: request_id(),
-        };
+        });
         let call = async |c| gateway(c).set_remote(self.request(request.clone())).await;
         let response = self.connection.call(Idempotency::Safe, call).await?;
         required(response.remote)
@@ -54,31 +59,31 @@ impl Client {
 
     /// Removes the link to another cluster.
     pub async fn remove_remote(&self, name: &str) -> Result<(), ClientError> {
-        let request = v1::RemoveRemoteRequest {
+        let request = message!(v1::RemoveRemoteRequest {
             name: name.to_owned(),
             request_id: request_id(),
-        };
+        });
         let call = async |c| gateway(c).remove_remote(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
 
     /// Creates a local mirror of a stream in another cluster. The request ID is filled in.
     pub async fn create_mirror(&self, request: v1::CreateMirrorRequest) -> Result<v1::Mirror, ClientError> {
-        let request = v1::CreateMirrorRequest {
+        let request = message!(v1::CreateMirrorRequest {
             namespace: self.namespace(),
             request_id: request_id(),
             ..request
-        };
+        });
         let call = async |c| gateway(c).create_mirror(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.mirror)
     }
 
     /// Lists the streams whose writer is, or used to be, another cluster. If `name` is given, returns only that stream.
     pub async fn mirrors(&self, name: Option<&str>) -> Result<v1::ListMirrorsResponse, ClientError> {
-        let request = v1::ListMirrorsRequest {
+        let request = message!(v1::ListMirrorsRequest {
             namespace: self.namespace(),
             name: name.unwrap_or_default().to_owned(),
-        };
+        });
         let call = async |c| gateway(c).list_mirrors(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -86,31 +91,31 @@ impl Client {
     /// Promotes a mirror, making this cluster the writer of the stream. If `force` is set, the current writer is not
     /// contacted.
     pub async fn promote_mirror(&self, name: &str, force: bool) -> Result<v1::Mirror, ClientError> {
-        let request = v1::PromoteMirrorRequest {
+        let request = message!(v1::PromoteMirrorRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
             force,
-        };
+        });
         let call = async |c| gateway(c).promote_mirror(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Unsafe, call).await?.mirror)
     }
 
     /// Makes a stream a mirror of the cluster that has taken over as its writer.
     pub async fn rejoin_mirror(&self, name: &str) -> Result<v1::RejoinMirrorResponse, ClientError> {
-        let request = v1::RejoinMirrorRequest {
+        let request = message!(v1::RejoinMirrorRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
-        };
+        });
         let call = async |c| gateway(c).rejoin_mirror(self.request(request.clone())).await;
         self.connection.call(Idempotency::Unsafe, call).await
     }
 
     /// Converts a mirror into an independent stream.
     pub async fn detach_mirror(&self, name: &str) -> Result<v1::Mirror, ClientError> {
-        let request = v1::DetachMirrorRequest {
+        let request = message!(v1::DetachMirrorRequest {
             namespace: self.namespace(),
             name: name.to_owned(),
-        };
+        });
         let call = async |c| gateway(c).detach_mirror(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Unsafe, call).await?.mirror)
     }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstem_protocol::kv::Entry;
+use mainstem_protocol::kv::format::{LockValue, fencing_token};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Code;
 
 use super::error::{ClientError, RetryClass};
-use super::kv::format::{LockValue, fencing_token};
-use super::kv::{Bucket, Entry};
+use super::kv::Bucket;
 
 /// Number of times per lease period that a waiting client polls the lock.
 const POLLS_PER_LEASE: u32 = 20;

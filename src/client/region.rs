@@ -1,9 +1,10 @@
 //! Region policies, which mirror all matching streams of a linked cluster.
 
-use super::Client;
 use super::admin::{request_id, required};
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
+use crate::current::Client;
+use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::link_policy_service_client::LinkPolicyServiceClient;
 use crate::wire::v1::region_service_client::RegionServiceClient;
@@ -19,11 +20,11 @@ fn links(channel: Channel) -> LinkPolicyServiceClient<Channel> {
 impl Client {
     /// Replaces the sharing options of a link. An option takes effect only if the linked cluster sets it too.
     pub async fn set_link_sharing(&self, cluster: &str, sharing: v1::Sharing) -> Result<(), ClientError> {
-        let request = v1::SetLinkSharingRequest {
+        let request = message!(v1::SetLinkSharingRequest {
             cluster: cluster.to_owned(),
             sharing: Some(sharing),
             request_id: request_id(),
-        };
+        });
         let call = async |c| links(c).set_link_sharing(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
@@ -32,7 +33,7 @@ impl Client {
     pub async fn link_policies(&self) -> Result<Vec<v1::LinkPolicy>, ClientError> {
         let call = async |c| {
             links(c)
-                .list_link_policies(self.request(v1::ListLinkPoliciesRequest {}))
+                .list_link_policies(self.request(v1::ListLinkPoliciesRequest::default()))
                 .await
         };
         Ok(self.connection.call(Idempotency::Safe, call).await?.links)
@@ -40,9 +41,9 @@ impl Client {
 
     /// Reports how a linked cluster protects the streams that this cluster writes, in all namespaces.
     pub async fn protection(&self, cluster: &str) -> Result<v1::GetProtectionResponse, ClientError> {
-        let request = v1::GetProtectionRequest {
+        let request = message!(v1::GetProtectionRequest {
             cluster: cluster.to_owned(),
-        };
+        });
         let call = async |c| links(c).get_protection(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -55,9 +56,9 @@ impl Client {
 
     /// Ends the failover from a linked cluster without moving its streams back.
     pub async fn end_failover(&self, cluster: &str) -> Result<(), ClientError> {
-        let request = v1::EndFailoverRequest {
+        let request = message!(v1::EndFailoverRequest {
             cluster: cluster.to_owned(),
-        };
+        });
         let call = async |c| links(c).end_failover(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
@@ -67,10 +68,10 @@ impl Client {
     /// The mirrors are created in the background; see [`region_status`](Self::region_status). Patterns have the form
     /// `NAMESPACE/STREAM`, and do not depend on the client's namespace.
     pub async fn protect_region(&self, request: v1::ProtectRegionRequest) -> Result<v1::RegionPolicy, ClientError> {
-        let request = v1::ProtectRegionRequest {
+        let request = message!(v1::ProtectRegionRequest {
             request_id: request_id(),
             ..request
-        };
+        });
         let call = async |c| regions(c).protect_region(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.policy)
     }
@@ -81,10 +82,10 @@ impl Client {
         &self,
         request: v1::UnprotectRegionRequest,
     ) -> Result<Option<v1::RegionPolicy>, ClientError> {
-        let request = v1::UnprotectRegionRequest {
+        let request = message!(v1::UnprotectRegionRequest {
             request_id: request_id(),
             ..request
-        };
+        });
         let call = async |c| regions(c).unprotect_region(self.request(request.clone())).await;
         Ok(self.connection.call(Idempotency::Safe, call).await?.policy)
     }

@@ -149,8 +149,8 @@ impl MockServer {
         MockServer { address, state, task }
     }
 
-    pub(crate) fn client(&self) -> super::Client {
-        super::Client::new(super::ClientConfig::new([self.address.to_string()])).expect("a good address")
+    pub(crate) fn client(&self) -> crate::current::Client {
+        crate::current::Client::new(super::ClientConfig::new([self.address.to_string()])).expect("a good address")
     }
 
     /// Subject and payload of every message stored, per shard, in order.

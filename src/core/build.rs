@@ -1,4 +1,4 @@
-//! Generates the internal protocol messages with protox, so that `protoc` need not be installed. The client crate generates
+//! Generates the internal protocol messages with protox, so that `protoc` need not be installed. The protocol crate generates
 //! the public ones.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        .extern_path(".mainstem.v1", "::mainstem_client::wire::v1")
+        .extern_path(".mainstem.v1", "::mainstem_protocol::wire::v1")
         .compile_fds(protox::compile(files, ["../../proto"])?)?;
     Ok(())
 }

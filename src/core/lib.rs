@@ -8,4 +8,4 @@ pub mod base;
 pub mod machine;
 pub mod wire;
 
-use mainstem_client::model;
+use mainstem_protocol::model;

@@ -8,7 +8,7 @@ mod transfer;
 use std::io;
 use std::path::PathBuf;
 
-use mainstem_client::{Client, ClientError};
+use mainstem_client::current::{Client, ClientError};
 
 pub use settings::DROPPABLE_SETTINGS;
 pub use source::{Source, SourceOptions};

@@ -7,7 +7,7 @@ use async_nats::{ConnectOptions, ServerAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem_client::proto::NatsMessage;
+use mainstem_client::current::proto::NatsMessage;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -4,9 +4,11 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use mainstem_client::Client;
-use mainstem_client::proto::import_nats_request::Content;
-use mainstem_client::proto::{BeginRestoreRequest, NatsConsumers, NatsRange, RestoredShard, Stream, StreamSpec};
+use mainstem_client::current::Client;
+use mainstem_client::current::proto::import_nats_request::Content;
+use mainstem_client::current::proto::{
+    BeginRestoreRequest, NatsConsumers, NatsRange, RestoredShard, Stream, StreamSpec,
+};
 use prost::Message as _;
 use serde_json::{Value, json};
 

@@ -1,8 +1,8 @@
 //! The server of Mainstem, a Raft-replicated, persistent stream store.
 //!
 //! This crate re-exports the layers, listed here from the top down. A layer may depend only on the layers below it.
-//! Each layer from `storage` up is a crate of its own, such as `mainstem-storage`. `model` is in `mainstem-client`, and
-//! the others are in `mainstem-core`.
+//! Each layer from `storage` up is a crate of its own, such as `mainstem-storage`. `model` and the public protocol are
+//! in [`protocol`], and the others are in `mainstem-core`.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -26,13 +26,21 @@ pub use mainstem_broker as broker;
 pub use mainstem_bus as bus;
 pub use mainstem_cli as cli;
 pub use mainstem_client as client;
-pub use mainstem_client::model;
 pub use mainstem_control as control;
-pub use mainstem_core::{base, machine, wire};
+pub use mainstem_core::{base, machine};
 pub use mainstem_frontend as frontend;
 pub use mainstem_gateway as gateway;
 pub use mainstem_nats as nats;
 pub use mainstem_node as node;
+pub use mainstem_protocol as protocol;
+pub use mainstem_protocol::model;
 pub use mainstem_raft as raft;
 pub use mainstem_service as service;
 pub use mainstem_storage as storage;
+
+/// Generated protocol messages, and validation of specs.
+pub mod wire {
+    /// The public protocol of release 0.2.0. The layers use [`protocol::v1`](crate::protocol::v1).
+    pub use mainstem_client::proto as v1;
+    pub use mainstem_core::wire::*;
+}

@@ -208,12 +208,23 @@ fn protocol_is_backward_compatible() {
     }
 }
 
+/// Returns the protocol from which the Rust client generates the messages of release 0.2.0.
+fn released_protocol() -> FileDescriptorSet {
+    FileDescriptorSet::decode(&include_bytes!("../../src/client/released/protocol.bin")[..]).unwrap()
+}
+
+/// The client converts released messages to current ones through their encoding.
+#[test]
+fn released_messages_are_a_subset_of_the_protocol() {
+    assert_eq!(breaking_changes(&released_protocol(), &current()), [""; 0]);
+}
+
 /// A new field or variant would break the struct literals and matches of released Rust programs.
 #[test]
-fn exhaustive_types_do_not_grow() {
+fn released_types_do_not_grow() {
     let released = std::fs::read(golden_file().with_file_name("mainstem.v1-4385113.bin")).unwrap();
     let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
-    let mut current = current();
+    let mut current = released_protocol();
     current
         .file
         .retain(|file| released.file.iter().any(|old| old.name == file.name));
@@ -225,7 +236,10 @@ fn exhaustive_types_do_not_grow() {
         .iter()
         .map(|change| change.replace("is gone", "is new"))
         .collect();
-    assert!(additions.is_empty(), "use new messages in a new file: {additions:#?}");
+    assert!(
+        additions.is_empty(),
+        "the released protocol has changed: {additions:#?}"
+    );
 }
 
 fn message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {

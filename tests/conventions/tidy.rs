@@ -20,7 +20,11 @@ const LAYERS: &[&[&str]] = &[
 ];
 
 /// Modules outside the layers, each with the modules that it may import.
-const SIDE: &[(&str, &[&str])] = &[("client", &["model", "wire"]), ("cli", &["client"])];
+const SIDE: &[(&str, &[&str])] = &[
+    ("protocol", &["model", "wire"]),
+    ("client", &["protocol", "model", "wire"]),
+    ("cli", &["client"]),
+];
 
 /// The maximum number of lines in a file, not counting comments and blank lines.
 const CODE_LINES_MAX: usize = 600;
@@ -97,9 +101,9 @@ fn read(path: &Path) -> Source {
     let mut parts: Vec<&str> = parts.filter(|p| !["mod", "lib"].contains(p)).collect();
     let package = if path.starts_with("src/") { parts.remove(0) } else { "" };
     let module = match (package, parts.first()) {
-        // The client crate contains two of the layers.
-        ("client", Some(first @ &("model" | "wire"))) | ("core" | "server", Some(first)) => first,
-        ("client" | "cli", _) => package,
+        // The protocol crate contains two of the layers.
+        ("protocol", Some(first @ &("model" | "wire"))) | ("core" | "server", Some(first)) => first,
+        ("protocol" | "client" | "cli", _) => package,
         _ => "lib",
     };
     let all: Vec<&str> = text.lines().collect();
@@ -192,12 +196,12 @@ fn layers_import_only_from_lower_layers() {
     let mut found = Vec::new();
     for (layer, dependency) in layer_dependencies() {
         let to = dependency.strip_prefix("mainstem-").unwrap_or_default();
-        if modules.contains(to) && to != "client" && !may_use(layer, to) {
+        if modules.contains(to) && to != "protocol" && !may_use(layer, to) {
             found.push(format!("{layer} must not depend on {dependency}"));
         }
     }
     // Only these crates contain several layers.
-    let shares_a_crate = |s: &&Source| s.path.starts_with("src/core/") || s.path.starts_with("src/client/");
+    let shares_a_crate = |s: &&Source| s.path.starts_with("src/core/") || s.path.starts_with("src/protocol/");
     for s in sources().iter().filter(shares_a_crate) {
         for (number, line) in &s.code {
             let mut names: Vec<(&str, &str)> = names_after(line, "crate::").into_iter().map(|n| ("crate", n)).collect();

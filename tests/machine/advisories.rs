@@ -1,8 +1,8 @@
 //! The replicated queue of advisories about exhausted and terminated messages.
 
 use mainstem::machine::advisories::ADVISORY_QUEUE_ID;
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy};
 use prost::Message as _;
 
 use crate::consumers::{WAIT, settled, spec};

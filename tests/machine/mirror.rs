@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use mainstem::machine::shard::PurgesSent;
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, MirrorRejection};
 use mainstem::model::{Sequence, Term, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 

@@ -9,8 +9,8 @@ use mainstem::machine::{
 };
 use mainstem::model::batch::Codec;
 use mainstem::model::{GroupId, LogIndex, Sequence, Term};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op, meta_command::Op as MetaOp};
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op, meta_command::Op as MetaOp};
+use mainstem_core::wire::v1::Limits;
 use proptest::prelude::*;
 
 use crate::support::catalog::Catalog;

@@ -22,8 +22,8 @@ use std::path::Path;
 use mainstem::machine::{Duplicate, FEATURE_LEVEL, GroupMachine, GroupOutcome, ItemOutcome, ShardMachine};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, Term, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{DiscardPolicy, Expectation, Limits, SubjectExpectation};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{DiscardPolicy, Expectation, Limits, SubjectExpectation};
 
 use crate::support::{GROUP, NextExpiry as _, Record, SHARD, Store, encode};
 

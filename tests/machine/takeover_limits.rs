@@ -3,8 +3,8 @@
 use mainstem::machine::FEATURE_LEVEL;
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, Term};
-use mainstem::wire::internal::v1 as pb;
-use mainstem::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
 
 use crate::support::copies::Copy;
 use crate::support::{Record, encode};

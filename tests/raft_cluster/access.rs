@@ -4,8 +4,8 @@ use mainstem::machine::meta::FIRST_META_REPLICA;
 use mainstem::model::access::ApiKey;
 use mainstem::model::{GroupId, ReplicaId};
 use mainstem::raft::StartMode;
-use mainstem::wire::internal::meta_command::Op;
-use mainstem::wire::v1::{self, AccessMode};
+use mainstem_core::wire::internal::meta_command::Op;
+use mainstem_core::wire::v1::{self, AccessMode};
 
 use crate::catalog::{ControlPlane, change, register_node};
 use crate::cluster::*;

@@ -12,7 +12,7 @@ use mainstem::machine::{GroupOutcome, MetaOutcome};
 use mainstem::model::{GroupId, ReplicaId};
 use mainstem::raft::Applied;
 use mainstem::storage::ClusterHints;
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use pb::meta_command::Op;
 
 use crate::cluster::*;

@@ -13,7 +13,7 @@ use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence, ShardId};
 use mainstem::raft::transport::{PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
 use mainstem::raft::{Applied, Group, Groups, GroupsOptions, LogRetention, ProposeError, RaftTimings, StartMode};
 use mainstem::storage::{Done, Store, StoreOptions};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use prost::Message;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use mainstem::control::Origin;
 use mainstem::machine::meta::FIRST_META_REPLICA;
 use mainstem::model::{GroupId, NodeId, ReplicaId, Sequence, ShardId};
-use mainstem::wire::internal as pb;
-use mainstem::wire::v1::StreamSpec;
+use mainstem_core::wire::internal as pb;
+use mainstem_core::wire::v1::StreamSpec;
 use pb::group_command::Op;
 use prost::Message;
 

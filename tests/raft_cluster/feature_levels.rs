@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mainstem::machine::ItemOutcome;
 use mainstem::raft::{MetaChange, MetaObserver};
-use mainstem::wire::{internal as pb, v1};
+use mainstem_core::wire::{internal as pb, v1};
 
 use super::relay::{OUTSIDER, shutdown, start_cluster};
 

@@ -10,7 +10,7 @@ use mainstem::model::Sequence;
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::subject::FilterSet;
 use mainstem::raft::Applied;
-use mainstem::wire::internal::{self as pb, group_command::Op};
+use mainstem_core::wire::internal::{self as pb, group_command::Op};
 use parking_lot::Mutex;
 
 use super::relay::{DataPlane, OUTSIDER, retry_read, shutdown, start_cluster};

@@ -18,7 +18,7 @@ use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::subject::FilterSet;
 use mainstem::model::{Sequence, ShardMap};
 use mainstem::raft::{MetaChange, MetaObserver};
-use mainstem::wire::{internal as pb, v1};
+use mainstem_core::wire::{internal as pb, v1};
 use tokio::sync::mpsc;
 
 use crate::cluster::*;

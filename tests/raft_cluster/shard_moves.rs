@@ -3,7 +3,7 @@
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, LogIndex};
 use mainstem::raft::{Applied, StartMode};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 
 use crate::cluster::*;
 

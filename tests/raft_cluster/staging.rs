@@ -3,8 +3,8 @@
 use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome};
 use mainstem::model::ShardId;
 use mainstem::raft::{Applied, Footprint, Group, Pending, Urgency};
-use mainstem::wire::internal as pb;
-use mainstem::wire::v1::RetentionPolicy;
+use mainstem_core::wire::internal as pb;
+use mainstem_core::wire::v1::RetentionPolicy;
 
 use crate::cluster::*;
 

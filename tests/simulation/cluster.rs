@@ -10,8 +10,8 @@ use mainstem::machine::placement::voters_of;
 use mainstem::model::{GroupId, NodeId, ReplicaId, ShardId, TimeUs};
 use mainstem::raft::{MetaChange, MetaObserver as _};
 use mainstem::storage::{ClusterHints, PeerHint};
-use mainstem::wire::internal as pb;
-use mainstem::wire::v1::StreamState;
+use mainstem_core::wire::internal as pb;
+use mainstem_core::wire::v1::StreamState;
 use pb::meta_command::Op;
 
 use super::invariants::{Invariants, Verdict, Violation, violation};

@@ -6,7 +6,7 @@ use futures_util::FutureExt as _;
 use mainstem::model::{GroupId, LogIndex, ReplicaId, Sequence, ShardId};
 use mainstem::raft::Group;
 use mainstem::storage::Store;
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use openraft::{EntryPayload, RaftLogReader as _};
 use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,7 +1,7 @@
 //! Planted bugs, which verify that the invariants detect real errors.
 
 use mainstem::model::{GroupId, LogIndex, ReplicaId};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use prost::Message as _;
 
 use super::invariants::Verdict;

@@ -10,8 +10,8 @@ use mainstem::base::RetryClass;
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, LogIndex, ReplicaId, Sequence, ShardId};
 use mainstem::raft::{Applied, Footprint, Group, Groups, Pending, ProposeError, Urgency};
-use mainstem::wire::internal::{self as pb, group_command::Op};
-use mainstem::wire::v1::RetentionPolicy;
+use mainstem_core::wire::internal::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::RetentionPolicy;
 use parking_lot::Mutex;
 use prost::Message as _;
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mainstem::machine::port::ShardSink;
 use mainstem::model::{LogIndex, StoredBatch, Term, TimeUs};
 use mainstem::storage::{BatchId, Finish, Staging, Store};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use prost::Message as _;
 
 use super::state::{g, open, q, s, write};

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::show::{self, RoleJson, UserJson};
 use super::{Change, check_propagation, mention_if_not_closed, unconfirmed_nodes};
+use crate::client::BucketName;
 use crate::client::Client;
 use crate::client::model::access::{NamePattern, ROLE_ADMIN};
 use crate::client::model::subject::texts_overlap;
@@ -170,11 +171,11 @@ impl GrantArgs {
         };
         if let Some(bucket) = &self.bucket {
             check_stream(bucket).map_err(|_| Failure::usage(format!("invalid bucket name {bucket:?}")))?;
-            grant.stream = format!("KV_{bucket}");
+            grant.stream = BucketName::new(bucket).stream();
             let token = if bucket.ends_with('*') { "*" } else { bucket };
             if !self.keys.is_empty() {
                 let keys = self.keys.iter().flatten();
-                grant.subjects = keys.map(|keys| format!("$KV.{token}.{keys}")).collect();
+                grant.subjects = keys.map(|keys| BucketName::new(token).subject(keys)).collect();
             }
         }
         if self.actions == [ActionArg::Operate] && grant.stream.is_empty() {
@@ -290,15 +291,18 @@ pub(super) async fn warn_about_unmatched(client: &Client, grants: &[Grant]) {
 
 async fn explain_missing_stream(client: &Client, grant: &Grant) -> String {
     let (name, streams) = (&grant.stream, client.list_streams("").await.unwrap_or_default());
-    let missing = match name.strip_prefix("KV_") {
+    let missing = match BucketName::of_stream(name) {
         Some(bucket) => format!("bucket {bucket}"),
         None => format!("stream {name}"),
     };
     let mut specs = streams.iter().filter_map(|stream| stream.spec.as_ref());
-    let advice = if specs.any(|spec| spec.name.strip_prefix("KV_") == Some(name.as_str())) {
+    let advice = if specs.any(|spec| spec.name == BucketName::new(name).stream()) {
         format!("; for the bucket, use `mainstem grant USER ACTION --bucket {name}`")
     } else if let Some(similar) = suggest::similar_stream(&streams, name) {
-        format!("; did you mean {}?", similar.strip_prefix("KV_").unwrap_or(similar))
+        format!(
+            "; did you mean {}?",
+            BucketName::of_stream(similar).map_or(similar, BucketName::as_str)
+        )
     } else {
         String::new()
     };

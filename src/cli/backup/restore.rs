@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::rate;
 use super::selection::Selection;
+use crate::client::BucketName;
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -195,7 +196,7 @@ impl RestoreArgs {
         }
         for name in &self.streams {
             let find = |name: &str| available.iter().find(|entry| entry.0 == namespace && entry.1 == name);
-            let found = find(name).or_else(|| find(&format!("KV_{name}")));
+            let found = find(name).or_else(|| find(&BucketName::new(name).stream()));
             let what = format!("stream or bucket {}", qualified(namespace, name));
             selected.insert(*found.ok_or_else(|| self.not_found(source, at_us, &what))?);
         }
@@ -269,7 +270,7 @@ fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
         None => warning.message.clone(),
     });
     let mut warnings: Vec<_> = warnings.collect();
-    if restored.stream != plan.spec.name && plan.spec.name.starts_with("KV_") {
+    if restored.stream != plan.spec.name && BucketName::of_stream(&plan.spec.name).is_some() {
         warnings.push(format!(
             "the keys keep the subjects of the original bucket, so read them with `mainstem sub {} --namespace {}`",
             restored.stream, restored.namespace

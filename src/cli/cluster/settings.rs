@@ -89,12 +89,12 @@ fn request(changes: &[Change]) -> Result<SettingValues, Failure> {
 
 /// Converts the settings of a server that has no `SettingsService`.
 fn from_older_server(settings: ClusterSettings) -> SettingValues {
-    let mut values = SettingValues::default();
-    values.meta_voters_max = Some(settings.meta_voters_max);
-    values.replace_after_us = Some(settings.replace_after_us);
-    values.moves_per_node_max = Some(settings.moves_per_node_max);
-    values.default_replicas = Some(1);
-    values
+    SettingValues {
+        meta_voters_max: Some(settings.meta_voters_max),
+        replace_after_us: Some(settings.replace_after_us),
+        moves_per_node_max: Some(settings.moves_per_node_max),
+        default_replicas: Some(1),
+    }
 }
 
 fn settings_json(values: &SettingValues) -> serde_json::Value {

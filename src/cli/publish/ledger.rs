@@ -481,14 +481,15 @@ mod tests {
     }
 
     fn error(retry: RetryClass) -> ClientError {
-        ClientError {
+        let error = mainstem_client::ClientError {
             reason: "STREAM_FULL".into(),
             retry,
             message: "the stream is full".into(),
             leader: None,
             actual: None,
             code: tonic::Code::ResourceExhausted,
-        }
+        };
+        error.into()
     }
 
     #[test]

@@ -8,8 +8,8 @@ use time::macros::format_description;
 use time::{OffsetDateTime, PrimitiveDateTime};
 
 use super::Connection;
+use crate::current::{Client, TlsConfig};
 use crate::error::{ClientError, reason};
-use crate::{Client, TlsConfig};
 
 /// Minimum interval between two reads of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);

@@ -100,7 +100,7 @@ impl Connection {
             return false;
         }
         let mut client = ServerServiceClient::new(channel.clone());
-        let request = client.get_server_info(v1::GetServerInfoRequest {});
+        let request = client.get_server_info(v1::GetServerInfoRequest::default());
         match tokio::time::timeout(PROBE_TIMEOUT, request).await {
             Ok(Ok(response)) => !self.verify_cluster(index, response.get_ref()),
             // An unrelated service may not implement this method at all. A node checks the cluster ID before the
@@ -170,7 +170,7 @@ impl Connection {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::Message;
+    use crate::current::Message;
     use crate::testing::{Fault, MockServer};
 
     /// The cluster advertises an address that leads to a different server from the client's network.

@@ -21,7 +21,7 @@ impl Connection {
         }
         let channel = self.channel(index)?.with_destination(self.destination(index).direct());
         let mut server = ServerServiceClient::new(channel.clone());
-        let mut request = tonic::Request::new(v1::GetServerInfoRequest {});
+        let mut request = tonic::Request::new(v1::GetServerInfoRequest::default());
         request.set_timeout(self.config.call_timeout);
         let request = async { Ok(server.get_server_info(request).await?) };
         let info = self

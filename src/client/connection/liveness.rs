@@ -50,7 +50,7 @@ impl Probes {
 fn probe(channel: Channel) -> BoxFuture<'static, bool> {
     Box::pin(async move {
         let mut client = ServerServiceClient::new(channel);
-        match client.get_server_info(v1::GetServerInfoRequest {}).await {
+        match client.get_server_info(v1::GetServerInfoRequest::default()).await {
             Ok(_) => true,
             Err(status) => std::error::Error::source(&status).is_none(),
         }

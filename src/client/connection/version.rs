@@ -13,7 +13,7 @@ use crate::wire::{VERSION_2, v1};
 impl Connection {
     /// Fails if the server does not support cluster version 2. Otherwise returns whether that version is active.
     pub(crate) async fn require_version_2(&self, channel: &Channel, what: &str) -> Result<bool, Status> {
-        let mut request = tonic::Request::new(v1::GetServerInfoRequest {});
+        let mut request = tonic::Request::new(v1::GetServerInfoRequest::default());
         request.set_timeout(self.config.call_timeout);
         let mut server = ServerServiceClient::new(channel.clone());
         let info = server.get_server_info(request).await?.into_inner();
@@ -40,8 +40,8 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
+    use crate::current::{Expectations, Message, RetryClass, proto};
     use crate::testing::MockServer;
-    use crate::{Expectations, Message, RetryClass, proto};
 
     /// The mock server reports no features, like a version 1 server.
     #[tokio::test]

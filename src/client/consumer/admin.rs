@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::ConsumerBuilder;
-use crate::Client;
 use crate::admin::required;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::{Channel, Idempotency};
+use crate::current::Client;
 use crate::error::ClientError;
+use crate::message;
 use crate::model::micros;
 use crate::reader::Start;
 use crate::wire::v1;
@@ -29,13 +30,13 @@ impl Client {
         stream: &str,
         spec: v1::ConsumerSpec,
     ) -> Result<(v1::Consumer, bool), ClientError> {
-        let request = v1::CreateConsumerRequest {
-            spec: Some(v1::ConsumerSpec {
+        let request = message!(v1::CreateConsumerRequest {
+            spec: Some(message!(v1::ConsumerSpec {
                 namespace: self.namespace(),
                 stream: stream.to_owned(),
                 ..spec
-            }),
-        };
+            })),
+        });
         let call = async |c| consumers(c).create_consumer(self.request(request.clone())).await;
         let response = self.connection.call(Idempotency::Safe, call).await?;
         Ok((required(response.consumer)?, response.existed))
@@ -43,11 +44,11 @@ impl Client {
 
     /// Returns a consumer and its progress in each shard.
     pub async fn get_consumer(&self, stream: &str, name: &str) -> Result<v1::Consumer, ClientError> {
-        let request = v1::GetConsumerRequest {
+        let request = message!(v1::GetConsumerRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             name: name.to_owned(),
-        };
+        });
         let call = async |c| consumers(c).get_consumer(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.consumer)
     }
@@ -57,12 +58,12 @@ impl Client {
         let mut all = Vec::new();
         let mut after = String::new();
         loop {
-            let request = v1::ListConsumersRequest {
+            let request = message!(v1::ListConsumersRequest {
                 namespace: self.namespace(),
                 stream: stream.to_owned(),
                 after,
                 page_size: 0,
-            };
+            });
             let call = async |c| consumers(c).list_consumers(self.request(request.clone())).await;
             let mut page = self.connection.call(Idempotency::Safe, call).await?;
             all.append(&mut page.consumers);
@@ -80,15 +81,15 @@ impl Client {
         spec: v1::ConsumerSpec,
         paths: Vec<String>,
     ) -> Result<v1::Consumer, ClientError> {
-        let request = v1::UpdateConsumerRequest {
-            spec: Some(v1::ConsumerSpec {
+        let request = message!(v1::UpdateConsumerRequest {
+            spec: Some(message!(v1::ConsumerSpec {
                 namespace: self.namespace(),
                 stream: stream.to_owned(),
                 ..spec
-            }),
+            })),
             paths,
             expected_revision: None,
-        };
+        });
         let call = async |c| consumers(c).update_consumer(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.consumer)
     }
@@ -97,12 +98,12 @@ impl Client {
     pub async fn delete_consumer(&self, stream: &str, name: &str) -> Result<(), ClientError> {
         // Pin the ID, so that a retry cannot delete a newer consumer with the same name.
         let id = self.get_consumer(stream, name).await?.id;
-        let request = v1::DeleteConsumerRequest {
+        let request = message!(v1::DeleteConsumerRequest {
             id,
             namespace: self.namespace(),
             stream: stream.to_owned(),
             name: name.to_owned(),
-        };
+        });
         let call = async |c| consumers(c).delete_consumer(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
@@ -116,13 +117,13 @@ impl Client {
     ) -> Result<v1::Consumer, ClientError> {
         // Pin the revision, so that a retry cannot skip messages published after the first attempt.
         let revision = self.get_consumer(stream, name).await?.revision;
-        let request = v1::ResetConsumerRequest {
+        let request = message!(v1::ResetConsumerRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             name: name.to_owned(),
             start: start.map(v1::StartPosition::from),
             revision: Some(revision),
-        };
+        });
         let call = async |c| consumers(c).reset_consumer(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.consumer)
     }
@@ -130,11 +131,11 @@ impl Client {
     /// Revokes an exclusive consumer from its active client and assigns it to the client that has waited longest.
     /// Returns the name of the previous holder, if any.
     pub async fn release_consumer(&self, stream: &str, name: &str) -> Result<Option<String>, ClientError> {
-        let request = v1::ReleaseConsumerRequest {
+        let request = message!(v1::ReleaseConsumerRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             name: name.to_owned(),
-        };
+        });
         let call = async |c| consumers(c).release_consumer(self.request(request.clone())).await;
         // A retry would revoke the consumer from the next client as well.
         let holder = self.connection.call(Idempotency::Unsafe, call).await?.holder;
@@ -148,13 +149,13 @@ impl Client {
         name: &str,
         after: Option<v1::MessagePosition>,
     ) -> Result<v1::ListDeadLettersResponse, ClientError> {
-        let request = v1::ListDeadLettersRequest {
+        let request = message!(v1::ListDeadLettersRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             name: name.to_owned(),
             after,
             max_messages: 0,
-        };
+        });
         let call = async |c| consumers(c).list_dead_letters(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
@@ -168,13 +169,13 @@ impl Client {
         letters: Vec<v1::MessagePosition>,
         drop: bool,
     ) -> Result<u64, ClientError> {
-        let request = v1::SettleDeadLettersRequest {
+        let request = message!(v1::SettleDeadLettersRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             name: name.to_owned(),
             letters,
             drop,
-        };
+        });
         let call = async |c| consumers(c).settle_dead_letters(self.request(request.clone())).await;
         Ok(self.connection.call(Idempotency::Unsafe, call).await?.settled)
     }
@@ -194,7 +195,7 @@ impl Client {
         max_messages: u32,
         wait: Duration,
     ) -> Result<Vec<v1::Delivery>, ClientError> {
-        let request = v1::ConsumeRequest {
+        let request = message!(v1::ConsumeRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             consumer: name.to_owned(),
@@ -203,7 +204,7 @@ impl Client {
             max_bytes: 0,
             wait_us: micros(wait),
             resume_token: None,
-        };
+        });
         Ok(self.send_consume(request).await?.deliveries)
     }
 

@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 use super::connection::Connection;
 use super::error::ClientError;
 use super::message::StoredMessage;
+use crate::message;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::model::micros;
 use crate::wire::v1::{Ack, AckKind, ReadCredit};
@@ -31,7 +32,7 @@ use session::Session;
 
 pub use pull::Pulled;
 
-/// A builder for a [`Consumer`], created by [`Client::consumer`](crate::Client::consumer).
+/// A builder for a [`Consumer`], created by [`Client::consumer`](crate::current::Client::consumer).
 #[derive(Debug)]
 #[must_use = "a builder does nothing until `open` is called"]
 pub struct ConsumerBuilder {
@@ -84,10 +85,10 @@ impl ConsumerBuilder {
             connection,
             stream,
             name,
-            credit: ReadCredit {
+            credit: message!(ReadCredit {
                 messages: 1_000,
                 bytes: 16 << 20,
-            },
+            }),
             retry_for: None,
             one_per_key: false,
             on_wait: None,
@@ -200,8 +201,8 @@ impl ConsumerBuilder {
 /// that writes the stream.
 ///
 /// ```no_run
-/// use mainstem_client::{Client, ClientError};
-/// use mainstem_client::proto::ConsumerSpec;
+/// use mainstem_client::current::{Client, ClientError};
+/// use mainstem_client::current::proto::ConsumerSpec;
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;
@@ -376,7 +377,7 @@ impl Delivered {
     }
 
     fn build_ack(&self, kind: AckKind, delay: Duration) -> Ack {
-        Ack {
+        message!(Ack {
             shard: self.message.shard,
             sequence: self.message.sequence,
             count: 1,
@@ -389,7 +390,7 @@ impl Delivered {
             },
             attempt: self.attempt,
             reason: String::new(),
-        }
+        })
     }
 
     fn if_valid(&self) -> Option<MutexGuard<'_, History>> {
@@ -424,11 +425,11 @@ impl Delivered {
                 let places = (sequence..sequence + count).map(|sequence| (shard, sequence));
                 self.outbox.note_late(places);
             }
-            let earlier = Ack {
+            let earlier = message!(Ack {
                 sequence,
                 count,
                 ..self.build_ack(AckKind::Done, Duration::ZERO)
-            };
+            });
             self.outbox.push(Command::Ack(earlier, None));
         }
     }
@@ -492,10 +493,10 @@ impl Delivered {
     pub fn term_with(self, reason: &str) {
         let kept = reason.char_indices().take_while(|(at, _)| *at < DEAD_REASON_BYTES_MAX);
         self.send(
-            Ack {
+            message!(Ack {
                 reason: kept.map(|(_, char)| char).collect(),
                 ..self.build_ack(AckKind::Dead, Duration::ZERO)
-            },
+            }),
             None,
         );
     }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::failover::keeps;
-use crate::Client;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::{Channel, Idempotency};
+use crate::current::Client;
 use crate::error::ClientError;
+use crate::message;
 use crate::message::StoredMessage;
 use crate::model::ack_token::{AckToken, SETTLE_ACKS_MAX};
 use crate::model::micros;
@@ -46,39 +47,6 @@ impl Pulled {
     }
 }
 
-impl TokenAck {
-    /// Creates an ack of any kind for [`Client::settle`].
-    #[must_use]
-    pub fn new(token: impl Into<String>, kind: AckKind) -> Self {
-        Self {
-            token: token.into(),
-            kind: kind.into(),
-            ..Self::default()
-        }
-    }
-
-    /// Sets the delay before a returned message is redelivered.
-    #[must_use]
-    pub fn with_delay(mut self, delay: Duration) -> Self {
-        self.delay_us = micros(delay);
-        self
-    }
-
-    /// Converts the ack, given its decoded token.
-    #[doc(hidden)]
-    pub fn by_position(&self, token: &AckToken) -> v1::Ack {
-        v1::Ack {
-            shard: token.shard,
-            sequence: token.sequence,
-            attempt: token.attempt,
-            kind: self.kind,
-            delay_us: self.delay_us,
-            reason: self.reason.clone(),
-            ..v1::Ack::default()
-        }
-    }
-}
-
 fn deliveries(channel: Channel) -> DeliveryServiceClient<Channel> {
     DeliveryServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
 }
@@ -87,7 +55,7 @@ impl Client {
     /// Fetches between 1 and `max_messages` messages of a consumer, or none if there are none within `wait`. The limits
     /// are 1,000 messages and 30 seconds. Acknowledge the messages with [`settle`](Self::settle).
     ///
-    /// This suits programs that poll occasionally. A [`Consumer`](crate::Consumer) has higher throughput. If a response
+    /// This suits programs that poll occasionally. A [`Consumer`](crate::current::Consumer) has higher throughput. If a response
     /// is lost, the call is retried and receives the same messages. A mirror forwards the call to the writer.
     pub async fn pull(
         &self,
@@ -99,15 +67,14 @@ impl Client {
         if max_messages == 0 {
             return Ok(Vec::new());
         }
-        let request = v1::PullRequest {
+        let request = message!(v1::PullRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             consumer: name.to_owned(),
             max_messages,
             wait_us: micros(wait),
             request_id: rand::random(),
-            ..v1::PullRequest::default()
-        };
+        });
         let retries = AtomicU32::new(0);
         let call = async |c| {
             let mut call = tonic::Request::new(request.clone());
@@ -124,15 +91,14 @@ impl Client {
     }
 
     async fn pull_by_consume(&self, pull: v1::PullRequest) -> Result<Vec<Pulled>, ClientError> {
-        let request = v1::ConsumeRequest {
+        let request = message!(v1::ConsumeRequest {
             namespace: pull.namespace.clone(),
             stream: pull.stream.clone(),
             consumer: pull.consumer.clone(),
             max_messages: pull.max_messages,
             wait_us: pull.wait_us,
             resume_token: Some(Bytes::new()),
-            ..v1::ConsumeRequest::default()
-        };
+        });
         let response = self.send_consume(request).await?;
         let mut token = AckToken {
             namespace: pull.namespace,
@@ -184,7 +150,7 @@ impl Client {
     }
 
     async fn send_settle(&self, acks: &[TokenAck]) -> Result<Vec<usize>, ClientError> {
-        let request = v1::SettleRequest { acks: acks.to_vec() };
+        let request = message!(v1::SettleRequest { acks: acks.to_vec() });
         let call = async |c| deliveries(c).settle(self.request(request.clone())).await;
         let response = self.connection.call(Idempotency::Safe, call).await?;
         Ok(response.stale.into_iter().map(|index| index as usize).collect())
@@ -193,7 +159,7 @@ impl Client {
     /// `tokens` must not be empty, and must have the same names and resume token.
     async fn settle_by_consume(&self, acks: &[TokenAck], tokens: &[AckToken]) -> Result<Vec<usize>, ClientError> {
         let first = tokens[0].clone();
-        let request = v1::ConsumeRequest {
+        let request = message!(v1::ConsumeRequest {
             namespace: first.namespace,
             stream: first.stream,
             consumer: first.consumer,
@@ -203,8 +169,7 @@ impl Client {
                 .zip(tokens)
                 .map(|(ack, token)| ack.by_position(token))
                 .collect(),
-            ..v1::ConsumeRequest::default()
-        };
+        });
         let Some(failover) = self.send_consume(request).await?.failover else {
             return Ok(Vec::new());
         };

@@ -22,6 +22,7 @@ use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, ses
 use crate::connection::redirect::{Redirects, STREAM_IS_MIRROR};
 use crate::connection::{Connection, Idempotency, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
+use crate::message;
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US, DELIVERY_TIME_MIN_US};
 use crate::reader::MessageBatch;
 use crate::wire::v1::{self, consume_session_request::Frame as Out, consume_session_response::Frame as In};
@@ -194,13 +195,12 @@ impl Session {
         self.is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
         self.keeps_order =
             self.is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
-        self.ack_wait = match spec.ack() {
+        self.ack_wait = if spec.ack() == v1::AckPolicy::None {
             // Under ack policy `None`, messages are never redelivered.
-            v1::AckPolicy::None => Duration::MAX,
-            v1::AckPolicy::Unspecified | v1::AckPolicy::Explicit | v1::AckPolicy::All => {
-                // Stay below the server's ack wait, which started before the messages were sent.
-                Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US).max(DELIVERY_TIME_MIN_US)).mul_f64(0.9)
-            }
+            Duration::MAX
+        } else {
+            // Stay below the server's ack wait, which started before the messages were sent.
+            Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US).max(DELIVERY_TIME_MIN_US)).mul_f64(0.9)
         };
         outbox.set_ack_wait(self.ack_wait);
         self.buffer.configure(self.keeps_order, self.ack_wait);
@@ -219,11 +219,11 @@ impl Session {
         self.abandon_old_acks(outbox);
         for sent in &mut self.sent {
             sent.resends += 1;
-            let acks = v1::ConsumeAcks {
+            let acks = message!(v1::ConsumeAcks {
                 acks: sent.acks.clone(),
                 number: sent.number,
                 stop: false,
-            };
+            });
             if !transport.send(Out::Acks(acks)).await {
                 return Err(connection_lost("the connection broke"));
             }
@@ -323,11 +323,11 @@ impl Session {
                     self.is_stopped = true;
                     self.number += 1;
                     self.sent.push_back(SentAcks::new(self.number, Vec::new(), Vec::new()));
-                    let stop = v1::ConsumeAcks {
+                    let stop = message!(v1::ConsumeAcks {
                         stop: true,
                         number: self.number,
                         acks: Vec::new(),
-                    };
+                    });
                     self.send(Out::Acks(stop)).await;
                 }
                 commands = outbox.take(ACKS_MAX, linger_until) => self.handle_commands(commands).await,
@@ -370,7 +370,8 @@ impl Session {
             let number = self.number;
             self.sent.push_back(SentAcks::new(number, acks.clone(), waiting));
             let stop = false;
-            self.send(Out::Acks(v1::ConsumeAcks { acks, number, stop })).await;
+            self.send(Out::Acks(message!(v1::ConsumeAcks { acks, number, stop })))
+                .await;
         }
         // Grant new flow control credit once a quarter of it is used. This keeps the server from stalling and needs few
         // frames.
@@ -431,7 +432,7 @@ impl Session {
             }
             Some(In::Nodes(nodes)) => self.connection.set_nodes(&nodes.nodes),
             // Heartbeats, and frames of a newer protocol version.
-            Some(In::Opened(_) | In::Heartbeat(_)) | None => {}
+            _ => {}
         }
     }
 

@@ -7,6 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::outbox::settled_by;
 use crate::connection::Inbox;
 use crate::connection::liveness::SESSION_STALL_TIMEOUT;
+use crate::message;
 use crate::wire::v1::{self, consume_session_request::Frame as Out};
 
 #[derive(Debug)]
@@ -30,7 +31,7 @@ impl Transport {
 }
 
 pub(super) fn request(frame: Out) -> v1::ConsumeSessionRequest {
-    v1::ConsumeSessionRequest { frame: Some(frame) }
+    message!(v1::ConsumeSessionRequest { frame: Some(frame) })
 }
 
 /// If an ack takes longer than this to be confirmed, its message may already have been redelivered.

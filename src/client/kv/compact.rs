@@ -15,6 +15,7 @@ use super::{Bucket, is_delete_marker, next_retained};
 use crate::atomic::Expectations;
 use crate::error::{ClientError, reason};
 use crate::idempotency::Idempotency;
+use crate::message;
 use crate::message::{Message, StoredMessage};
 use crate::model::instruction::KV_OPERATION;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;
@@ -97,7 +98,7 @@ impl Bucket {
     /// Filters `markers` to the delete markers that are still the last message of their key.
     async fn unchanged(&self, markers: Vec<Marker>) -> Result<Vec<Marker>, ClientError> {
         let subjects = markers.iter().map(|(subject, _)| subject.clone());
-        let wanted = subjects.map(|subject| By::LastBySubject(v1::GetLastBySubject { subject }));
+        let wanted = subjects.map(|subject| By::LastBySubject(message!(v1::GetLastBySubject { subject })));
         let found = self.client.get_many(&self.stream, wanted.collect()).await?;
         let mut unchanged = Vec::new();
         for (marker, last) in markers.into_iter().zip(found) {
@@ -119,14 +120,14 @@ impl Bucket {
             messages.push(marker.with_rollup(Rollup::Subject).with_ttl(MARKER_TTL).into());
             unchanged = unchanged.subject(subject.as_str(), *sequence);
         }
-        let request = v1::PublishRequest {
+        let request = message!(v1::PublishRequest {
             namespace: self.client.namespace(),
             stream: self.stream.clone(),
             messages,
             expect: unchanged.into(),
             first_sent_us_ago: None,
             atomic: true,
-        };
+        });
         // The publish preconditions make a retry harmless, so the delete markers need no message IDs.
         let acks = self.client.publish_request(request, Idempotency::Safe).await?;
         Ok(acks.iter().filter_map(|ack| ack.sequence).collect())

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tonic::Code;
 
 use super::compact::is_compaction_marker;
-use super::{Bucket, Entry, names};
+use super::{Bucket, Entry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::message::StoredMessage;
 use crate::reader::{ReadEvent, Reader, Start};
@@ -42,7 +42,7 @@ pub enum WatchEvent {
 ///
 /// ```no_run
 /// use std::collections::HashMap;
-/// use mainstem_client::{Bucket, ClientError, WatchEvent};
+/// use mainstem_client::current::{Bucket, ClientError, WatchEvent};
 ///
 /// # async fn example(flags: Bucket) -> Result<(), ClientError> {
 /// let mut cache = HashMap::new();
@@ -148,7 +148,7 @@ struct Watcher {
 
 impl Watcher {
     async fn open(bucket: &Bucket, keys: &str, from: WatchFrom, stop_at_tail: bool) -> Result<Self, ClientError> {
-        names::check_filter(&bucket.prefix, keys)?;
+        bucket.check_filter(keys)?;
         Ok(Self {
             reader: open_reader(bucket, keys, from, stop_at_tail).await?,
             bucket: bucket.clone(),

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use super::moment::Moment;
 use super::ticket::{BatchReceipt, Outcome, Ticket, closed_error};
 use crate::error::{ClientError, RetryClass, reason};
+use crate::message;
 use crate::model::limits::{PRODUCER_IDLE_PARTS, PRODUCER_IDLE_US};
 use crate::wire::v1;
 
@@ -303,14 +304,14 @@ impl Flight {
             self.sent_batches += 1;
             self.sent_bytes += bytes as u64;
             self.next_lane = at + 1;
-            return Ok(Some(v1::PublishBatch {
+            return Ok(Some(message!(v1::PublishBatch {
                 shard: at as u32,
                 map_epoch,
                 producer_sequence: entry.sequence,
                 batch: entry.batch.bytes.clone(),
                 expect: entry.batch.expect.clone(),
                 divisible,
-            }));
+            })));
         }
         Ok(None)
     }

@@ -45,6 +45,7 @@ use crate::wire::v1;
 
 /// The outcome of a batch, for [`PublisherBuilder::on_batch`].
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct BatchReport<'a> {
     /// The number of messages in the batch.
     pub messages: u32,
@@ -76,13 +77,20 @@ struct PublisherConfig {
     on_wait: Option<WaitHook>,
 }
 
-/// A builder for a [`Publisher`], created by [`Client::publisher`](super::Client::publisher).
+/// A builder for a [`Publisher`], created by [`Client::publisher`](crate::current::Client::publisher).
 #[must_use = "a builder does nothing until `open` is called"]
 pub struct PublisherBuilder {
     connection: Arc<Connection>,
     config: PublisherConfig,
     sizes: Sizes,
     producer: Option<Producer>,
+}
+
+impl std::fmt::Debug for PublisherBuilder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut builder = f.debug_struct("PublisherBuilder");
+        builder.field("stream", &self.config.stream).finish_non_exhaustive()
+    }
 }
 
 impl PublisherBuilder {
@@ -297,7 +305,7 @@ impl PublisherBuilder {
 /// in the background. Dropping the publisher discards unsent messages and only logs a warning.
 ///
 /// ```no_run
-/// use mainstem_client::{Client, ClientError, Message};
+/// use mainstem_client::current::{Client, ClientError, Message};
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;

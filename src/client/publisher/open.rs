@@ -10,6 +10,7 @@ use super::session::Producer;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::{Connection, Inbox, OpenRetries, retry_backoff};
 use crate::error::{ClientError, RetryClass, reason};
+use crate::message;
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
 
@@ -31,9 +32,9 @@ impl Transport {
     /// Ends the session cleanly, so that the server sees a finished producer and not a broken connection.
     pub(super) async fn end(self) {
         let Transport { outbox, mut inbox, .. } = self;
-        let done = v1::PublishSessionRequest {
-            frame: Some(request::Frame::Done(v1::PublishDone {})),
-        };
+        let done = message!(v1::PublishSessionRequest {
+            frame: Some(request::Frame::Done(v1::PublishDone::default())),
+        });
         // Do not wait if the outbox is full, because the connection is then stalled. The only effect of a missing
         // `Done` is that the server expires the producer later.
         let _ = outbox.try_send(done);
@@ -55,16 +56,16 @@ pub(super) async fn open(
     let (probe_channel, used) = (channel.clone(), channel.clone());
     let opening = async {
         let (outbox, requests) = mpsc::channel(REQUEST_QUEUE_LEN);
-        let open = v1::PublishOpen {
+        let open = message!(v1::PublishOpen {
             namespace: connection.config.namespace.clone(),
             stream: stream.to_owned(),
             producer_id: producer.map(|p| p.id),
             producer_epoch: producer.map(|p| p.epoch),
             some_shards,
-        };
-        let first = v1::PublishSessionRequest {
+        });
+        let first = message!(v1::PublishSessionRequest {
             frame: Some(request::Frame::Open(open)),
-        };
+        });
         outbox.try_send(first).expect("the channel is empty");
         let mut client = PublishServiceClient::new(channel)
             .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
@@ -74,14 +75,7 @@ pub(super) async fn open(
         match inbox.message(None).await?.and_then(|r| r.frame) {
             Some(response::Frame::Opened(opened)) => Ok((Transport { outbox, inbox, address }, opened)),
             Some(response::Frame::GoAway(away)) => Err(go_away_error(&away)),
-            Some(
-                response::Frame::Ack(_)
-                | response::Frame::Error(_)
-                | response::Frame::Window(_)
-                | response::Frame::Map(_)
-                | response::Frame::Leaders(_)
-                | response::Frame::Nodes(_),
-            ) => Err(ClientError::bad_response(
+            Some(_) => Err(ClientError::bad_response(
                 "the first frame of the session was not `opened`",
             )),
             None => Err(connection_lost("the server closed the session before opening it")),

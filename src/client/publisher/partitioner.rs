@@ -26,6 +26,7 @@ impl Partitioner {
                 Partitioning::SubjectTokens(positions)
             }
             Some(v1::partitioning::By::Key(_)) => Partitioning::Key,
+            Some(_) => return Err(ClientError::bad_response("the server sent an unknown partitioning")),
         };
         let map = map.ok_or_else(|| ClientError::bad_response("the server did not send the stream's shard map"))?;
         let transform = spec.and_then(|spec| spec.transform.as_ref());

@@ -20,6 +20,7 @@ use crate::connection::liveness::BUSY_PROBE_DELAY;
 use crate::connection::redirect::Redirects;
 use crate::connection::{Connection, Idempotency, retry_backoff, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
+use crate::message;
 use crate::model::Codec;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
 
@@ -349,7 +350,7 @@ impl Session {
                     };
                     match self.next_batch(Instant::now()) {
                         Ok(Some(batch)) => {
-                            permit.send(v1::PublishSessionRequest { frame: Some(request::Frame::Batch(batch)) });
+                            permit.send(message!(v1::PublishSessionRequest { frame: Some(request::Frame::Batch(batch)) }));
                         }
                         Ok(None) => {}
                         Err(e) => return (SessionEnd::Fatal(e), progress),
@@ -463,7 +464,7 @@ impl Session {
                 )));
             }
             // A frame of a newer protocol version.
-            None => return Ok(None),
+            _ => return Ok(None),
         };
         self.report(completed);
         match need {

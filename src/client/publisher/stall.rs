@@ -19,6 +19,7 @@ const ID_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 
 /// A report of a stalled publisher, for [`PublisherBuilder::on_wait`](super::PublisherBuilder::on_wait).
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct WaitReport<'a> {
     /// The error that is causing the stall.
     pub reason: &'a ClientError,

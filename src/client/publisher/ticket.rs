@@ -12,6 +12,7 @@ use crate::wire::v1;
 
 /// The acknowledgement of one published message.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PubAck {
     /// The stream's immutable ID, as 32 hex digits.
     pub stream_id: Arc<str>,
@@ -38,6 +39,7 @@ pub struct PubAck {
 
 /// The acknowledgement of one published batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct BatchReceipt {
     /// The stream's immutable ID, as 32 hex digits.
     pub stream_id: Arc<str>,

@@ -29,11 +29,13 @@ use super::error::{ClientError, RetryClass, reason};
 use super::message::StoredMessage;
 use crate::connection::liveness::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
 use crate::connection::redirect::{PROMPT_REDIRECTS_MAX, Redirects, STREAM_IS_MIRROR};
+use crate::message;
 use crate::wire::v1::read_service_client::ReadServiceClient;
 use crate::wire::v1::{self, read_session_request as request, read_session_response as response};
 
 /// A page of messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Fetched {
     /// The messages, in order within each shard.
     pub messages: Vec<StoredMessage>,
@@ -47,6 +49,7 @@ pub struct Fetched {
 
 /// An event returned by [`Reader::next_event`].
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub enum ReadEvent {
     /// A batch of messages.
     Batch(MessageBatch),
@@ -83,7 +86,7 @@ pub enum ReadEvent {
 /// checksums of every batch are verified.
 ///
 /// ```no_run
-/// use mainstem_client::{Client, ClientError, Start};
+/// use mainstem_client::current::{Client, ClientError, Start};
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;
@@ -344,7 +347,7 @@ impl Reader {
                     return Err(ClientError::bad_response("the server opened the session twice"));
                 }
                 // A frame of a newer protocol version.
-                None => {}
+                _ => {}
             }
         }
     }
@@ -360,9 +363,9 @@ impl Reader {
             if transport.used.messages >= self.config.credit_messages.div_ceil(4)
                 || transport.used.bytes >= self.config.credit_bytes.div_ceil(4)
             {
-                let credit = v1::ReadSessionRequest {
+                let credit = message!(v1::ReadSessionRequest {
                     frame: Some(request::Frame::Credit(transport.used)),
-                };
+                });
                 // If the request queue is full, the credit is granted with the next batch instead.
                 if transport.requests.try_send(credit).is_ok() {
                     transport.used = v1::ReadCredit::default();
@@ -454,11 +457,11 @@ impl Reader {
         let connection = Arc::clone(&self.connection);
         let (address, channel) = connection.session_channel(&self.config.stream).await?;
         let (probe_channel, used) = (channel.clone(), channel.clone());
-        let credit = v1::ReadCredit {
+        let credit = message!(v1::ReadCredit {
             messages: self.config.credit_messages,
             bytes: self.config.credit_bytes,
-        };
-        let open = v1::ReadOpen {
+        });
+        let open = message!(v1::ReadOpen {
             namespace: connection.config.namespace.clone(),
             stream: self.config.stream.clone(),
             shards: self.config.shards.clone(),
@@ -469,12 +472,12 @@ impl Reader {
             consistency: self.config.consistency.into(),
             watch: self.config.watch.clone(),
             keep_open: false,
-        };
+        });
         let opening = async {
             let (requests, receiver) = mpsc::channel(4);
-            let first = v1::ReadSessionRequest {
+            let first = message!(v1::ReadSessionRequest {
                 frame: Some(request::Frame::Open(open)),
-            };
+            });
             requests.try_send(first).expect("the channel is empty");
             let mut client = ReadServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
             let frames = client.read_session(ReceiverStream::new(receiver)).await?;
@@ -493,13 +496,7 @@ impl Reader {
                     leader: away.addresses.first().cloned(),
                     ..connection_lost(&format!("the server asked the client to reconnect: {}", away.reason))
                 }),
-                Some(
-                    response::Frame::Batch(_)
-                    | response::Frame::CaughtUp(_)
-                    | response::Frame::Heartbeat(_)
-                    | response::Frame::Truncated(_)
-                    | response::Frame::Nodes(_),
-                ) => Err(ClientError::bad_response(
+                Some(_) => Err(ClientError::bad_response(
                     "the first frame of the session was not `opened`",
                 )),
                 None => Err(connection_lost("the server closed the session before opening it")),

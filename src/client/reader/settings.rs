@@ -10,6 +10,7 @@ use super::Reader;
 use crate::connection::Connection;
 use crate::connection::redirect::Redirects;
 use crate::error::ClientError;
+use crate::message;
 use crate::wire::v1::{self, start_position::At};
 
 /// The position at which reading starts in each shard.
@@ -33,14 +34,14 @@ pub enum Start {
 impl From<Start> for v1::StartPosition {
     fn from(start: Start) -> Self {
         let at = match start {
-            Start::Beginning => At::Beginning(v1::Beginning {}),
-            Start::New => At::New(v1::New {}),
+            Start::Beginning => At::Beginning(v1::Beginning::default()),
+            Start::New => At::New(v1::New::default()),
             Start::Sequence(s) => At::Sequence(s),
             Start::TimeUs(t) => At::TimeUs(t),
             Start::Last(n) => At::Last(n),
             Start::Cursor(c) => At::Cursor(c),
         };
-        v1::StartPosition { at: Some(at) }
+        message!(v1::StartPosition { at: Some(at) })
     }
 }
 
@@ -61,7 +62,7 @@ pub(super) struct ReaderConfig {
     pub(super) watch: Option<v1::ReadWatch>,
 }
 
-/// A builder for a [`Reader`], created by [`Client::reader`](crate::Client::reader).
+/// A builder for a [`Reader`], created by [`Client::reader`](crate::current::Client::reader).
 #[derive(Debug)]
 #[must_use = "a builder does nothing until `open` is called"]
 pub struct ReaderBuilder {
@@ -133,10 +134,10 @@ impl ReaderBuilder {
 
     /// Reads the stream as a bucket: see [`v1::ReadWatch`].
     pub(crate) fn watch(mut self, history: bool) -> Self {
-        self.config.watch = Some(v1::ReadWatch {
+        self.config.watch = Some(message!(v1::ReadWatch {
             snapshot_end: Vec::new(),
             history,
-        });
+        }));
         self
     }
 

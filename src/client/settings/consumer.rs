@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::strings;
-use crate::Client;
+use crate::current::Client;
 use crate::error::ClientError;
+use crate::message;
 use crate::model::micros;
 use crate::reader::Start;
 use crate::wire::v1;
@@ -51,7 +52,7 @@ pub enum Replay {
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use mainstem_client::{Client, ClientError, ConsumerConfig, Sharing};
+/// use mainstem_client::current::{Client, ClientError, ConsumerConfig, Sharing};
 ///
 /// # async fn example(client: Client) -> Result<(), ClientError> {
 /// let mailer = ConsumerConfig::new("mailer").filter("jobs.mail.>").sharing(Sharing::Keyed);
@@ -70,10 +71,7 @@ impl ConsumerConfig {
     /// Creates a configuration with the defaults: all messages from the beginning, shared, with explicit acks.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
-            spec: v1::ConsumerSpec {
-                name: name.into(),
-                ..v1::ConsumerSpec::default()
-            },
+            spec: message!(v1::ConsumerSpec { name: name.into() }),
             paths: BTreeSet::new(),
         }
     }

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::strings;
-use crate::Client;
+use crate::current::Client;
 use crate::error::ClientError;
+use crate::message;
 use crate::model::micros;
 use crate::wire::v1::{self, partitioning::By};
 
@@ -56,10 +57,7 @@ pub struct Source(v1::StreamSource);
 impl Source {
     /// Creates a source that copies all messages of a stream in this cluster.
     pub fn new(stream: impl Into<String>) -> Self {
-        Self(v1::StreamSource {
-            stream: stream.into(),
-            ..v1::StreamSource::default()
-        })
+        Self(message!(v1::StreamSource { stream: stream.into() }))
     }
 
     /// Reads the stream from a linked cluster.
@@ -88,7 +86,7 @@ impl Source {
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use mainstem_client::{Client, ClientError, Retention, StreamConfig};
+/// use mainstem_client::current::{Client, ClientError, Retention, StreamConfig};
 ///
 /// # async fn example(client: Client) -> Result<(), ClientError> {
 /// let jobs = StreamConfig::new("jobs").replicas(3).retention(Retention::WorkQueue);
@@ -109,10 +107,7 @@ impl StreamConfig {
     /// `NAME.>`.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
-            spec: v1::StreamSpec {
-                name: name.into(),
-                ..v1::StreamSpec::default()
-            },
+            spec: message!(v1::StreamSpec { name: name.into() }),
             paths: BTreeSet::new(),
         }
     }
@@ -146,11 +141,11 @@ impl StreamConfig {
         /// Sets how messages are assigned to shards. Fixed after creation.
         "partitioning": fn partition_by(spec, by: PartitionBy) {
             let by = match by {
-                PartitionBy::Subject => By::Subject(v1::BySubject {}),
-                PartitionBy::SubjectTokens(positions) => By::SubjectTokens(v1::BySubjectTokens { positions }),
-                PartitionBy::Key => By::Key(v1::ByKey {}),
+                PartitionBy::Subject => By::Subject(v1::BySubject::default()),
+                PartitionBy::SubjectTokens(positions) => By::SubjectTokens(message!(v1::BySubjectTokens { positions })),
+                PartitionBy::Key => By::Key(v1::ByKey::default()),
             };
-            spec.partitioning = Some(v1::Partitioning { by: Some(by) });
+            spec.partitioning = Some(message!(v1::Partitioning { by: Some(by) }));
         }
         /// Sets the number of replicas of each shard.
         "replicas": fn replicas(spec, count: u32) { spec.replicas = count; }
@@ -203,7 +198,7 @@ impl StreamConfig {
         "sources": fn source(spec, source: Source) { spec.sources.push(source.0); }
         /// Stores messages that match `filter` under `subject`, in which wildcards stand for the matched tokens. Fixed after creation.
         "transform": fn transform(spec, filter: impl Into<String>, subject: impl Into<String>) {
-            spec.transform = Some(v1::SubjectTransform { filter: filter.into(), subject: subject.into() });
+            spec.transform = Some(message!(v1::SubjectTransform { filter: filter.into(), subject: subject.into() }));
         }
         /// Gives each shard its own Raft group. If an edit turns this off, the shards keep their groups.
         "dedicated": fn dedicated(spec, enabled: bool) { spec.dedicated = enabled; }

@@ -1,6 +1,6 @@
 //! Internal protobuf types for peer RPCs, the Raft log and stored state, and validation of specs and grants.
 //!
-//! The public protocol is defined in the client crate and re-exported here.
+//! The public protocol is defined in `mainstem-protocol` and re-exported here.
 
 pub mod access;
 pub mod ancestor;
@@ -11,7 +11,7 @@ pub mod settled;
 pub mod spec;
 pub mod spec_details;
 
-pub use mainstem_client::wire::*;
+pub use mainstem_protocol::wire::*;
 
 /// The format of Mainstem's log and state. This is not a public API.
 #[allow(clippy::all, clippy::pedantic, missing_docs)]

@@ -26,8 +26,8 @@ use crate::model::transform::Transform;
 pub use constraints::{changes_rules, permanent_setting_error, transform_text};
 pub use details::{create_details, update_details};
 pub use ids::{for_level, ids_max, keeping_ids_max};
-pub use mainstem_client::wire::newer_settings;
-pub use mainstem_client::wire::stream_options::UPDATABLE;
+pub use mainstem_protocol::wire::newer_settings;
+pub use mainstem_protocol::wire::stream_options::UPDATABLE;
 
 /// The namespace used when a request specifies none.
 pub const DEFAULT_NAMESPACE: &str = "default";

@@ -18,9 +18,9 @@ mod router;
 pub mod testing;
 mod wildcard;
 
-use mainstem_client::model;
 use mainstem_control as control;
 use mainstem_core::{base, machine, wire};
+use mainstem_protocol::model;
 use mainstem_raft as raft;
 use mainstem_storage as storage;
 

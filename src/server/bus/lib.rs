@@ -11,9 +11,9 @@ mod reassign;
 mod routes;
 mod table;
 
-use mainstem_client::model;
 use mainstem_control as control;
 use mainstem_core::{base, wire};
+use mainstem_protocol::model;
 use mainstem_raft as raft;
 
 use std::cell::Cell;

@@ -43,8 +43,8 @@ pub mod upgrade;
 mod version;
 pub mod view;
 
-use mainstem_client::model;
 use mainstem_core::{base, machine, wire};
+use mainstem_protocol::model;
 use mainstem_raft as raft;
 use mainstem_storage as storage;
 

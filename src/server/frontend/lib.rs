@@ -11,8 +11,8 @@ pub mod console;
 pub mod grpc;
 pub mod http;
 
-use mainstem_client::model;
 use mainstem_control as control;
 use mainstem_core::{base, machine, wire};
 pub use mainstem_nats as nats;
+use mainstem_protocol::model;
 use mainstem_service as service;

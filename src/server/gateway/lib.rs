@@ -36,9 +36,9 @@ mod version;
 
 use mainstem_broker as broker;
 use mainstem_bus as bus;
-use mainstem_client::model;
 use mainstem_control as control;
 use mainstem_core::{base, machine, wire};
+use mainstem_protocol::model;
 use mainstem_raft as raft;
 use mainstem_service as service;
 

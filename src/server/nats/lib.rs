@@ -23,8 +23,8 @@ use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
 use mainstem_bus as bus;
-use mainstem_client::model;
 use mainstem_core::{base, wire};
+use mainstem_protocol::model;
 use mainstem_service as service;
 use parking_lot::Mutex;
 use tokio::sync::watch;

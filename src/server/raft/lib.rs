@@ -20,8 +20,8 @@ mod types;
 #[cfg(test)]
 mod tests;
 
-use mainstem_client::model;
 use mainstem_core::{base, machine, wire};
+use mainstem_protocol::model;
 use mainstem_storage as storage;
 
 pub use bundle::{BUNDLE_LEVEL, Footprint};

@@ -38,9 +38,9 @@ mod topology;
 mod truncate;
 
 use mainstem_broker as broker;
-use mainstem_client::model;
 use mainstem_control as control;
 use mainstem_core::{base, machine, wire};
+use mainstem_protocol::model;
 use mainstem_raft as raft;
 
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! The rights that a linked cluster needs for each operation, through any protocol. The user's grants apply as well.
 
+use mainstem_protocol::kv::BucketName;
+
 use crate::base::reason;
 use crate::model::subject::validate_subject;
 use crate::wire::internal as pb;
@@ -22,7 +24,7 @@ pub enum LinkOperation {
 impl LinkOperation {
     /// Classifies a purge of the messages of `stream` that match `filter`.
     pub fn purge(stream: &str, filter: &str) -> Self {
-        let is_bucket = stream.starts_with("KV_") || stream.starts_with("OBJ_");
+        let is_bucket = BucketName::of_stream(stream).is_some() || stream.starts_with("OBJ_");
         if is_bucket && validate_subject(filter).is_ok() {
             Self::PurgeKey
         } else {

@@ -27,8 +27,8 @@ mod space;
 mod state;
 mod store;
 
-use mainstem_client::model;
 use mainstem_core::{base, machine};
+use mainstem_protocol::model;
 
 pub use damage::BatchId;
 pub use damage::copies::BatchCopy;

@@ -133,7 +133,14 @@ async fn forgotten_streams_are_kept_until_they_are_dropped() {
     stop(&mut node).await;
     let stale = Op::CreateStream(pb::CreateStream {
         stream_id: format!("{:032x}", 77),
-        spec: Some(normalise(&spec("stale", true)).unwrap()),
+        spec: Some(
+            normalise(&mainstem::protocol::v1::StreamSpec {
+                name: "stale".into(),
+                dedicated: true,
+                ..Default::default()
+            })
+            .unwrap(),
+        ),
         ..pb::CreateStream::default()
     });
     roll_back(&node, &earlier, &[stale, remove("stale", 0), rescued()]);

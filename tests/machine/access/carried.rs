@@ -1,8 +1,8 @@
 //! Copies of the users of a linked cluster.
 
 use mainstem::machine::meta::{Resource, Route};
-use mainstem::wire::internal::v1::update_region_policy::Change;
-use mainstem::wire::v1::RemoteRight;
+use mainstem_core::wire::internal::v1::update_region_policy::Change;
+use mainstem_core::wire::v1::RemoteRight;
 
 use super::*;
 

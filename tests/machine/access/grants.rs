@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use mainstem::wire::access::{Grant, GrantError, GrantSet, RevokeError, grant_command, normalise_grant, role_command};
-use mainstem::wire::v1;
-use mainstem::wire::v1::Action::{self, Consume, Operate, Publish, Read};
+use mainstem_core::wire::access::{
+    Grant, GrantError, GrantSet, RevokeError, grant_command, normalise_grant, role_command,
+};
+use mainstem_core::wire::v1;
+use mainstem_core::wire::v1::Action::{self, Consume, Operate, Publish, Read};
 use proptest::prelude::*;
 
 use super::{api_key, grant, seeded};

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::model::StreamId;
 use mainstem::model::access::ApiKey;
-use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::{self, AccessMode, Action, credential::Kind};
+use mainstem_core::wire::internal::v1::{self as pb, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::{self, AccessMode, Action, credential::Kind};
 use proptest::test_runner::{Config, RngSeed};
 
 use crate::support::catalog::Catalog;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mainstem::model::limits::{CREDENTIALS_MAX, GRANTS_MAX, REQUESTS_MAX, USERS_MAX};
-use mainstem::wire::v1::Action::{Observe, Publish, Read};
+use mainstem_core::wire::v1::Action::{Observe, Publish, Read};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

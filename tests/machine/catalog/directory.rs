@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstem::machine::meta::{IndexedListing, Listing};
-use mainstem::wire::internal::v1::{self as pb, meta_command::Op, update_directory::Change};
+use mainstem_core::wire::internal::v1::{self as pb, meta_command::Op, update_directory::Change};
 use prost::Message;
 
 use crate::support::catalog::Catalog;

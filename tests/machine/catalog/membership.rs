@@ -2,7 +2,7 @@
 
 use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::model::GroupId;
-use mainstem::wire::internal::v1::{self as pb, MoveStep, NodeState, ReplicaRole, meta_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, MoveStep, NodeState, ReplicaRole, meta_command::Op};
 
 use crate::support::catalog::{Catalog, change, membership, node, voters};
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use mainstem::machine::{MetaOutcome, MetaRejection};
-use mainstem::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
 
 use crate::support::catalog::{Catalog, change, node};
 

@@ -4,9 +4,9 @@
 use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
 use mainstem::model::{GroupId, StreamId};
-use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::StreamSpec;
+use mainstem_core::wire::internal::v1::{self as pb, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::StreamSpec;
 
 use crate::support::catalog::Catalog;
 
@@ -248,7 +248,7 @@ fn pools_are_keyed_by_replicas_and_placement() {
     let spec = normalise(&StreamSpec {
         name: "placed".into(),
         replicas: 3,
-        placement: Some(mainstem::wire::v1::Placement {
+        placement: Some(mainstem_core::wire::v1::Placement {
             zones: vec!["b".into()],
             ..Default::default()
         }),

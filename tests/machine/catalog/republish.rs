@@ -1,10 +1,10 @@
 //! The `republish` setting in metadata that an earlier release has stored.
 
 use mainstem::model::StreamId;
-use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
-use mainstem::wire::jetstream::CONFIG_KEY;
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::StreamSpec;
+use mainstem_core::wire::internal::v1::{self as pb, meta_command::Op};
+use mainstem_core::wire::jetstream::CONFIG_KEY;
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::StreamSpec;
 
 use crate::support::catalog::Catalog;
 

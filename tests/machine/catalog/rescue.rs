@@ -1,9 +1,9 @@
 //! The catalog after a rescue, when lost log entries have already taken effect on the surviving nodes.
 
 use mainstem::machine::MetaRejection;
-use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::{Limits, StreamSpec};
+use mainstem_core::wire::internal::v1::{self as pb, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::{Limits, StreamSpec};
 
 use crate::support::SHARD;
 use crate::support::catalog::{Catalog, change};

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, MetaOutcome, MetaRejection, PublishRejection};
 use mainstem::model::batch::Codec;
 use mainstem::model::{GroupId, StreamId, Term};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op as ShardOp, meta_command::Op};
-use mainstem::wire::spec::{normalise, shard_config};
-use mainstem::wire::v1::{StreamSpec, StreamState};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op as ShardOp, meta_command::Op};
+use mainstem_core::wire::spec::{normalise, shard_config};
+use mainstem_core::wire::v1::{StreamSpec, StreamState};
 use proptest::prelude::*;
 
 use crate::support::catalog::Catalog;

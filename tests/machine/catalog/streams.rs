@@ -8,9 +8,9 @@ use mainstem::machine::port::MetaKind;
 use mainstem::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use mainstem::model::limits::REQUEST_MEMORY_US;
 use mainstem::model::{Filter, GroupId, NodeId, StreamId};
-use mainstem::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::{StreamSpec, StreamState};
+use mainstem_core::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::{StreamSpec, StreamState};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 

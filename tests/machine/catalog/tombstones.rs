@@ -2,9 +2,9 @@
 
 use mainstem::machine::MetaRejection;
 use mainstem::model::{GroupId, ShardId};
-use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::StreamSpec;
+use mainstem_core::wire::internal::v1::{self as pb, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::StreamSpec;
 
 use crate::support::catalog::Catalog;
 

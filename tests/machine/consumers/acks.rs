@@ -1,7 +1,7 @@
 //! Late and repeated acks and claims.
 
-use mainstem::wire::internal::v1::{self as pb, SettledKind};
-use mainstem::wire::v1::{AckPolicy, ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind};
+use mainstem_core::wire::v1::{AckPolicy, ConsumerSpec, RetentionPolicy};
 
 use crate::consumers::{WAIT, claim, settled, spec};
 use crate::support::replica::Replica;

@@ -1,8 +1,8 @@
 //! Under interest retention, removing a consumer deletes the messages that no other consumer needs.
 
 use mainstem::model::{Sequence, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy};
 
 use crate::consumers::{claim, settled, spec};
 use crate::support::replica::Replica;

@@ -2,8 +2,8 @@
 
 use mainstem::machine::shard::ConsumerConflict;
 use mainstem::machine::{ConsumerStatus, GroupOutcome};
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy};
 
 use crate::consumers::{claim, settled, spec};
 use crate::support::SHARD;

@@ -1,8 +1,8 @@
 //! The rules of feature level 3: lost deliveries, turns for retries, and deferred keys.
 
 use mainstem::machine::{Consumed, ConsumerStatus, GroupOutcome};
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use mainstem::machine::FilterIndex;
 use mainstem::model::Filter;
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 
 use mainstem::machine::{Claimed, GroupOutcome};
 use mainstem::model::Sequence;
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

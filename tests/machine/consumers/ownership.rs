@@ -1,8 +1,8 @@
 //! Which session holds a consumer's messages when commands are duplicated or arrive late.
 
 use mainstem::machine::{Claimed, GroupOutcome};
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
 
 use crate::consumers::settled;
 use crate::support::SHARD;
@@ -340,7 +340,7 @@ fn ack_wait_can_be_unlimited() {
 #[test]
 fn keys_are_tracked_after_floor_passes_their_start() {
     let mut replica = Replica::new(pb::ShardConfig {
-        limits: Some(mainstem::wire::v1::Limits {
+        limits: Some(mainstem_core::wire::v1::Limits {
             max_messages: Some(3),
             ..Default::default()
         }),

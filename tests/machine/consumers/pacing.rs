@@ -1,8 +1,8 @@
 //! Rate-limited claims and ack latency reporting.
 
 use mainstem::machine::GroupOutcome;
-use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
-use mainstem::wire::v1::{AckPolicy, ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{AckPolicy, ConsumerSpec, RetentionPolicy};
 
 use crate::support::SHARD;
 use crate::support::replica::Replica;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use mainstem::machine::{ConsumerStatus, GroupOutcome};
 use mainstem::model::TimeUs;
-use mainstem::wire::internal::v1::{self as pb, ImportStatus, SettledKind, group_command::Op};
-use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, Limits, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, ImportStatus, SettledKind, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSharing, ConsumerSpec, Limits, RetentionPolicy};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

@@ -13,7 +13,7 @@ use mainstem::control::placement::{Action, GroupReport, NodeReport, Reports, Ste
 use mainstem::machine::placement::{ClusterShape, NodeShape, Nodes, Request, place};
 use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::model::{GroupId, NodeId, ReplicaId, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, ChangeReason, NodeState, meta_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, ChangeReason, NodeState, meta_command::Op};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::FileFailurePersistence;

@@ -2,7 +2,7 @@
 
 use mainstem::control::reports::{ClusterState, NodeReports};
 use mainstem::model::{GroupId, NodeId};
-use mainstem::wire::internal::v1 as pb;
+use mainstem_core::wire::internal::v1 as pb;
 
 use crate::support::cpu_time;
 

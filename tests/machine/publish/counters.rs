@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use mainstem::machine::{GroupOutcome, ItemOutcome, PublishRejection};
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::Limits;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

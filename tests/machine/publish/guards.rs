@@ -4,8 +4,8 @@
 use mainstem::machine::{GroupOutcome, ItemOutcome, PublishRejection, PurgeRejection, UpdateOutcome};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{DiscardPolicy, Expectation, Limits, SubjectExpectation};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{DiscardPolicy, Expectation, Limits, SubjectExpectation};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use mainstem::machine::ItemOutcome;
 use mainstem::model::batch::Codec;
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, PublishRejection, batch_digest};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, Term};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{DiscardPolicy, Limits};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{DiscardPolicy, Limits};
 use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
 

@@ -3,8 +3,8 @@
 use mainstem::machine::{ItemOutcome, PublishRejection};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, DiscardPolicy, Limits, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, DiscardPolicy, Limits, RetentionPolicy};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

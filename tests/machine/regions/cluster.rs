@@ -5,9 +5,9 @@ use std::sync::Arc;
 use mainstem::machine::meta::{accepts_publishes, epoch_mark};
 use mainstem::machine::{MetaMachine, MetaOutcome};
 use mainstem::model::StreamId;
-use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::{Limits, StreamSpec};
+use mainstem_core::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::{Limits, StreamSpec};
 
 use super::driver::Node;
 use super::invariants::Shard;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mainstem::control::failover::{
     Action, Change, Context, Event, FAILOVER_TIMEOUT, Machine, Operation, OperationId, Outcome, Position,
 };
-use mainstem::wire::internal::v1::{self as pb, CopyRole};
+use mainstem_core::wire::internal::v1::{self as pb, CopyRole};
 
 use super::cluster::{CLUSTERS, SHARDS, number_of};
 use super::messages::Message;

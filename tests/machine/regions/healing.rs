@@ -2,7 +2,7 @@
 //! cluster must be the writer, and the others must mirror it and have the same messages. Another planned promotion
 //! must then succeed without a retry.
 
-use mainstem::wire::internal::v1::CopyRole;
+use mainstem_core::wire::internal::v1::CopyRole;
 
 use super::cluster::{CLUSTERS, SHARDS, number_of};
 use super::schedule::Promotions;

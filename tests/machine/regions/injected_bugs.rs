@@ -3,7 +3,7 @@
 use mainstem::control::failover;
 use mainstem::control::failover::Change;
 use mainstem::machine::{Epochs, ShardMachine};
-use mainstem::wire::internal::v1::{self as pb, CopyRole};
+use mainstem_core::wire::internal::v1::{self as pb, CopyRole};
 
 use super::schedule::Promotions;
 use super::world::World;

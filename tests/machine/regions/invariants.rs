@@ -18,7 +18,7 @@ use bytes::Bytes;
 use mainstem::control::failover::is_later;
 use mainstem::machine::{Epochs, StoredItem};
 use mainstem::model::{Sequence, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, CopyRole};
+use mainstem_core::wire::internal::v1::{self as pb, CopyRole};
 
 use super::cluster::{CLUSTERS, SHARDS, slot_of};
 use super::schedule::{Promotions, Rng};

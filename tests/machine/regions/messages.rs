@@ -8,7 +8,7 @@ use mainstem::control::failover::{Announcement, Change, Event, Outcome};
 use mainstem::machine::shard::PurgesSent;
 use mainstem::machine::{Epochs, FEATURE_LEVEL, MetaOutcome, MirrorOutcome, MirrorRejection};
 use mainstem::model::{Sequence, StreamId};
-use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
 use super::cluster::{CLUSTERS, SHARDS, number_of, slot_of};
 use super::driver::Ticket;

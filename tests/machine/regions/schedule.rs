@@ -3,7 +3,7 @@
 //! Each schedule has its own length, limits, mix of steps and link quality. Many short, varied schedules reach rare
 //! orderings sooner than a few long, similar ones.
 
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::v1::Limits;
 
 /// SplitMix64. In debug builds, the range sampling of `rand` costs more than most steps.
 pub struct Rng(pub u64);

@@ -4,7 +4,7 @@ use mainstem::control::failover::{
     PromotionDecision, accept_grant, copy_state, detach, follow, force_promotion, on_promotion_request,
     on_remote_state, rejoin,
 };
-use mainstem::wire::internal::v1::{CopyRole, StreamCopy, WriterEpoch};
+use mainstem_core::wire::internal::v1::{CopyRole, StreamCopy, WriterEpoch};
 
 fn granted(number: u64, mark: u64) -> Option<WriterEpoch> {
     Some(WriterEpoch {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mainstem::control::failover::{self, Event, Phase};
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MetaOutcome, PublishRejection};
 use mainstem::model::Term;
-use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
 use super::EventCounts;
 use super::cluster::{CLUSTERS, Cluster, SHARDS, slot_of};

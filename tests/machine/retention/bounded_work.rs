@@ -5,8 +5,8 @@ use std::ops::Range;
 use mainstem::machine::GroupOutcome;
 use mainstem::model::batch::{BatchView, Codec, erased_batch};
 use mainstem::model::limits::{EXPIRE_SUBJECTS_MAX, TRIM_RECORDS_MAX};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::Limits;
 
 use crate::support::replica::Replica;
 use crate::support::{Record, SHARD, encode};

@@ -1,6 +1,6 @@
 //! Accepting the loss of a batch.
 
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 
 use crate::support::SHARD;
 use crate::support::replica::Replica;

@@ -2,8 +2,8 @@
 
 use mainstem::model::Sequence;
 use mainstem::model::batch::Codec;
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::Limits;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use mainstem::machine::{GroupOutcome, MirrorOutcome};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::{Sequence, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{DiscardPolicy, Limits};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{DiscardPolicy, Limits};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

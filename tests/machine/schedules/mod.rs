@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use mainstem::machine::{GroupOutcome, ItemOutcome, MirrorOutcome, Timing};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, DiscardPolicy, Limits, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, DiscardPolicy, Limits, RetentionPolicy};
 
 use crate::support::SHARD;
 use crate::support::copies::mirrored;

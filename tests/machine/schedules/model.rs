@@ -2,7 +2,7 @@
 
 use mainstem::machine::{GroupOutcome, Timing};
 use mainstem::model::{Sequence, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};

@@ -3,8 +3,8 @@
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Term, TimeUs};
-use mainstem::wire::internal::v1 as pb;
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::v1::Limits;
 
 use super::{Replica, expire_at, fill, plain_config};
 use crate::support::{Record, SHARD, encode};

@@ -8,8 +8,8 @@ use mainstem::machine::port::ShardSink;
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, ShardMachine};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, Term, TimeUs};
-use mainstem::wire::internal::v1 as pb;
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::v1::Limits;
 
 use crate::support::{Deferred, GROUP, Record, SHARD, Store, encode};
 

@@ -9,8 +9,8 @@ use mainstem::machine::port::ShardSink;
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, PublishRejection, ShardMachine, UpdateOutcome};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Revision, Sequence, Term, TimeUs};
-use mainstem::wire::internal::v1 as pb;
-use mainstem::wire::v1::{DiscardPolicy, Expectation, Limits, SubjectExpectation};
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::v1::{DiscardPolicy, Expectation, Limits, SubjectExpectation};
 use proptest::prelude::*;
 use proptest::test_runner::{FileFailurePersistence, RngAlgorithm, TestError, TestRng, TestRunner};
 

@@ -6,8 +6,8 @@
 use mainstem::machine::port::ShardSink;
 use mainstem::machine::{FEATURE_LEVEL, PurgeOutcome, ShardMachine};
 use mainstem::model::{Revision, Term, TimeUs};
-use mainstem::wire::internal::v1 as pb;
-use mainstem::wire::v1::Limits;
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::v1::Limits;
 
 use super::{Replica, expire_at, fill, plain_config};
 use crate::support::{NextExpiry as _, SHARD, Store};

@@ -3,9 +3,9 @@
 
 use mainstem::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use mainstem::model::{GroupId, NodeId, StreamId};
-use mainstem::wire::internal::v1::{self as pb, ReplicaRole, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::StreamSpec;
+use mainstem_core::wire::internal::v1::{self as pb, ReplicaRole, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::StreamSpec;
 
 use super::Store;
 

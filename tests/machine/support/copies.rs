@@ -6,7 +6,7 @@ use mainstem::machine::port::{ShardSink, ShardView as _};
 use mainstem::machine::shard::{PurgesSent, known_ids};
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, ShardMachine};
 use mainstem::model::{Revision, Sequence, StoredBatch, Term, TimeUs};
-use mainstem::wire::internal::v1 as pb;
+use mainstem_core::wire::internal::v1 as pb;
 use prost::Message as _;
 
 use super::{Deferred, GROUP, Record, SHARD, Store, encode};

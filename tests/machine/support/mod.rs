@@ -18,7 +18,7 @@ use mainstem::machine::port::{
 };
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView};
 use mainstem::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
-use mainstem::wire::internal::v1::DeliveryAdvisory;
+use mainstem_core::wire::internal::v1::DeliveryAdvisory;
 
 pub const SHARD: ShardId = ShardId::new(7);
 pub const GROUP: GroupId = GroupId::new(3);

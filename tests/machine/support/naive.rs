@@ -6,8 +6,8 @@ use mainstem::base::RetryClass;
 use mainstem::machine::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use mainstem::model::limits::PRODUCER_ANSWERS_MAX;
 use mainstem::model::{Filter, Sequence, Term, TimeUs};
-use mainstem::wire::internal::v1::{ProducerStamp, ShardConfig};
-use mainstem::wire::v1::{DiscardPolicy, Expectation};
+use mainstem_core::wire::internal::v1::{ProducerStamp, ShardConfig};
+use mainstem_core::wire::v1::{DiscardPolicy, Expectation};
 
 use super::Record;
 

@@ -3,8 +3,8 @@
 use mainstem::machine::{Claimed, GroupMachine, GroupOutcome, ItemOutcome, ShardMachine};
 use mainstem::model::Term;
 use mainstem::model::batch::Codec;
-use mainstem::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
+use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
 
 use super::{Deferred, GROUP, Record, SHARD, Store, encode};
 

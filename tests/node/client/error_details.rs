@@ -3,13 +3,13 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use mainstem::client::{Client, ClientError, ConsumerConfig, ErrorDetails, Sharing, StreamConfig};
+use mainstem::client::current::{Client, ClientError, ConsumerConfig, Sharing, StreamConfig};
 
 use crate::harness::{Node, Options};
 
 /// Returns the metadata of a failed call as sorted `key=value` pairs, without `retry` and `problem`.
 async fn details<T: Debug>(call: impl Future<Output = Result<T, ClientError>>) -> String {
-    let mut metadata = ErrorDetails::scope(async { call.await.unwrap_err().details().metadata }).await;
+    let mut metadata = call.await.unwrap_err().details.metadata;
     metadata.retain(|key, _| key != "retry" && key != "problem");
     let mut pairs: Vec<_> = metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
     pairs.sort();

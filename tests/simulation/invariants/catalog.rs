@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::model::{GroupId, ReplicaId, ShardId};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 
 use super::one_leader::Members;
 use super::seal_before_adopt::SealBeforeAdopt;

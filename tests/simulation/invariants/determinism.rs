@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstem::model::{GroupId, ShardId};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 
 use super::{Verdict, violation};
 

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::model::{GroupId, ReplicaId};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 
 use super::log_matching::Leader;
 use super::{Verdict, violation};

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use mainstem::model::{GroupId, ReplicaId, Sequence, ShardId};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use pb::group_command::Op;
 
 use super::{Verdict, Violation, violation};

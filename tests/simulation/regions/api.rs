@@ -9,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use mainstem::base::RetryClass;
 use mainstem::client::ApiKey;
 use mainstem::raft::transport::Dial as _;
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;

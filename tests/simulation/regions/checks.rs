@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 use v1::MirrorRole;
 
 use super::api::{Api, CallError, Region};

@@ -1,7 +1,7 @@
 //! Publishers, bucket writers and workers. Each stream has one of each kind in each region.
 
 use mainstem::base::RetryClass;
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 
 use super::Scenario;
 use super::api::Region;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 
 use super::api::{Api, CallError, Region, if_found};
 use super::checks::{DURABILITY, EQUAL_COPIES, read};

@@ -2,7 +2,7 @@
 //!
 //! No worker uses them, so their final positions show where the promotions have left their starts.
 
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 
 use super::api::{Api, CallError, Region, if_found};
 use super::history::Contents;

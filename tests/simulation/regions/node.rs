@@ -23,7 +23,7 @@ use mainstem::raft::transport::{Dial, PeerConfig, PeerIdentity, PeerMap, PeerSer
 use mainstem::raft::{Groups, GroupsOptions, LogRetention, RaftTimings};
 use mainstem::service::{NodeInfo, Service, ServiceLimits};
 use mainstem::storage::{ClockFile, ClusterHints, Store, StoreOptions, last_time_us, load_past, store_past};
-use mainstem::wire::internal::gateway_server::GatewayServer;
+use mainstem_core::wire::internal::gateway_server::GatewayServer;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tonic::service::Routes;

@@ -1,6 +1,6 @@
 //! The operator: links the regions, creates the streams and their mirrors, and promotes and rejoins them.
 
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use v1::{MirrorRole, RemoteRight};
@@ -133,8 +133,10 @@ pub async fn set_up(api: Api) -> Verdict {
     for region in Region::BOTH {
         retry(&api, NAME, || set_link(&api, region, &rights)).await?;
         if api.scenario.shared {
-            let mut request = v1::SetLinkSharingRequest::default();
-            request.cluster = region.other().to_string();
+            let mut request = v1::SetLinkSharingRequest {
+                cluster: region.other().to_string(),
+                ..Default::default()
+            };
             let sharing = request.sharing.get_or_insert_default();
             (sharing.names, sharing.users) = (true, true);
             retry(&api, NAME, || api.set_link_sharing(region, request.clone())).await?;

@@ -1,7 +1,7 @@
 //! A region failover during the faults, a stream that is created after it, and the failback. The calls are those of
 //! `region failover` and `region failback`.
 
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 
 use super::api::{Api, Region};
 use super::checks::{eventually, find_writer};
@@ -20,8 +20,10 @@ const LATE: &str = "app-late";
 async fn move_to(api: &Api, region: Region, stream: &'static str, force: bool) {
     let mut name = v1::QualifiedStreamName::default();
     (name.namespace, name.name) = ("default".to_owned(), stream.to_owned());
-    let mut request = v1::RecordFailoverRequest::default();
-    request.cluster = region.other().to_string();
+    let mut request = v1::RecordFailoverRequest {
+        cluster: region.other().to_string(),
+        ..Default::default()
+    };
     request.streams.push(name);
     request.patterns.push(PATTERN.to_owned());
     request.failback = region == Region::Eu;
@@ -51,8 +53,10 @@ pub async fn fail_back(api: Api) -> Verdict {
 
 /// Checks that `writer` writes both streams, that the other region mirrors them, and that `writer` reports this.
 async fn check(api: &Api, writer: Region) -> Verdict {
-    let mut request = v1::GetProtectionRequest::default();
-    request.cluster = writer.other().to_string();
+    let request = v1::GetProtectionRequest {
+        cluster: writer.other().to_string(),
+        ..Default::default()
+    };
     let listed = api.get_protection(writer, request).await?.streams;
     for stream in [EARLY, LATE] {
         let found = find_writer(api, stream).await.map_err(|error| error.to_string());

@@ -5,7 +5,7 @@ use clap::{Args as _, FromArgMatches as _};
 use mainstem::machine::port::{MetaKind, ShardSink as _};
 use mainstem::node::{Exit, RescueArgs, rescue};
 use mainstem::storage::Store;
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 
 use super::api::{Api, CallError, Region, if_found};
 use super::checks::{check_streams, eventually};

@@ -2,7 +2,7 @@
 //! home, so only the link and the policy limit their grants in `us`.
 
 use mainstem::client::ApiKey;
-use mainstem::wire::v1;
+use mainstem_core::wire::v1;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tonic::Code;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstem::model::{NodeId, ReplicaId};
 use mainstem::raft::transport::PeerMethod;
 use mainstem::storage::{ClusterHints, PeerHint};
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use prost::Message as _;
 use tokio::runtime::Runtime;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use mainstem::control::Origin;
 use mainstem::model::{GroupId, ReplicaId};
-use mainstem::wire::internal as pb;
-use mainstem::wire::v1::{StreamSpec, StreamState};
+use mainstem_core::wire::internal as pb;
+use mainstem_core::wire::v1::{StreamSpec, StreamState};
 use pb::meta_command::Op;
 use prost::Message as _;
 

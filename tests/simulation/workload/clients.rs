@@ -9,7 +9,7 @@ use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome, PublishRejecti
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::{GroupId, ReplicaId, Sequence, ShardId};
 use mainstem::raft::Applied;
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use prost::Message as _;
 
 use crate::env::net::{MS, NodeNo};

@@ -8,8 +8,8 @@ use mainstem::base::RetryClass;
 use mainstem::machine::{ConsumerStatus, GroupOutcome};
 use mainstem::model::ShardId;
 use mainstem::raft::Applied;
-use mainstem::wire::internal as pb;
-use mainstem::wire::v1::ConsumerSpec;
+use mainstem_core::wire::internal as pb;
+use mainstem_core::wire::v1::ConsumerSpec;
 use pb::SettledKind;
 use pb::group_command::Op;
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, LogIndex, ShardId};
 use mainstem::raft::Applied;
-use mainstem::wire::internal as pb;
+use mainstem_core::wire::internal as pb;
 use pb::group_command::Op;
 
 use super::clients::command;

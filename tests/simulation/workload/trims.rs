@@ -10,8 +10,8 @@ use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::{GroupId, ShardId};
 use mainstem::raft::Applied;
-use mainstem::wire::internal as pb;
-use mainstem::wire::v1::{DiscardPolicy, Limits};
+use mainstem_core::wire::internal as pb;
+use mainstem_core::wire::v1::{DiscardPolicy, Limits};
 use pb::group_command::Op;
 use prost::Message as _;
 

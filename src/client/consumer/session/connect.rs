@@ -8,6 +8,7 @@ use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::Inbox;
 use crate::consumer::transport::{Transport, request};
 use crate::error::ClientError;
+use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
 
@@ -44,7 +45,7 @@ impl Session {
         let connection = &self.connection;
         let (address, channel) = connection.session_channel(&self.stream).await?;
         let (probe_channel, used) = (channel.clone(), channel.clone());
-        let open = v1::ConsumeOpen {
+        let open = message!(v1::ConsumeOpen {
             namespace: connection.config.namespace.clone(),
             stream: self.stream.clone(),
             consumer: self.name.clone(),
@@ -54,15 +55,15 @@ impl Session {
             client: self.options.client.clone(),
             prefer_leader,
             resume_token: self.resume_token.clone(),
-            credit: Some(v1::ReadCredit {
+            credit: Some(message!(v1::ReadCredit {
                 messages: if self.is_on_demand() {
                     u64::from(self.has_requested)
                 } else {
                     self.credit.messages.saturating_sub(self.buffered.messages)
                 },
                 bytes: self.credit.bytes.saturating_sub(self.buffered.bytes),
-            }),
-        };
+            })),
+        });
         let opening = async {
             let (requests, receiver) = mpsc::channel(FRAME_QUEUE_LEN);
             requests

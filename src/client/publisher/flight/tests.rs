@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::Message;
+use crate::current::Message;
 use crate::testing::{Fault, MockServer};
 
 const HOUR: Duration = Duration::from_secs(3_600);

@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+use mainstem_protocol::kv::BucketName;
+
 use super::{MetaMachine, MetaOutcome, MetaRejection, spec_of};
 use crate::machine::port::ShardSink;
 use crate::model::access::{NameError, NamePattern, SYSTEM_NAMESPACE};
@@ -15,8 +17,6 @@ use crate::wire::v1;
 const PATTERNS_MAX: usize = 64;
 /// Maximum number of removed mirrors that a policy remembers.
 const REMOVED_MIRRORS_MAX: usize = 256;
-/// The prefix of the name of a bucket's stream.
-const BUCKET_PREFIX: &str = "KV_";
 
 /// The reason why a pattern, or a change to a region policy, is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,9 +65,9 @@ impl StreamPattern {
     }
 
     fn matches(&self, namespace: &str, name: &str) -> bool {
-        let bucket = name.strip_prefix(BUCKET_PREFIX);
+        let bucket = BucketName::of_stream(name);
         self.namespace.matches(namespace)
-            && (self.stream.matches(name) || bucket.is_some_and(|bucket| self.stream.matches(bucket)))
+            && (self.stream.matches(name) || bucket.is_some_and(|bucket| self.stream.matches(bucket.as_str())))
     }
 
     fn covers(&self, other: &Self) -> bool {

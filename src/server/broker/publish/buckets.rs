@@ -4,6 +4,8 @@
 //! their delete markers, so that an upgrade deletes nothing. The server records in the stream's metadata whether
 //! markers expire, so clients need not handle the difference.
 
+use mainstem_protocol::kv::BucketName;
+
 use crate::control::view::StreamView;
 use crate::model::batch::Headers;
 use crate::model::instruction::{EXPIRE_DELETE_MARKERS, KV_OPERATION};
@@ -11,7 +13,7 @@ use crate::wire::v1::StreamSpec;
 
 /// Returns `true` if `spec` describes a bucket.
 pub fn is_bucket(spec: &StreamSpec) -> bool {
-    spec.name.starts_with("KV_") && spec.max_per_subject > 0
+    BucketName::with_history(spec).is_some()
 }
 
 /// Returns `true` if `spec` describes a bucket and does not specify whether delete markers expire.

@@ -99,9 +99,9 @@ impl Integrity {
             found.node_name = node.name;
             found
         });
-        let mut response = v1::VerifyDataResponse::default();
-        response.nodes = join_all(calls).await;
-        response
+        v1::VerifyDataResponse {
+            nodes: join_all(calls).await,
+        }
     }
 
     async fn call(&self, node: NodeId, op: Op) -> Result<pb::IntegrityReply, CallError> {
@@ -143,8 +143,10 @@ impl Integrity {
 
     fn status(&self) -> v1::NodeVerification {
         let (requested, progress) = (*self.requested.borrow(), self.progress.lock().clone());
-        let mut status = v1::NodeVerification::default();
-        status.started = requested > 0;
+        let mut status = v1::NodeVerification {
+            started: requested > 0,
+            ..Default::default()
+        };
         // A salvage restarts the node, and the verification must then be repeated.
         status.running = progress.completed < requested || *self.local.groups.state().needs_salvage().borrow();
         status.verified_bytes = progress.bytes;

@@ -97,12 +97,14 @@ impl Operations {
             None => record.remote_policy(cluster),
         };
         let selector = policy.map(StreamSelector::of).unwrap_or_default();
-        let mut response = v1::GetProtectionResponse::default();
-        response.policy = policy.map(|policy| v1::RegionPolicy {
-            cluster: record.cluster_name.clone(),
-            ..policy.clone()
-        });
-        response.problem = protection.unknown_because().unwrap_or_default();
+        let mut response = v1::GetProtectionResponse {
+            policy: policy.map(|policy| v1::RegionPolicy {
+                cluster: record.cluster_name.clone(),
+                ..policy.clone()
+            }),
+            problem: protection.unknown_because().unwrap_or_default(),
+            ..Default::default()
+        };
         let mut streams = self.view().all_streams();
         streams.retain(|local| local.state == v1::StreamState::Active && local.written_elsewhere().is_none());
         streams.sort_by_cached_key(|local| local.key());

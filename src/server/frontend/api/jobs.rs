@@ -41,12 +41,14 @@ impl<'a> Job<'a> {
 pub(super) async fn next(call: Call, body: Body) -> Result<Response, ApiError> {
     let query = call.query(&["wait", "limit"])?;
     ensure_no_body(&call, body).await?;
-    let mut request = v1::PullRequest::default();
-    request.namespace = query.namespace();
-    request.stream = call.param("stream");
-    request.consumer = call.param("consumer");
-    request.max_messages = query.limit()?;
-    request.wait_us = query.micros("wait")?.unwrap_or_default();
+    let request = v1::PullRequest {
+        namespace: query.namespace(),
+        stream: call.param("stream"),
+        consumer: call.param("consumer"),
+        max_messages: query.limit()?,
+        wait_us: query.micros("wait")?.unwrap_or_default(),
+        ..Default::default()
+    };
     let response: v1::PullResponse = call.unary("DeliveryService/Pull", &request).await?;
     let jobs = Jobs {
         messages: response.messages.iter().filter_map(Job::of).collect(),
@@ -75,11 +77,12 @@ pub(super) async fn ack(call: Call, body: Body) -> Result<StatusCode, ApiError> 
             "`delay` requires kind=nak, and `reason` requires kind=dead",
         ));
     }
-    let mut ack = v1::TokenAck::default();
-    ack.token = call.param("token");
-    ack.kind = kind.into();
-    ack.delay_us = delay.unwrap_or_default();
-    ack.reason = why.unwrap_or_default().to_owned();
+    let ack = v1::TokenAck {
+        token: call.param("token"),
+        kind: kind.into(),
+        delay_us: delay.unwrap_or_default(),
+        reason: why.unwrap_or_default().to_owned(),
+    };
     let mut request = v1::SettleRequest::default();
     request.acks.push(ack);
     let response: v1::SettleResponse = call.unary("DeliveryService/Settle", &request).await?;

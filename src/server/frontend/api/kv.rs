@@ -30,15 +30,16 @@ async fn create_bucket(call: Call, body: Body) -> Result<Response, ApiError> {
         "marker_ttl",
         "max_value_bytes",
     ])?;
-    let mut request = v1::CreateBucketRequest::default();
-    request.namespace = query.namespace();
-    request.bucket = call.param("bucket");
-    request.history = query.number("history")?.unwrap_or(0);
-    request.replicas = query.number("replicas")?.unwrap_or(0);
-    request.shards = query.number("shards")?.unwrap_or(0);
-    request.max_age_us = query.micros("max_age")?;
-    request.marker_ttl_us = query.micros("marker_ttl")?;
-    request.max_value_bytes = query.number("max_value_bytes")?;
+    let request = v1::CreateBucketRequest {
+        namespace: query.namespace(),
+        bucket: call.param("bucket"),
+        history: query.number("history")?.unwrap_or(0),
+        replicas: query.number("replicas")?.unwrap_or(0),
+        shards: query.number("shards")?.unwrap_or(0),
+        max_age_us: query.micros("max_age")?,
+        marker_ttl_us: query.micros("marker_ttl")?,
+        max_value_bytes: query.number("max_value_bytes")?,
+    };
     if !call.body(body).await?.is_empty() {
         let message = "a bucket's settings are query parameters, not a body; to set a value, use /v1/kv/BUCKET/KEY";
         return Err(ApiError::bad_request(message));
@@ -58,12 +59,13 @@ async fn list_or_watch(call: Call) -> Result<Response, ApiError> {
 
 async fn list(call: Call) -> Result<Response, ApiError> {
     let query = call.query(&["filter", "after", "limit"])?;
-    let mut request = v1::ListKeysRequest::default();
-    request.namespace = query.namespace();
-    request.bucket = call.param("bucket");
-    request.filter = query.text("filter")?.unwrap_or_default().to_owned();
-    request.after = query.text("after")?.unwrap_or_default().to_owned();
-    request.page_size = query.limit()?;
+    let request = v1::ListKeysRequest {
+        namespace: query.namespace(),
+        bucket: call.param("bucket"),
+        filter: query.text("filter")?.unwrap_or_default().to_owned(),
+        after: query.text("after")?.unwrap_or_default().to_owned(),
+        page_size: query.limit()?,
+    };
     let page: v1::ListKeysResponse = call.unary("KeyValueService/Keys", &request).await?;
     Ok(Json(json!({ "keys": page.keys, "next": page.next })).into_response())
 }
@@ -77,10 +79,12 @@ async fn watch(call: Call) -> Result<Response, ApiError> {
         _ => None,
     })?;
     let cursor = query.parse("cursor", "the ID of an event", parse_cursor)?;
-    let mut request = v1::WatchKeysRequest::default();
-    request.namespace = query.namespace();
-    request.bucket = call.param("bucket");
-    request.filter = query.text("watch")?.unwrap_or_default().to_owned();
+    let mut request = v1::WatchKeysRequest {
+        namespace: query.namespace(),
+        bucket: call.param("bucket"),
+        filter: query.text("watch")?.unwrap_or_default().to_owned(),
+        ..Default::default()
+    };
     request.set_start(start.unwrap_or_default());
     request.cursor = cursor.unwrap_or_default().into();
     events::watch(call, request).await
@@ -88,10 +92,12 @@ async fn watch(call: Call) -> Result<Response, ApiError> {
 
 async fn get_key(call: Call) -> Result<Response, ApiError> {
     let query = call.query(&["consistency"])?;
-    let mut request = v1::GetKeyRequest::default();
-    request.namespace = query.namespace();
-    request.bucket = call.param("bucket");
-    request.key = call.param("key");
+    let mut request = v1::GetKeyRequest {
+        namespace: query.namespace(),
+        bucket: call.param("bucket"),
+        key: call.param("key"),
+        ..Default::default()
+    };
     request.set_consistency(query.consistency()?);
     let (response, metadata): (v1::GetKeyResponse, _) = call
         .unary_with("KeyValueService/Get", &request, HeaderMap::new())
@@ -114,11 +120,13 @@ async fn get_key(call: Call) -> Result<Response, ApiError> {
 
 async fn put_key(call: Call, body: Body) -> Result<Response, ApiError> {
     let query = call.query(&["ttl"])?;
-    let mut request = v1::PutKeyRequest::default();
-    request.namespace = query.namespace();
-    request.bucket = call.param("bucket");
-    request.key = call.param("key");
-    request.ttl_us = query.micros("ttl")?;
+    let mut request = v1::PutKeyRequest {
+        namespace: query.namespace(),
+        bucket: call.param("bucket"),
+        key: call.param("key"),
+        ttl_us: query.micros("ttl")?,
+        ..Default::default()
+    };
     let mut metadata = HeaderMap::new();
     (request.if_revision, request.if_exists) = condition_of(&call, &mut metadata)?;
     request.request_id = call.header("idempotency-key")?.unwrap_or_default().to_owned();
@@ -130,10 +138,12 @@ async fn put_key(call: Call, body: Body) -> Result<Response, ApiError> {
 }
 
 async fn delete_key(call: Call) -> Result<Response, ApiError> {
-    let mut request = v1::DeleteKeyRequest::default();
-    request.namespace = call.query(&[])?.namespace();
-    request.bucket = call.param("bucket");
-    request.key = call.param("key");
+    let mut request = v1::DeleteKeyRequest {
+        namespace: call.query(&[])?.namespace(),
+        bucket: call.param("bucket"),
+        key: call.param("key"),
+        ..Default::default()
+    };
     let mut metadata = HeaderMap::new();
     (request.if_revision, request.if_exists) = condition_of(&call, &mut metadata)?;
     request.request_id = call.header("idempotency-key")?.unwrap_or_default().to_owned();

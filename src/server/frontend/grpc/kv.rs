@@ -1,7 +1,7 @@
 //! The key-value service.
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use mainstem_client::kv::names::stream_of;
+use mainstem_protocol::kv::BucketName;
 use tonic::{Request, Response, Status};
 
 use super::regions::{self, Forward};
@@ -67,7 +67,7 @@ pub(crate) async fn watch(
     service: &Service,
     request: Request<v1::WatchKeysRequest>,
 ) -> Result<Frames<v1::WatchKeysResponse>, Status> {
-    let stream = stream_of(&request.get_ref().bucket);
+    let stream = BucketName::new(&request.get_ref().bucket).stream();
     let target = regions::named(&request.get_ref().namespace, &stream, Usage::Scan);
     if let Some(forward) = Forward::of(service, &request, target).await? {
         let mut client =

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
+use mainstem_protocol::kv::BucketName;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
@@ -46,7 +47,7 @@ pub(super) struct DerivedNames {
 
 impl DerivedNames {
     fn bucket<'a>(&'a mut self, namespace: &'a str, bucket: &str, usage: Usage<'a>) -> Option<RouteTarget<'a>> {
-        self.stream = mainstem_client::kv::names::stream_of(bucket);
+        self.stream = BucketName::new(bucket).stream();
         named(namespace, &self.stream, usage)
     }
 }

@@ -198,8 +198,10 @@ async fn share_names_and_users(address: &str, cluster: &str) -> Result<(), NotRe
         address: address.to_owned(),
         error,
     })?;
-    let mut request = v1::SetLinkSharingRequest::default();
-    request.cluster = cluster.to_owned();
+    let mut request = v1::SetLinkSharingRequest {
+        cluster: cluster.to_owned(),
+        ..Default::default()
+    };
     let sharing = request.sharing.get_or_insert_default();
     (sharing.names, sharing.users) = (true, true);
     client.set_link_sharing(request).await?;

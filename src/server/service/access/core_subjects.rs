@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::kv::BucketName;
+
 use super::rights::granted_filters;
 use super::{Permission, RequestContext};
 use crate::broker::namespace_or_default;
@@ -32,9 +34,11 @@ fn deliver_subject(spec: &v1::ConsumerSpec) -> Option<String> {
 
 /// Returns `true` if a filter lies below the name of a stream, a bucket or an object store.
 fn is_named_after(filter: &Filter, stream: &str) -> bool {
+    if let Some((bucket, _)) = BucketName::of_subject(filter.as_str()) {
+        return BucketName::of_stream(stream) == Some(bucket);
+    }
     let mut tokens = filter.tokens();
     match (tokens.next(), tokens.next()) {
-        (Some("$KV"), Some(name)) => stream.strip_prefix("KV_") == Some(name),
         (Some("$O"), Some(name)) => stream.strip_prefix("OBJ_") == Some(name),
         (first, _) => first.is_some_and(|first| first.eq_ignore_ascii_case(stream)),
     }

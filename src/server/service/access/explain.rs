@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use mainstem_protocol::kv::BucketName;
+
 use super::context::Identity;
 use super::failures::CredentialError;
 use super::rights::{Rights, granted_filters, intersection};
@@ -243,9 +245,8 @@ fn suggest_filters(stream: &StreamView, action: Action, granted: &[&Filter]) -> 
     if subjects.is_empty() {
         return None;
     }
-    let keys = stream.spec.name.strip_prefix("KV_").and_then(|bucket| {
-        let prefix = format!("$KV.{bucket}.");
-        let keys = subjects.iter().map(|subject| subject.strip_prefix(prefix.as_str()));
+    let keys = BucketName::of_stream(&stream.spec.name).and_then(|bucket| {
+        let keys = subjects.iter().map(|subject| bucket.key_of(subject));
         keys.collect::<Option<Vec<_>>>()
     });
     let (what, filters) = match keys {

@@ -38,12 +38,12 @@ fn bad(message: impl Into<String>) -> ServiceError {
 }
 
 fn values_of(settings: Settings) -> v1::SettingValues {
-    let mut values = v1::SettingValues::default();
-    values.meta_voters_max = Some(settings.meta_voters_max);
-    values.replace_after_us = Some(settings.replace_after_us);
-    values.moves_per_node_max = Some(settings.moves_per_node_max);
-    values.default_replicas = Some(settings.default_replicas);
-    values
+    v1::SettingValues {
+        meta_voters_max: Some(settings.meta_voters_max),
+        replace_after_us: Some(settings.replace_after_us),
+        moves_per_node_max: Some(settings.moves_per_node_max),
+        default_replicas: Some(settings.default_replicas),
+    }
 }
 
 fn timeout(requested: Option<u64>) -> Result<Duration, ServiceError> {
@@ -328,10 +328,10 @@ impl ClusterHandler {
     ) -> Result<v1::GetSettingsResponse, ServiceError> {
         self.admission.ensure_member(context, Permission::OBSERVE_CLUSTER)?;
         let cluster = self.broker.view().cluster().unwrap_or_default();
-        let mut response = v1::GetSettingsResponse::default();
-        response.settings = Some(values_of(Settings::of(&cluster)));
-        response.defaults = Some(values_of(Settings::default()));
-        Ok(response)
+        Ok(v1::GetSettingsResponse {
+            settings: Some(values_of(Settings::of(&cluster))),
+            defaults: Some(values_of(Settings::default())),
+        })
     }
 
     pub async fn set_settings(
@@ -346,11 +346,11 @@ impl ClusterHandler {
             moves_per_node_max: values.moves_per_node_max,
             default_replicas: values.default_replicas,
         };
-        let mut response = v1::SetSettingsResponse::default();
-        response.settings = Some(values_of(
-            self.change_settings(context, update, request.request_id).await?,
-        ));
-        Ok(response)
+        Ok(v1::SetSettingsResponse {
+            settings: Some(values_of(
+                self.change_settings(context, update, request.request_id).await?,
+            )),
+        })
     }
 
     pub async fn update_settings(

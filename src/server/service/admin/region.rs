@@ -43,9 +43,9 @@ impl LinkHandler {
         _: v1::ListLinkPoliciesRequest,
     ) -> Result<v1::ListLinkPoliciesResponse, ServiceError> {
         self.admission.ensure_member(context, Permission::OBSERVE_CLUSTER)?;
-        let mut response = v1::ListLinkPoliciesResponse::default();
-        response.links = self.operations.link_policies();
-        Ok(response)
+        Ok(v1::ListLinkPoliciesResponse {
+            links: self.operations.link_policies(),
+        })
     }
 
     pub async fn get_protection(

@@ -2,56 +2,57 @@
 
 use std::fmt;
 
-use mainstem_client::kv::{format, names};
-use mainstem_client::{ClientError, Entry};
+use mainstem_protocol::kv::{BucketName, Entry, InvalidName, StreamFailure, format};
 
 use super::requirements::Requirements;
 use crate::ServiceError;
 use crate::base::reason;
-use crate::grpc_errors::grpc_code;
 use crate::wire::v1;
 
 pub(super) struct Bucket {
     pub namespace: String,
     pub name: String,
     pub stream: String,
-    prefix: String,
 }
 
 impl Bucket {
     pub fn new(namespace: String, name: String) -> Result<Self, ServiceError> {
-        names::check_bucket(&name, reason::BAD_REQUEST.word).map_err(bad_request)?;
+        let stream = BucketName::parse(&name).map_err(bad_request)?.stream();
         Ok(Self {
             namespace,
-            stream: names::stream_of(&name),
-            prefix: names::prefix_of(&name),
             name,
+            stream,
         })
     }
 
+    fn name(&self) -> BucketName<'_> {
+        BucketName::new(&self.name)
+    }
+
     pub fn subject(&self, key: &str) -> String {
-        format!("{}{key}", self.prefix)
+        self.name().subject(key)
     }
 
     pub fn key_of(&self, subject: &str) -> String {
-        subject.strip_prefix(&self.prefix).unwrap_or_default().to_owned()
+        self.name().key_of(subject).unwrap_or_default().to_owned()
     }
 
     /// Converts a key filter to a subject filter. An empty filter matches all keys.
     pub fn filter(&self, keys: &str) -> Result<String, ServiceError> {
         let keys = if keys.is_empty() { ">" } else { keys };
-        names::check_filter(&self.prefix, keys)
-            .map_err(|error| ServiceError::new(reason::BAD_FILTER, error.message))?;
+        self.name()
+            .check_filter(keys)
+            .map_err(|error| ServiceError::new(reason::BAD_FILTER, error.to_string()))?;
         Ok(self.subject(keys))
     }
 
     pub fn entry(&self, message: v1::StoredMessage) -> Entry {
-        format::entry_of(&self.prefix, message.into())
+        format::entry_of(self.name(), message.into())
     }
 
     /// Rewrites an error about the stream so that it names the bucket.
     pub fn explain(&self, error: ServiceError) -> ServiceError {
-        reword(error, |error| names::about_bucket(&self.name, error))
+        reword(self.name(), None, error)
     }
 }
 
@@ -64,7 +65,7 @@ pub(super) struct Key {
 impl Key {
     pub fn new(namespace: String, bucket: String, name: String) -> Result<Self, ServiceError> {
         let bucket = Bucket::new(namespace, bucket)?;
-        names::check_key(&bucket.prefix, &name, reason::BAD_REQUEST.word).map_err(bad_request)?;
+        bucket.name().check_key(&name).map_err(bad_request)?;
         Ok(Self {
             bucket,
             name,
@@ -78,7 +79,7 @@ impl Key {
 
     /// Rewrites an error about the stream so that it names the bucket and the key.
     pub fn explain(&self, error: ServiceError) -> ServiceError {
-        reword(error, |error| names::about_key(&self.bucket.name, &self.name, error))
+        reword(self.bucket.name(), Some(&self.name), error)
     }
 
     /// Hashes `text` together with the key, so that equal texts of different keys do not collide.
@@ -93,22 +94,21 @@ impl fmt::Display for Key {
     }
 }
 
-fn bad_request(error: ClientError) -> ServiceError {
-    ServiceError::new(reason::BAD_REQUEST, error.message)
+fn bad_request(error: InvalidName) -> ServiceError {
+    ServiceError::new(reason::BAD_REQUEST, error.to_string())
 }
 
-/// Gives an error the client library's wording. A redirect keeps its text, which names the other cluster.
-fn reword(error: ServiceError, wording: impl FnOnce(ClientError) -> ClientError) -> ServiceError {
+/// A redirect keeps its text, which names the other cluster.
+fn reword(bucket: BucketName<'_>, key: Option<&str>, error: ServiceError) -> ServiceError {
     if error.cluster.is_some() {
         return error;
     }
-    let ClientError { message, .. } = wording(ClientError {
-        reason: error.reason.word.to_owned(),
-        retry: error.retry,
-        message: error.message,
-        leader: None,
+    let failure = StreamFailure {
+        reason: error.reason.word,
+        message: &error.message,
         actual: error.actual,
-        code: grpc_code(error.reason.code),
-    });
+        is_redirect: false,
+    };
+    let message = bucket.explain(key, &failure);
     ServiceError { message, ..error }
 }

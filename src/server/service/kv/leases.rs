@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use mainstem_client::Entry;
+use mainstem_protocol::kv::Entry;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

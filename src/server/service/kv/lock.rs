@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_client::Message;
-use mainstem_client::kv::format::{self, LockValue};
+use mainstem_protocol::kv::format::{self, LockValue};
+use mainstem_protocol::message::Message;
 use tokio::time::Instant;
 
 use super::write::{ATTEMPTS_MAX, contended};
@@ -63,11 +63,12 @@ impl KeyValueHandler {
                     let (waited, message) = (received.elapsed(), lock_message(&key, lease, holder));
                     if let Some(written) = self.compare_and_set(context, &key, message, revision).await? {
                         self.leases.forget(&key);
-                        let mut response = v1::AcquireLockResponse::default();
-                        response.lock_id = format!("{holder:032x}");
-                        response.fencing_token = format::fencing_token(written.epoch, written.revision);
-                        response.lease_us = micros(lease);
-                        response.waited_us = micros(waited);
+                        let response = v1::AcquireLockResponse {
+                            lock_id: format!("{holder:032x}"),
+                            fencing_token: format::fencing_token(written.epoch, written.revision),
+                            lease_us: micros(lease),
+                            waited_us: micros(waited),
+                        };
                         return Ok(response);
                     }
                     conflicts += 1;
@@ -102,9 +103,9 @@ impl KeyValueHandler {
             let message = format!("the lock on {key} was released, has expired or has another holder");
             return Err(ServiceError::new(reason::LOCK_LOST, message));
         };
-        let mut response = v1::RenewLockResponse::default();
-        response.lease_us = micros(lease);
-        Ok(response)
+        Ok(v1::RenewLockResponse {
+            lease_us: micros(lease),
+        })
     }
 
     pub async fn release_lock(
@@ -114,12 +115,12 @@ impl KeyValueHandler {
     ) -> Result<v1::ReleaseLockResponse, ServiceError> {
         let key = Key::new(request.namespace, request.bucket, request.key)?;
         let marker = |_, _| format::delete_marker(key.subject());
-        let mut response = v1::ReleaseLockResponse::default();
-        response.released = self
-            .write_as_holder(context, &key, &request.lock_id, marker)
-            .await?
-            .is_some();
-        Ok(response)
+        Ok(v1::ReleaseLockResponse {
+            released: self
+                .write_as_holder(context, &key, &request.lock_id, marker)
+                .await?
+                .is_some(),
+        })
     }
 
     /// Checks the caller's grants, and that this cluster writes the bucket. A mirror could report an outdated holder.

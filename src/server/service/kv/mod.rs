@@ -1,7 +1,7 @@
 //! Key-value buckets for clients without a library.
 //!
 //! The handler calls the publish and read handlers with the caller's context, so their grants and quotas apply. The
-//! storage format is that of `mainstem_client::kv`.
+//! storage format is that of `mainstem_protocol::kv`.
 
 mod bucket;
 mod generation;
@@ -14,7 +14,7 @@ mod write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_client::{BucketSettings, Entry};
+use mainstem_protocol::kv::{BucketSettings, Entry};
 
 use self::bucket::{Bucket, Key};
 pub use self::generation::BucketGeneration;
@@ -41,13 +41,13 @@ struct LastEntry {
 }
 
 fn to_proto(entry: Entry) -> v1::KeyEntry {
-    let mut proto = v1::KeyEntry::default();
-    proto.key = entry.key;
-    proto.deleted = entry.value.is_none();
-    proto.value = entry.value.unwrap_or_default();
-    proto.revision = entry.revision;
-    proto.time_us = entry.time_us;
-    proto
+    v1::KeyEntry {
+        key: entry.key,
+        deleted: entry.value.is_none(),
+        value: entry.value.unwrap_or_default(),
+        revision: entry.revision,
+        time_us: entry.time_us,
+    }
 }
 
 impl KeyValueHandler {
@@ -87,9 +87,9 @@ impl KeyValueHandler {
             request_id: String::new(),
         };
         let created = self.streams.create_stream(context, request).await;
-        let mut response = v1::CreateBucketResponse::default();
-        response.existed = created.map_err(|error| bucket.explain(error))?.existed;
-        Ok(response)
+        Ok(v1::CreateBucketResponse {
+            existed: created.map_err(|error| bucket.explain(error))?.existed,
+        })
     }
 
     /// Returns the value of a key. Hold the returned permit until the response has been sent.
@@ -103,8 +103,9 @@ impl KeyValueHandler {
         let Some(last) = last.filter(|last| last.entry.value.is_some()) else {
             return Err(ServiceError::new(reason::KEY_NOT_FOUND, format!("{key} has no value")));
         };
-        let mut response = v1::GetKeyResponse::default();
-        response.entry = Some(to_proto(last.entry));
+        let response = v1::GetKeyResponse {
+            entry: Some(to_proto(last.entry)),
+        };
         Ok((response, generation, last.memory))
     }
 
@@ -131,8 +132,10 @@ impl KeyValueHandler {
             .list_subjects(context, list)
             .await
             .map_err(|error| bucket.explain(error))?;
-        let mut response = v1::ListKeysResponse::default();
-        response.next = bucket.key_of(&page.next);
+        let mut response = v1::ListKeysResponse {
+            next: bucket.key_of(&page.next),
+            ..Default::default()
+        };
         if page.subjects.is_empty() {
             return Ok(response);
         }

@@ -1,5 +1,7 @@
 //! The properties that a bucket must have to accept a write.
 
+use mainstem_protocol::kv::BucketName;
+
 use super::BucketGeneration;
 use crate::base::reason;
 use crate::model::instruction::MARKER_BYTES;
@@ -23,7 +25,7 @@ impl Requirements {
             return Err(ServiceError::new(reason::EXPECTATION_FAILED, message));
         }
         if self.expiry_markers && stream.spec.delete_marker_ttl_us.is_none() {
-            let name = stream.spec.name.strip_prefix("KV_").unwrap_or_default();
+            let name = BucketName::of_stream(&stream.spec.name).map_or("", BucketName::as_str);
             let message = format!(
                 "bucket {name:?} has no marker TTL, so watches would not report that the key has expired; omit the TTL, \
                  or run `mainstem kv edit {name} --marker-ttl 1h` and raise a --max-value-size below {MARKER_BYTES}"

@@ -81,11 +81,11 @@ impl KeyValueHandler {
                 .messages
                 .into_iter()
                 .map(|message| to_proto(bucket.entry(message)));
-            let mut response = v1::WatchKeysResponse::default();
-            response.entries = entries.collect();
-            response.cursor = position.to_cursor();
-            response.caught_up = frame.caught_up;
-            Ok(response)
+            Ok(v1::WatchKeysResponse {
+                entries: entries.collect(),
+                cursor: position.to_cursor(),
+                caught_up: frame.caught_up,
+            })
         });
         Ok(responses.boxed())
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mainstem_client::kv::format;
-use mainstem_client::{Expect, Message};
+use mainstem_protocol::kv::format;
+use mainstem_protocol::message::{Expect, Message};
 
 use super::{BucketGeneration, Key, KeyValueHandler};
 use crate::base::reason;
@@ -81,8 +81,9 @@ impl KeyValueHandler {
             format::value_message(key.subject(), request.value, request.ttl_us.map(Duration::from_micros));
         message.message_id = message_id(&key, "put", &request.request_id);
         let written = self.write_if(context, &key, message, condition).await?;
-        let mut response = v1::PutKeyResponse::default();
-        response.revision = written.revision;
+        let response = v1::PutKeyResponse {
+            revision: written.revision,
+        };
         Ok((response, written.generation))
     }
 
@@ -99,9 +100,9 @@ impl KeyValueHandler {
         let mut message = format::delete_marker(key.subject());
         message.message_id = message_id(&key, "delete", &request.request_id);
         let written = self.write_if(context, &key, message, condition).await;
-        let mut response = v1::DeleteKeyResponse::default();
-        response.revision = written.map_err(|error| explain_deletion(&key, error))?.revision;
-        Ok(response)
+        Ok(v1::DeleteKeyResponse {
+            revision: written.map_err(|error| explain_deletion(&key, error))?.revision,
+        })
     }
 
     async fn write_if(

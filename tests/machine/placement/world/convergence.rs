@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::machine::placement::ClusterShape;
 use mainstem::model::{GroupId, NodeId};
-use mainstem::wire::internal::v1::{self as pb, NodeState};
+use mainstem_core::wire::internal::v1::{self as pb, NodeState};
 
 use super::{REPLACE_AFTER_S, World};
 

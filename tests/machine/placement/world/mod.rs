@@ -11,9 +11,9 @@ use mainstem::control::placement::{Action, GroupReport, LIVENESS_TIMEOUT_US, Nod
 use mainstem::machine::placement::MoveShape;
 use mainstem::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, StreamId, TimeUs};
-use mainstem::wire::internal::v1::{self as pb, NodeState, ReplicaRole, meta_command::Op};
-use mainstem::wire::spec::normalise;
-use mainstem::wire::v1::{Placement, StreamSpec};
+use mainstem_core::wire::internal::v1::{self as pb, NodeState, ReplicaRole, meta_command::Op};
+use mainstem_core::wire::spec::normalise;
+use mainstem_core::wire::v1::{Placement, StreamSpec};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

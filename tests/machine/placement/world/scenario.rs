@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mainstem::machine::MetaOutcome;
 use mainstem::model::{NodeId, ReplicaId};
-use mainstem::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
+use mainstem_core::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
 use proptest::prelude::*;
 
 use super::{Change, World};

@@ -1,7 +1,7 @@
 //! A second catalog replica that applies the same commands and restarts periodically.
 
 use mainstem::machine::{MetaMachine, MetaOutcome};
-use mainstem::wire::internal::v1 as pb;
+use mainstem_core::wire::internal::v1 as pb;
 
 use crate::support::Store;
 use crate::support::catalog::load;

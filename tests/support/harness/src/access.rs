@@ -1,7 +1,7 @@
 //! Creates users and grants for tests of access control.
 
 use mainstem_client::ApiKey;
-use mainstem_client::wire::v1;
+use mainstem_client::proto as v1;
 
 use super::Api;
 

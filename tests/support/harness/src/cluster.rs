@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mainstem_client::ApiKey;
-use mainstem_client::wire::v1;
+use mainstem_client::proto as v1;
 
 use super::net::{Flow, Link, Net, own_address};
 use super::node::{Node, Options};

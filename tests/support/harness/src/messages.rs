@@ -1,6 +1,6 @@
 //! Generates random subjects, records and codecs for workloads.
 
-use mainstem_client::wire::v1;
+use mainstem_client::proto as v1;
 use rand::Rng;
 use rand::rngs::StdRng;
 

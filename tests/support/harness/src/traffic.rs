@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_client::wire::v1;
+use mainstem_client::proto as v1;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 

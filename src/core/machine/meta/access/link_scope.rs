@@ -1,5 +1,7 @@
 //! The limits that a link and its region policy place on the users of another cluster.
 
+use mainstem_protocol::kv::BucketName;
+
 use crate::model::access::{NamePattern, SYSTEM_NAMESPACE};
 use crate::wire::access::{Actions, Grant};
 use crate::wire::internal::v1 as pb;
@@ -32,7 +34,7 @@ type Patterns = Vec<(NamePattern, NamePattern)>;
 fn grant_patterns(texts: &[String]) -> Patterns {
     let mut patterns = Patterns::new();
     for (namespace, stream) in texts.iter().filter_map(|text| text.split_once('/')) {
-        let bucket = (stream != "*").then(|| format!("KV_{stream}"));
+        let bucket = (stream != "*").then(|| BucketName::new(stream).stream());
         for stream in [stream].into_iter().chain(bucket.as_deref()) {
             let namespace = NamePattern::parse_namespace(namespace).ok();
             patterns.extend(namespace.zip(NamePattern::parse(stream).ok()));

@@ -45,17 +45,19 @@ pub(super) fn is_requested(headers: &HeaderMap) -> bool {
 /// Follows the messages that `read` selects.
 pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response, ApiError> {
     call.query(&["from", "cursor", "filter", "shard", "consistency"])?;
-    let mut request = v1::TailRequest::default();
-    request.namespace = read.namespace;
-    request.stream = read.stream;
-    request.shards = read.shards;
-    request.filters = read.filters;
-    request.consistency = read.consistency;
-    request.start = match call.header(LAST_EVENT_ID)? {
-        None | Some("") => read.start,
-        Some(id) => Some(v1::StartPosition {
-            at: Some(v1::start_position::At::Cursor(cursor_of(id)?)),
-        }),
+    let request = v1::TailRequest {
+        namespace: read.namespace,
+        stream: read.stream,
+        shards: read.shards,
+        filters: read.filters,
+        consistency: read.consistency,
+        start: match call.header(LAST_EVENT_ID)? {
+            None | Some("") => read.start,
+            Some(id) => Some(v1::StartPosition {
+                at: Some(v1::start_position::At::Cursor(cursor_of(id)?)),
+            }),
+        },
+        ..Default::default()
     };
     serve(grpc::tail(&call.service, session_request(&call, request))).await
 }

@@ -1,5 +1,6 @@
 //! Key-value buckets, with their keys and values. `docs/reference/buckets.md` specifies how they are stored.
 
+use mainstem_protocol::kv::BucketName;
 use maud::{Markup, html};
 
 use super::super::bad_request;
@@ -21,9 +22,7 @@ const DELETE_MARKER_HEADERS: [&str; 2] = ["KV-Operation", "Mainstem-Marker-Reaso
 
 /// Returns the name of the bucket that a stream stores, if it stores one.
 pub fn name_of(stream: &StreamOverview) -> Option<&str> {
-    let spec = &stream.view.spec;
-    let name = spec.name.strip_prefix("KV_")?;
-    (spec.subjects == [format!("$KV.{name}.>")]).then_some(name)
+    BucketName::with_only_keys(&stream.view.spec).map(BucketName::as_str)
 }
 
 pub fn require_name(selected: &Selected) -> Result<&str, ServiceError> {
@@ -92,7 +91,7 @@ pub async fn list(call: &Call) -> Outcome {
 pub async fn keys(call: &Call) -> Outcome {
     let selected = Selected::of(call).await?;
     let bucket = require_name(&selected)?;
-    let prefix = format!("$KV.{bucket}.");
+    let prefix = BucketName::new(bucket).subject("");
     let example = selected
         .readable
         .first()

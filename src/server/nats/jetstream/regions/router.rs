@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::kv::BucketName;
+
 use super::call::{Call, Kind};
 use super::forwarder::Forwarder;
 use super::operation::{Operation, Route};
@@ -163,8 +165,8 @@ impl Router {
 
     /// The message's subject is the part after `$JS.DOMAIN.API.`.
     fn intercept_in_domain(&mut self, session: &mut Session, domain: Arc<str>, message: &Message<'_>) {
-        if let Some((bucket, _)) = message.subject.strip_prefix("$KV.").and_then(|key| key.split_once('.')) {
-            let destination = self.route(&format!("KV_{bucket}"), Some(domain));
+        if let Some((bucket, Some(_))) = BucketName::of_subject(message.subject) {
+            let destination = self.route(&bucket.stream(), Some(domain));
             return self.store(destination, message, false);
         }
         let subject = &format!("$JS.API.{}", message.subject);

@@ -1,6 +1,7 @@
 //! Creates buckets, and adds, edits and deletes their keys.
 
 use base64::Engine as _;
+use mainstem_protocol::kv::BucketName;
 use maud::{Markup, html};
 
 use super::fields::Value::{Count, Duration, Name};
@@ -34,8 +35,10 @@ const TTL: &[Field<v1::PutKeyRequest>] = &[field("ttl", "TTL", "Such as 10m, cou
 })];
 
 pub async fn create_bucket(call: &Call) -> Outcome {
-    let mut request = v1::CreateBucketRequest::default();
-    request.namespace = "default".to_owned();
+    let mut request = v1::CreateBucketRequest {
+        namespace: "default".to_owned(),
+        ..Default::default()
+    };
     let form = Form::create(
         call,
         "Create bucket",
@@ -56,7 +59,7 @@ pub async fn create_bucket(call: &Call) -> Outcome {
 /// Returns the bucket and the current value of the key in the query.
 async fn load(call: &Call) -> Result<(Selected, v1::StoredMessage), ServiceError> {
     let selected = Selected::for_any_of(call, &[Action::Publish]).await?;
-    let subject = format!("$KV.{}.{}", buckets::require_name(&selected)?, call.query.get("key"));
+    let subject = BucketName::new(buckets::require_name(&selected)?).subject(call.query.get("key"));
     Subject::parse(&subject).map_err(|error| bad_request(format!("invalid key: {error}")))?;
     let request = v1::GetRequest {
         namespace: selected.spec().namespace.clone(),
@@ -118,11 +121,13 @@ fn values_of(message: &v1::Message) -> Result<Fields, ServiceError> {
 }
 
 fn put_request(call: &Call, selected: &Selected, revision: u64) -> Result<v1::PutKeyRequest, ServiceError> {
-    let mut request = v1::PutKeyRequest::default();
-    request.namespace = selected.spec().namespace.clone();
-    request.bucket = buckets::require_name(selected)?.to_owned();
-    request.value = publish::payload_of(&call.form)?;
-    request.if_revision = Some(revision);
+    let mut request = v1::PutKeyRequest {
+        namespace: selected.spec().namespace.clone(),
+        bucket: buckets::require_name(selected)?.to_owned(),
+        value: publish::payload_of(&call.form)?,
+        if_revision: Some(revision),
+        ..Default::default()
+    };
     fields::apply(TTL, &mut request, &call.form)?;
     Ok(request)
 }
@@ -186,11 +191,13 @@ pub async fn delete(call: &Call) -> Outcome {
         form.require_confirmed(vec![format!(
             "This deletes the key and its value ({size}) from the bucket `{bucket}`."
         )])?;
-        let mut request = v1::DeleteKeyRequest::default();
-        request.namespace = selected.spec().namespace.clone();
-        request.bucket = bucket.to_owned();
-        request.key = form.name.to_owned();
-        request.if_revision = Some(stored.sequence);
+        let request = v1::DeleteKeyRequest {
+            namespace: selected.spec().namespace.clone(),
+            bucket: bucket.to_owned(),
+            key: form.name.to_owned(),
+            if_revision: Some(stored.sequence),
+            ..Default::default()
+        };
         call.service().kv.delete(&call.context, request, None).await?;
         Ok(format!("{}?done=deleted", form.cancel_url))
     };

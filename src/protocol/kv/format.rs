@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Entry;
+use super::{BucketName, Entry};
 use crate::message::{Message, StoredMessage};
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON};
 use crate::model::micros;
@@ -35,15 +35,15 @@ pub fn delete_marker(subject: String) -> Message {
 }
 
 /// Returns whether the message is a delete marker, written by a client or on expiry.
-pub(super) fn is_delete_marker(message: &StoredMessage) -> bool {
+pub fn is_delete_marker(message: &StoredMessage) -> bool {
     let mut headers = message.headers.iter();
     headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
 }
 
-/// Decodes a message of the bucket whose subjects begin with `prefix`.
-pub fn entry_of(prefix: &str, message: StoredMessage) -> Entry {
+/// Decodes a message of a bucket.
+pub fn entry_of(bucket: BucketName<'_>, message: StoredMessage) -> Entry {
     let is_deleted = is_delete_marker(&message);
-    let key = message.subject.strip_prefix(prefix).unwrap_or(&message.subject);
+    let key = bucket.key_of(&message.subject).unwrap_or(&message.subject);
     Entry {
         key: key.to_owned(),
         value: (!is_deleted).then_some(message.payload),

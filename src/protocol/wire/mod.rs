@@ -1,5 +1,6 @@
 //! Generated code of the public protocol and its conversion to and from the model.
 
+mod ack;
 mod code;
 mod codec;
 mod convert_partition;
@@ -7,8 +8,12 @@ pub mod stream_options;
 mod version;
 
 pub use code::code_name;
+pub use codec::ProtobufCodec;
 pub use version::{VERSION_2, VERSION_3, newer_settings};
 
+use crate::model::access::ApiKey;
+
+/// The messages and stubs of the protobuf package `mainstem.v1`.
 #[allow(clippy::all, clippy::pedantic, missing_docs)]
 pub mod v1 {
     tonic::include_proto!("mainstem.v1");
@@ -74,6 +79,17 @@ macro_rules! get_by {
     };
 }
 get_by!(Sequence LastBySubject FirstAtTime NextBySubject);
+
+/// Builds the credential that registers a key for a user. It contains the key's ID and hash, but not the key.
+impl From<&ApiKey> for v1::Credential {
+    fn from(key: &ApiKey) -> Self {
+        v1::Credential {
+            id: key.id().to_owned(),
+            kind: Some(v1::credential::Kind::KeySha256(key.sha256().to_vec().into())),
+            ..v1::Credential::default()
+        }
+    }
+}
 
 /// Formats a source in command-line notation, such as `eu:orders orders.*=eu.*`.
 impl std::fmt::Display for v1::StreamSource {

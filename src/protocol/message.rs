@@ -13,8 +13,7 @@ use crate::wire::v1;
 /// A message to publish.
 ///
 /// ```
-/// use mainstem_client::Message;
-///
+/// # use mainstem_protocol::message::Message;
 /// let message = Message::new("orders.eu.17", "two boxes")
 ///     .with_key("customer-4")
 ///     .with_message_id("order-17-created")
@@ -130,7 +129,8 @@ impl Message {
     }
 
     /// Calls `f` with the message's fields, borrowed for batch encoding. Allocates only for headers.
-    pub(crate) fn with_fields<T>(&self, f: impl FnOnce(&RecordFields<'_>) -> T) -> T {
+    #[doc(hidden)]
+    pub fn with_fields<T>(&self, f: impl FnOnce(&RecordFields<'_>) -> T) -> T {
         let headers: Vec<(&str, &[u8])> = self.headers.iter().map(|(n, v)| (n.as_str(), &v[..])).collect();
         f(&RecordFields {
             subject: &self.subject,
@@ -215,7 +215,7 @@ impl From<v1::StoredMessage> for StoredMessage {
 
 /// A precondition for a publish.
 ///
-/// If it fails, no message is stored, and [`ClientError::actual`](super::ClientError::actual) holds the actual value.
+/// If it fails, no message is stored, and the error's field `actual` holds the actual value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Expect {
     /// The expected last sequence of the shard. 0 means that the shard has never stored a message.

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use super::names::{about_bucket, check_bucket, prefix_of, stream_of};
-use crate::error::ClientError;
+use super::BucketName;
 use crate::model::instruction::MARKER_BYTES;
 use crate::model::micros;
 use crate::wire::v1;
-use crate::{Client, StreamConfig};
 
 const MARKER_TTL_DEFAULT: Duration = Duration::from_secs(3_600);
 /// The deduplication window of a bucket. It is longer than the time for which the client retries a write.
@@ -19,11 +17,12 @@ const DUPLICATE_IDS_MAX: u32 = 1_000_000;
 ///
 /// ```
 /// use std::time::Duration;
-/// use mainstem_client::BucketSettings;
+/// # use mainstem_protocol::kv::BucketSettings;
 ///
 /// let settings = BucketSettings::new().history(5).replicas(3).max_age(Duration::from_secs(86_400));
 /// ```
 #[derive(Debug, Clone, Default)]
+#[cfg_attr(not(feature = "unstable-exhaustive-types"), non_exhaustive)]
 pub struct BucketSettings {
     /// The number of revisions that are kept of each key, 1–64; 0 means 1.
     pub history: u32,
@@ -38,7 +37,7 @@ pub struct BucketSettings {
     ///
     /// `None` normally means an hour. The exception is a bucket whose `max_value_bytes` is below the 512 bytes that a
     /// marker needs. There, `None` means that expired keys leave no marker, and that the markers of deleted keys stay
-    /// until [`Bucket::compact`](crate::Bucket::compact) removes them.
+    /// until `Bucket::compact` removes them.
     pub marker_ttl: Option<Duration>,
     /// The maximum size of a value together with its key, in bytes.
     pub max_value_bytes: Option<u32>,
@@ -94,8 +93,8 @@ impl BucketSettings {
         let fits_marker = self.max_value_bytes.is_none_or(|max| max >= MARKER_BYTES);
         let marker_ttl = self.marker_ttl.or(fits_marker.then_some(MARKER_TTL_DEFAULT));
         v1::StreamSpec {
-            name: stream_of(name),
-            subjects: vec![format!("{}>", prefix_of(name))],
+            name: BucketName::new(name).stream(),
+            subjects: vec![BucketName::new(name).subject(">")],
             replicas: self.replicas,
             shards: self.shards,
             max_per_subject: self.history.max(1),
@@ -111,42 +110,5 @@ impl BucketSettings {
             }),
             ..v1::StreamSpec::default()
         }
-    }
-}
-
-impl Client {
-    /// Creates a bucket. Succeeds if the bucket exists with the same settings.
-    pub async fn create_bucket(&self, name: &str, settings: BucketSettings) -> Result<(), ClientError> {
-        check_bucket(name, "BAD_SPEC")?;
-        let created = self.create_stream(settings.stream_spec(name)).await;
-        created.map(drop).map_err(|error| about_bucket(name, error))
-    }
-
-    /// Changes how many revisions of each key a bucket keeps; 0 means 1. Lowering it deletes the older revisions.
-    pub async fn set_bucket_history(&self, name: &str, history: u32) -> Result<(), ClientError> {
-        let config = StreamConfig::new(stream_of(name)).max_per_subject(history.max(1));
-        let edited = self.edit_stream(config).await;
-        edited.map(drop).map_err(|error| about_bucket(name, error))
-    }
-
-    /// Returns the stream that stores a bucket, which reports the bucket's settings and size.
-    pub async fn bucket_stream(&self, name: &str) -> Result<v1::Stream, ClientError> {
-        let stream = self.get_stream(&stream_of(name)).await;
-        stream.map_err(|error| about_bucket(name, error))
-    }
-
-    /// Lists the names of all buckets.
-    pub async fn buckets(&self) -> Result<Vec<String>, ClientError> {
-        let streams = self.list_streams("KV_").await?;
-        let specs = streams.into_iter().filter_map(|stream| stream.spec);
-        Ok(specs
-            .filter_map(|spec| Some(spec.name.strip_prefix("KV_")?.to_owned()))
-            .collect())
-    }
-
-    /// Deletes a bucket and all of its values.
-    pub async fn delete_bucket(&self, name: &str) -> Result<(), ClientError> {
-        let deleted = self.delete_stream(&stream_of(name), None).await;
-        deleted.map(drop).map_err(|error| about_bucket(name, error))
     }
 }

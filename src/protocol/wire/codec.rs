@@ -11,7 +11,7 @@ use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// Encodes `E` and decodes `D`.
-pub(crate) struct ProtobufCodec<E, D>(PhantomData<(E, D)>);
+pub struct ProtobufCodec<E, D>(PhantomData<(E, D)>);
 
 impl<E, D> Default for ProtobufCodec<E, D> {
     fn default() -> Self {

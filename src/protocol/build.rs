@@ -1,0 +1,32 @@
+//! Compiles the public protocol with protox, so that no protoc needs to be installed.
+
+use std::path::Path;
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    // The repository keeps the files at its root, and a packaged crate contains a copy. Try the root first, because the
+    // `proto` symlink is checked out as a plain file on Windows.
+    let proto = ["../../proto", "proto"].map(Path::new);
+    let proto = proto.iter().find(|dir| dir.join("mainstem/v1/types.proto").is_file());
+    let proto = proto.ok_or("cannot find the .proto files")?;
+    println!("cargo:rerun-if-changed={}", proto.join("mainstem/v1").display());
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(proto.join("mainstem/v1"))? {
+        files.push(Path::new("mainstem/v1").join(entry?.file_name()));
+    }
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "proto"));
+    files.sort();
+    let public = protox::compile(files, [proto])?;
+    let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
+    // The server serves this descriptor through gRPC reflection, and a test compares it with the golden descriptor.
+    std::fs::write(out.join("mainstem.v1.bin"), prost::Message::encode_to_vec(&public))?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".")
+        .codec_path("crate::wire::ProtobufCodec")
+        .type_attribute(
+            ".",
+            r#"#[cfg_attr(not(feature = "unstable-exhaustive-types"), non_exhaustive)]"#,
+        )
+        .compile_fds(public)?;
+    Ok(())
+}
