@@ -64,7 +64,9 @@ pub async fn other_namespaces(client: &Client, current: &str) -> Result<BTreeSet
 
 fn is_nats_mirror(stream: &Stream) -> bool {
     let spec = stream.spec.as_ref();
-    spec.is_some_and(|spec| spec.metadata.contains_key("mainstem.jetstream.mirror"))
+    // An older server reports the settings only as metadata.
+    let settings = spec.and_then(|spec| mainstem_protocol::wire::jetstream_keys::decode(&spec.metadata));
+    settings.is_some_and(|settings| settings.mirror)
 }
 
 impl Backup {

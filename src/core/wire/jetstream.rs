@@ -1,88 +1,148 @@
-//! Stream settings that JetStream needs and that [`StreamSpec`] has no fields for. They are stored in its metadata, and
-//! need cluster version 4.
+//! The stream settings that JetStream needs: [`StreamSpec::jetstream`] and [`StreamSpec::republish`].
+//!
+//! The catalog stores them in the spec's metadata, as cluster version 4 defines it. Older peers and clients copy that
+//! metadata, and would drop the typed fields. A stored spec therefore never has the typed fields. Read the settings with
+//! [`settings`] and [`republish`], and change them with [`edit`].
 
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::jetstream_keys;
 use super::spec::SpecError;
-use super::v1::{StreamSource, StreamSpec};
+use super::v1::{JetStreamSettings, Republish, SourceStart, StreamSource, StreamSpec};
 use crate::model::transform::{Transform, TransformError};
 
-/// If this key is present, the stream follows JetStream's rules for sources and transforms:
-///
-/// - Sourced messages get the header `Nats-Stream-Source`, pass through the stream's transform, and can be rollups.
-/// - Transforms can use [functions](Transform::with_functions), and their results need not be subjects of the stream.
-///
-/// The other keys start with this one, and require it.
-pub const RULES_KEY: &str = "mainstem.jetstream";
-/// If this key is present, sourced messages keep their sequences and timestamps. All sources must name the same stream.
-pub const MIRROR_KEY: &str = "mainstem.jetstream.mirror";
-/// The metadata key under which a stream or consumer stores the settings that only the NATS frontend knows.
+/// The metadata key under which a stream or consumer stores the settings that only the NATS listener knows. Its value is
+/// a JSON object, in which each setting is a pair of its value and a fingerprint.
 pub const CONFIG_KEY: &str = "nats.config";
 /// The first cluster version that supports these settings.
 pub const SINCE_VERSION: u32 = 4;
 
-/// A lower bound on the messages that are copied from a source.
-#[derive(Debug, Clone, Copy)]
-pub enum Start {
-    Sequence,
-    /// An append time in microseconds.
-    Time,
-    /// The first sequence that an imported stream has not copied yet. It is not part of the NATS configuration.
-    Resume,
+/// Returns the stream's settings, or `None` if it has the native rules for sources and transforms.
+pub fn settings(spec: &StreamSpec) -> Option<JetStreamSettings> {
+    jetstream_keys::decode(&spec.metadata)
 }
 
-impl Start {
-    /// Returns the start of this bound's keys.
-    pub fn prefix(self) -> &'static str {
-        match self {
-            Self::Sequence => "mainstem.jetstream.seq.",
-            Self::Time => "mainstem.jetstream.time.",
-            Self::Resume => "mainstem.jetstream.resume.",
-        }
-    }
-
-    fn key(self, source: &StreamSource) -> String {
-        format!(
-            "{}{}:{}:{}",
-            self.prefix(),
-            source.cluster,
-            source.stream,
-            source.filter
-        )
-    }
-
-    /// Returns 0 if the source has no such bound.
-    pub fn get(self, spec: &StreamSpec, source: &StreamSource) -> u64 {
-        let value = spec.metadata.get(&self.key(source));
-        value.and_then(|value| value.parse().ok()).unwrap_or(0)
-    }
-
-    /// Has no effect if `value` is 0.
-    pub fn set(self, spec: &mut StreamSpec, source: &StreamSource, value: u64) {
-        if value > 0 {
-            spec.metadata.insert(self.key(source), value.to_string());
-            enable_rules(spec);
-        }
+/// Changes the stream's settings.
+pub fn edit(spec: &mut StreamSpec, change: impl FnOnce(&mut Option<JetStreamSettings>)) {
+    let mut edited = settings(spec);
+    let unchanged = edited.clone();
+    change(&mut edited);
+    if edited != unchanged {
+        jetstream_keys::encode(edited, &mut spec.metadata);
     }
 }
 
-/// Returns `true` if the stream has [`RULES_KEY`].
+/// Returns `true` if the stream follows JetStream's rules for sources and transforms.
 pub fn has_rules(spec: &StreamSpec) -> bool {
-    spec.metadata.contains_key(RULES_KEY)
+    settings(spec).is_some()
 }
 
-/// Sets [`RULES_KEY`].
 pub fn enable_rules(spec: &mut StreamSpec) {
-    spec.metadata.insert(RULES_KEY.to_owned(), "true".to_owned());
+    edit(spec, |settings| _ = settings.get_or_insert_default());
 }
 
-/// Returns `true` if the stream has a source and [`MIRROR_KEY`].
+/// Returns `true` if the stream has a source whose sequences and timestamps it keeps.
 pub fn is_mirror(spec: &StreamSpec) -> bool {
-    !spec.sources.is_empty() && spec.metadata.contains_key(MIRROR_KEY)
+    !spec.sources.is_empty() && settings(spec).is_some_and(|settings| settings.mirror)
 }
 
-/// Returns the JSON under [`CONFIG_KEY`] if it has the field `republish`. No other spelling of that field has an effect.
-pub fn republish_config(spec: &StreamSpec) -> Option<&str> {
+/// Returns the lower bounds on the messages that are copied from a source.
+pub fn start(spec: &StreamSpec, source: &StreamSource) -> SourceStart {
+    let start = settings(spec).and_then(|settings| settings.start(source).cloned());
+    start.unwrap_or_default()
+}
+
+/// Sets one of a source's bounds, and enables JetStream's rules. Has no effect if `value` is 0.
+pub fn set_start(spec: &mut StreamSpec, source: &StreamSource, bound: fn(&mut SourceStart) -> &mut u64, value: u64) {
+    if value > 0 {
+        edit(spec, |settings| {
+            *bound(settings.get_or_insert_default().start_mut(source)) = value
+        });
+    }
+}
+
+/// The JSON form of [`Republish`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct RepublishJson {
+    src: String,
+    dest: String,
+    headers_only: bool,
+}
+
+/// Returns the stored JSON if it may have the setting `republish`.
+///
+/// The activation of cluster version 4 removed the settings that were stored without a check of their author's rights.
+/// It recognised them by this text, so no other spelling of the field may have an effect.
+pub(crate) fn config_with_republish(spec: &StreamSpec) -> Option<&str> {
     let config = spec.metadata.get(CONFIG_KEY)?;
     config.contains("\"republish\":").then_some(config.as_str())
+}
+
+/// Returns the stream's `republish` setting.
+pub fn republish(spec: &StreamSpec) -> Result<Option<Republish>, SpecError> {
+    #[derive(Deserialize)]
+    struct Config {
+        republish: Option<(RepublishJson, u32)>,
+    }
+    let Some(text) = config_with_republish(spec) else {
+        return Ok(None);
+    };
+    let config: Config = serde_json::from_str(text).map_err(|error| SpecError::new("republish", error))?;
+    Ok(config.republish.map(|(json, _)| Republish {
+        source: json.src,
+        destination: json.dest,
+        headers_only: json.headers_only,
+    }))
+}
+
+fn store_republish(spec: &mut StreamSpec, republish: Republish) -> serde_json::Result<()> {
+    let stored = spec.metadata.get(CONFIG_KEY).map_or("{}", String::as_str);
+    let mut config: BTreeMap<String, serde_json::Value> = serde_json::from_str(stored)?;
+    let json = RepublishJson {
+        src: republish.source,
+        dest: republish.destination,
+        headers_only: republish.headers_only,
+    };
+    // The fingerprint is 0 because the setting overrides no native one.
+    config.insert("republish".to_owned(), serde_json::json!([json, 0]));
+    spec.metadata
+        .insert(CONFIG_KEY.to_owned(), serde_json::to_string(&config)?);
+    Ok(())
+}
+
+/// Fills in the typed fields of a stored spec, for a response to a client.
+pub fn expose(spec: &mut StreamSpec) {
+    spec.jetstream = settings(spec);
+    spec.republish = republish(spec).ok().flatten();
+}
+
+/// Moves the typed fields of a client's spec to their stored form. A spec that was copied from a response has both
+/// forms, which must agree.
+pub fn adopt(spec: &mut StreamSpec) -> Result<(), SpecError> {
+    let conflict = |field| {
+        SpecError::new(
+            field,
+            "it differs from the same setting in the metadata; remove one of them",
+        )
+    };
+    if let Some(typed) = spec.jetstream.take() {
+        match settings(spec) {
+            None => jetstream_keys::encode(Some(typed), &mut spec.metadata),
+            Some(stored) if stored == typed => {}
+            Some(_) => return Err(conflict("jetstream")),
+        }
+    }
+    if let Some(typed) = spec.republish.take() {
+        match republish(spec)? {
+            None => store_republish(spec, typed).map_err(|error| SpecError::new("metadata", error))?,
+            Some(stored) if stored == typed => {}
+            Some(_) => return Err(conflict("republish")),
+        }
+    }
+    Ok(())
 }
 
 /// Parses a transform of the stream or of one of its sources.
@@ -96,9 +156,7 @@ pub fn transform(spec: &StreamSpec, filter: &str, subject: &str) -> Result<Trans
 
 /// Copies the settings that `spec` does not have from `current`.
 pub fn inherit(spec: &mut StreamSpec, current: &StreamSpec) {
-    for (key, value) in current.metadata.iter().filter(|(key, _)| key.starts_with(RULES_KEY)) {
-        spec.metadata.entry(key.clone()).or_insert_with(|| value.clone());
-    }
+    jetstream_keys::inherit(&mut spec.metadata, &current.metadata);
 }
 
 /// Rejects these settings in a cluster whose nodes might ignore them.
@@ -111,17 +169,7 @@ pub fn check_version(spec: &StreamSpec, version: u32) -> Result<(), SpecError> {
 }
 
 pub(super) fn check(spec: &StreamSpec) -> Result<(), SpecError> {
-    for (key, value) in spec.metadata.iter().filter(|(key, _)| key.starts_with(RULES_KEY)) {
-        let is_valid = if key == RULES_KEY || key == MIRROR_KEY {
-            value == "true"
-        } else {
-            value.parse::<u64>().is_ok_and(|bound| bound < 1 << 62)
-        };
-        if !is_valid || !has_rules(spec) {
-            let why = format!("{key} has an invalid value, or {RULES_KEY} is not set");
-            return Err(SpecError::new("metadata", why));
-        }
-    }
+    jetstream_keys::check(&spec.metadata).map_err(|error| SpecError::new("metadata", error))?;
     if !has_rules(spec) {
         return Ok(());
     }

@@ -161,6 +161,9 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         delete_marker_ttl_us: spec.delete_marker_ttl_us,
         allow_rollup: spec.allow_rollup,
         allow_schedules: spec.allow_schedules,
+        // These are stored in the metadata.
+        jetstream: None,
+        republish: None,
     };
     constraints::check_combinations(&spec)?;
     Ok(spec)

@@ -4,6 +4,7 @@ mod ack;
 mod code;
 mod codec;
 mod convert_partition;
+pub mod jetstream_keys;
 pub mod stream_options;
 mod version;
 

@@ -194,7 +194,8 @@ impl MetaMachine {
     /// Removes the NATS settings that contain `republish` before cluster version 4 gives it an effect. Earlier releases
     /// stored it only as a client's own metadata, without checking the client's rights on the destination.
     pub(super) fn remove_unchecked_republish(&mut self, sink: &mut dyn ShardSink) {
-        let has_republish = |stream: &&Arc<pb::StreamRecord>| jetstream::republish_config(spec_of(stream)).is_some();
+        let has_republish =
+            |stream: &&Arc<pb::StreamRecord>| jetstream::config_with_republish(spec_of(stream)).is_some();
         let streams: Vec<_> = self.streams.values().filter(has_republish).cloned().collect();
         for stream in streams {
             let mut changed = pb::StreamRecord::clone(&stream);

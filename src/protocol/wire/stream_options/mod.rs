@@ -127,7 +127,8 @@ mod tests {
         for field in fields_of("StreamSpec") {
             if field == "limits" {
                 fields.extend(fields_of("Limits").iter().map(|limit| format!("limits.{limit}")));
-            } else {
+            } else if field != "jetstream" && field != "republish" {
+                // Those two are stored, compared and shown as metadata.
                 fields.push(field);
             }
         }

@@ -92,7 +92,7 @@ class Limits(_message.Message):
     def __init__(self, max_age_us: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_messages: _Optional[int] = ..., max_message_bytes: _Optional[int] = ..., discard: _Optional[_Union[DiscardPolicy, str]] = ...) -> None: ...
 
 class StreamSpec(_message.Message):
-    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules")
+    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -128,6 +128,8 @@ class StreamSpec(_message.Message):
     DELETE_MARKER_TTL_US_FIELD_NUMBER: _ClassVar[int]
     ALLOW_ROLLUP_FIELD_NUMBER: _ClassVar[int]
     ALLOW_SCHEDULES_FIELD_NUMBER: _ClassVar[int]
+    JETSTREAM_FIELD_NUMBER: _ClassVar[int]
+    REPUBLISH_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     description: str
@@ -156,7 +158,43 @@ class StreamSpec(_message.Message):
     delete_marker_ttl_us: int
     allow_rollup: bool
     allow_schedules: bool
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ...) -> None: ...
+    jetstream: JetStreamSettings
+    republish: Republish
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ...) -> None: ...
+
+class JetStreamSettings(_message.Message):
+    __slots__ = ("mirror", "starts")
+    MIRROR_FIELD_NUMBER: _ClassVar[int]
+    STARTS_FIELD_NUMBER: _ClassVar[int]
+    mirror: bool
+    starts: _containers.RepeatedCompositeFieldContainer[SourceStart]
+    def __init__(self, mirror: bool = ..., starts: _Optional[_Iterable[_Union[SourceStart, _Mapping]]] = ...) -> None: ...
+
+class SourceStart(_message.Message):
+    __slots__ = ("cluster", "stream", "filter", "sequence", "time_us", "resume_sequence")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    FILTER_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    TIME_US_FIELD_NUMBER: _ClassVar[int]
+    RESUME_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    stream: str
+    filter: str
+    sequence: int
+    time_us: int
+    resume_sequence: int
+    def __init__(self, cluster: _Optional[str] = ..., stream: _Optional[str] = ..., filter: _Optional[str] = ..., sequence: _Optional[int] = ..., time_us: _Optional[int] = ..., resume_sequence: _Optional[int] = ...) -> None: ...
+
+class Republish(_message.Message):
+    __slots__ = ("source", "destination", "headers_only")
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    DESTINATION_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    source: str
+    destination: str
+    headers_only: bool
+    def __init__(self, source: _Optional[str] = ..., destination: _Optional[str] = ..., headers_only: bool = ...) -> None: ...
 
 class SubjectTransform(_message.Message):
     __slots__ = ("filter", "subject")

@@ -147,7 +147,7 @@ pub fn for_sourced_batch(stream: &StreamView, batch: &Bytes) -> Option<pb::Instr
         let _ = rollups.add(stream, &record);
     }
     rollups.fill(&mut instructions);
-    if !crate::wire::jetstream::is_mirror(&stream.spec) {
+    if !stream.is_jetstream_mirror() {
         instructions.replace_all.clear();
     }
     Some(instructions)

@@ -10,7 +10,7 @@ use crate::control::view::StreamView;
 use crate::error::PublishError;
 use crate::model::Slot;
 use crate::model::batch::{BatchView, subject_field_bytes};
-use crate::wire::{jetstream, v1};
+use crate::wire::v1;
 
 /// Returns the subject under which the stream stores a message published to `subject`.
 pub fn stored_subject<'a>(stream: &StreamView, subject: &'a str) -> Result<Cow<'a, str>, PublishError> {
@@ -32,7 +32,7 @@ pub(crate) fn check_stored_subject(stream: &StreamView, subject: &str) -> Result
     match stored_subject(stream, subject)? {
         Cow::Borrowed(_) => Ok(0),
         Cow::Owned(new) => {
-            if !jetstream::has_rules(&stream.spec) {
+            if stream.jetstream.is_none() {
                 check_subject(stream, &new)?;
             }
             Ok(subject_field_bytes(&new) as i64 - subject_field_bytes(subject) as i64)

@@ -159,7 +159,7 @@ impl Inner {
         if stream.state == v1::StreamState::Removed {
             return;
         }
-        if jetstream::republish_config(&stream.spec).is_some() {
+        if matches!(jetstream::republish(&stream.spec), Ok(Some(_))) {
             self.republishing.insert(stream.id);
         }
         self.names.insert(stream.key(), stream.id);

@@ -8,6 +8,7 @@ use crate::model::partition::{Partitioning, ShardMap};
 use crate::model::subject::{Filter, FilterSet};
 use crate::model::transform::Transform;
 use crate::model::{Epoch, GroupId, Revision, ShardId, StreamId, TimeUs};
+use crate::wire::jetstream;
 use crate::wire::{internal as pb, v1};
 
 /// The location of one of a stream's shards.
@@ -42,6 +43,8 @@ pub struct StreamView {
     pub doomed: bool,
     pub created: TimeUs,
     pub spec: v1::StreamSpec,
+    /// Set if sources and transforms follow JetStream's rules.
+    pub jetstream: Option<v1::JetStreamSettings>,
     pub partitioning: Partitioning,
     pub subjects: FilterSet,
     /// The subject transform, or `None` if messages are stored under their published subjects.
@@ -126,7 +129,7 @@ impl StreamView {
             transform: spec
                 .transform
                 .as_ref()
-                .map(|transform| crate::wire::jetstream::transform(&spec, &transform.filter, &transform.subject))
+                .map(|transform| jetstream::transform(&spec, &transform.filter, &transform.subject))
                 .transpose()
                 .map_err(InvalidRecord::field)?,
             map: ShardMap::try_from(record.map.as_ref().ok_or(InvalidRecord::NoShardMap)?)
@@ -141,6 +144,7 @@ impl StreamView {
                     updated: Revision::new(s.updated_revision),
                 })
                 .collect(),
+            jetstream: jetstream::settings(&spec),
             spec,
             copy: record.copy.clone(),
             failover_id: record.failover_id,
@@ -149,6 +153,11 @@ impl StreamView {
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),
         })
+    }
+
+    /// Returns `true` if the stream has a source whose sequences and timestamps it keeps.
+    pub fn is_jetstream_mirror(&self) -> bool {
+        !self.spec.sources.is_empty() && self.jetstream.as_ref().is_some_and(|settings| settings.mirror)
     }
 
     /// Returns the stream's failover state if this cluster does not accept publishes to it, for example because it is a

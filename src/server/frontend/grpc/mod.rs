@@ -23,6 +23,7 @@ use self::authenticate::{Authenticated, context_of};
 use self::batch_version::BatchVersion;
 use super::nats::import;
 use crate::base::budget::{BytePermit, ResponsePermit};
+use crate::base::reason;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Input, Service, ServiceError};
 use crate::wire::v1;
@@ -128,7 +129,19 @@ mod kv;
 fn fill_defaults(stream: &mut v1::Stream) {
     if let Some(spec) = &mut stream.spec {
         spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
+        crate::wire::jetstream::expose(spec);
     }
+}
+
+/// Converts the spec of a new stream to the form in which it is checked and stored.
+macro_rules! adopted {
+    ($service:expr, $request:ident) => {
+        let mut $request = $request;
+        if let Some(spec) = &mut $request.get_mut().spec {
+            crate::wire::jetstream::adopt(spec)
+                .map_err(|error| ServiceError::new(reason::BAD_SPEC, error.to_string()))?;
+        }
+    };
 }
 
 /// Implements the stream service. Each method names the field of its response that contains streams.
@@ -165,7 +178,7 @@ macro_rules! stream_service {
 }
 
 stream_service! {
-    create_stream: CreateStreamRequest -> CreateStreamResponse.stream, create_details;
+    #[adopted] create_stream: CreateStreamRequest -> CreateStreamResponse.stream, create_details;
     #[routed] get_stream: GetStreamRequest -> GetStreamResponse.stream;
     list_streams: ListStreamsRequest -> ListStreamsResponse.streams;
     update_stream: UpdateStreamRequest -> UpdateStreamResponse.stream, update_details;

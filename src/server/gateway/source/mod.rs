@@ -37,7 +37,7 @@ use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::ancestor::Ancestor;
-use crate::wire::{internal as pb, jetstream, v1};
+use crate::wire::{internal as pb, v1};
 use distributor::{Distributor, Skipped};
 
 /// Maximum time that a read of a local source waits for new messages.
@@ -212,11 +212,7 @@ impl Sources {
                 continue;
             }
             // One task applies all filters of a mirror.
-            let tasks = if jetstream::is_mirror(&stream.spec) {
-                1
-            } else {
-                usize::MAX
-            };
+            let tasks = if stream.is_jetstream_mirror() { 1 } else { usize::MAX };
             for (place, source) in stream.spec.sources.iter().take(tasks).enumerate() {
                 let key = SourceKey {
                     stream: stream.id,
@@ -280,7 +276,7 @@ impl Sources {
         if id == task.stream.id.to_string() {
             return Err(SourceError::OwnSource);
         }
-        if shards > 1 && jetstream::is_mirror(&task.stream.spec) {
+        if shards > 1 && task.stream.is_jetstream_mirror() {
             return Err(SourceError::SeveralShards);
         }
         try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard)))

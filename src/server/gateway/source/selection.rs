@@ -3,7 +3,7 @@
 use crate::control::view::StreamView;
 use crate::model::subject::SubjectError;
 use crate::model::transform::{Transform, TransformError};
-use crate::wire::jetstream::{self, Start};
+use crate::wire::jetstream;
 use crate::wire::v1;
 
 pub(crate) struct Selection<'a> {
@@ -36,7 +36,7 @@ impl<'a> Selection<'a> {
             source,
             transforms: transforms.collect::<Result<_, _>>()?,
             start_sequence,
-            start_time_us: Start::Time.get(spec, source),
+            start_time_us: jetstream::start(spec, source).time_us,
             is_mirror,
             is_jetstream_source: jetstream::has_rules(spec) && !is_mirror,
         })

@@ -10,7 +10,7 @@ use super::error::SourceError;
 use super::store::{positions, store};
 use crate::broker::{Broker, ShardAccess};
 use crate::wire::internal::SourceFamily;
-use crate::wire::jetstream::Start;
+use crate::wire::jetstream;
 
 /// Returns the start sequence that applies to the source stream `id`, or 0.
 ///
@@ -25,8 +25,8 @@ pub(super) async fn start_sequence(
     let (stream, source) = (&*task.stream, &task.source);
     let identity = (xxh3_64(id.as_bytes()) >> 2).max(1);
     let mut applicable = 0;
-    for bound in [Start::Sequence, Start::Resume] {
-        let start = bound.get(&stream.spec, source);
+    let bounds = jetstream::start(&stream.spec, source);
+    for start in [bounds.sequence, bounds.resume_sequence] {
         if start == 0 {
             continue;
         }

@@ -14,7 +14,7 @@ use crate::model::counter::INCREMENT;
 use crate::model::instruction::{EXPIRED, KV_OPERATION, MARKER_REASON};
 use crate::model::schedule::{SCHEDULE, When};
 use crate::service::{Imported, ImportedConsumer, Permission, RequestContext, Service, ServiceError};
-use crate::wire::jetstream::{self, Start};
+use crate::wire::jetstream;
 use crate::wire::v1::{self, import_nats_request::Content, start_position::At};
 
 /// The prefix of a `stream_id` that continues with a [`DryRun`].
@@ -194,9 +194,10 @@ fn to_spec(namespace: &str, (config, positions): (StreamConfig, Vec<SourcePositi
             .iter()
             .find(|at| at.name == source.stream && at.domain == source.cluster);
         let why = "this version of the command cannot import sources or mirrors; upgrade it";
-        Start::Resume.set(
+        jetstream::set_start(
             &mut spec,
             &source,
+            |start| &mut start.resume_sequence,
             position.ok_or_else(|| ApiError::bad_request(why))?.next,
         );
     }

@@ -18,7 +18,7 @@ use crate::headers::JSON_TOTALS_KEY;
 use crate::model::instruction::EXPIRE_DELETE_MARKERS;
 use crate::model::limits::{DUPLICATE_WINDOW_DEFAULT_US, MESSAGE_BYTES_MAX};
 use crate::model::subject::Filter;
-use crate::wire::jetstream::{self, MIRROR_KEY, Start};
+use crate::wire::jetstream;
 use crate::wire::{spec, v1};
 
 /// The native size limit also counts the subject, so it is set this much higher. The frontend checks the exact limit.
@@ -160,7 +160,7 @@ impl StreamConfig {
     /// Returns the configuration that NATS clients see.
     pub fn of(spec: &v1::StreamSpec) -> Self {
         let mut config = apply_overrides(Self::derive(spec), &spec.metadata);
-        if jetstream::republish_config(spec).is_none() {
+        if !matches!(jetstream::republish(spec), Ok(Some(_))) {
             config.republish = None;
         }
         // A native edit of the placement cancels the override.
@@ -276,14 +276,18 @@ impl StreamConfig {
         // Keep the sources in other clusters that NATS clients do not see.
         spec.sources
             .retain(|native| !native.cluster.is_empty() && !old.origins().any(|source| source.includes(native)));
-        let replaced = [MIRROR_KEY, Start::Sequence.prefix(), Start::Time.prefix()];
-        spec.metadata
-            .retain(|key, _| !replaced.iter().any(|prefix| key.starts_with(prefix)));
+        jetstream::edit(spec, |settings| {
+            let Some(settings) = settings else { return };
+            settings.mirror = false;
+            for start in &mut settings.starts {
+                (start.sequence, start.time_us) = (0, 0);
+            }
+        });
         for source in &self.sources {
             source.add_to(spec, &SOURCE_CODES)?;
         }
         if let Some(mirror) = &self.mirror {
-            spec.metadata.insert(MIRROR_KEY.to_owned(), "true".to_owned());
+            jetstream::edit(spec, |settings| settings.get_or_insert_default().mirror = true);
             mirror.add_to(spec, &MIRROR_CODES)?;
         }
         let transform = self.subject_transform.as_ref();
@@ -301,7 +305,7 @@ impl StreamConfig {
                 .any(|subject| Filter::parse(subject).is_ok_and(|subject| subject.covers(&results)))
         });
         let has_rollup_conflict = spec.allow_rollup && (self.has_origins() || spec.discard_new_per_subject);
-        if self.mirror.is_some() || leaves_subjects || has_rollup_conflict {
+        if leaves_subjects || has_rollup_conflict {
             jetstream::enable_rules(spec);
         }
         Ok(())

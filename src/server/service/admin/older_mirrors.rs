@@ -13,13 +13,14 @@ use crate::wire::{raised_limits, spec};
 fn newer_setting(settings: &StreamSpec) -> Option<String> {
     // JetStream's rules matter only if the other settings are invalid without them.
     let mut native = settings.clone();
-    native.metadata.remove(jetstream::RULES_KEY);
+    let needs_rules = jetstream::settings(settings).is_some_and(|rules| rules != Default::default());
+    jetstream::edit(&mut native, |rules| *rules = None);
     if let Err(error) = raised_limits::check_stream(settings, SINCE_VERSION - 1) {
         Some(error.field)
-    } else if spec::normalise(&native).is_err() {
+    } else if needs_rules || spec::normalise(&native).is_err() {
         Some("sources, transform or allow_rollup".to_owned())
     } else {
-        jetstream::republish_config(settings).map(|_| "republish".to_owned())
+        (jetstream::republish(settings) != Ok(None)).then(|| "republish".to_owned())
     }
 }
 

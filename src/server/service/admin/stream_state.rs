@@ -74,7 +74,7 @@ impl Service {
             stream.spec.sources.first().is_some_and(is_origin)
                 && stream.spec.namespace == origin.namespace
                 && stream.state == v1::StreamState::Active
-                && jetstream::is_mirror(&stream.spec)
+                && stream.is_jetstream_mirror()
                 && is_visible(context, stream)
         });
         streams

@@ -5,7 +5,6 @@ use std::fmt::Display;
 use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
-use serde::Deserialize;
 
 use super::record_dropped;
 use crate::base::reason;
@@ -20,25 +19,12 @@ use crate::model::transform::{Transform, is_function};
 use crate::model::{Sequence, StoredBatch, StreamId};
 use crate::raft::ShardChange;
 use crate::read::message_of;
-use crate::wire::jetstream::{is_mirror, republish_config};
+use crate::wire::jetstream;
 use crate::wire::v1::{self, Action};
 use crate::{Permission, RequestContext, ServiceError, StreamHandler, StreamView, Subjects};
 
 /// The prefixes of the subjects that have a meaning for the server.
 const RESERVED_PREFIXES: [&str; 3] = ["$JS.", "$SYS.", "_GR_."];
-
-#[derive(Deserialize)]
-struct Overrides {
-    republish: Option<(Setting, u32)>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Setting {
-    src: String,
-    dest: String,
-    headers_only: bool,
-}
 
 #[derive(Debug, PartialEq)]
 pub struct Republish {
@@ -91,24 +77,21 @@ fn messages_of(shard: u32, batch: &StoredBatch) -> Result<Vec<v1::StoredMessage>
 }
 
 impl Republish {
-    /// Parses and validates the setting in a stream's metadata.
+    /// Validates a stream's setting.
     pub fn of(spec: &v1::StreamSpec) -> Result<Option<Self>, ServiceError> {
-        let Some(text) = republish_config(spec) else {
+        let Some(setting) = jetstream::republish(spec).map_err(|error| invalid(error.problem))? else {
             return Ok(None);
         };
-        let Some((setting, _)) = serde_json::from_str::<Overrides>(text).map_err(invalid)?.republish else {
-            return Ok(None);
-        };
-        let source = if setting.src.is_empty() {
+        let source = if setting.source.is_empty() {
             ">".to_owned()
         } else {
-            setting.src
+            setting.source
         };
-        let destination = destination_filter(&setting.dest);
+        let destination = destination_filter(&setting.destination);
         if destination.is_empty() || is_reserved(&destination) {
             return Err(invalid(format!("the destination {destination:?} is empty or reserved")));
         }
-        let transform = Transform::with_functions(&source, &setting.dest).map_err(invalid)?;
+        let transform = Transform::with_functions(&source, &setting.destination).map_err(invalid)?;
         if let Some(own) = spec.subjects.iter().find(|own| texts_overlap(own, &destination)) {
             return Err(invalid(format!(
                 "the destination forms a cycle with the stream's subject {own:?}"
@@ -137,7 +120,7 @@ impl Republish {
         };
         let (mut selected, mut newest) = (Vec::new(), HashMap::new());
         // In a NATS mirror, a batch without a source position is a placeholder for skipped sequences.
-        let has_messages = |batch: &&StoredBatch| batch.producer.is_some() || !is_mirror(&stream.spec);
+        let has_messages = |batch: &&StoredBatch| batch.producer.is_some() || !stream.is_jetstream_mirror();
         for stored in change.batches.iter().filter(has_messages).flat_map(decode) {
             let Some(message) = &stored.message else { continue };
             let Some(subject) = self.subject_for(stream, message) else {

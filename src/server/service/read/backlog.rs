@@ -28,7 +28,7 @@ impl Backlog {
         let covers_stream = |set: &FilterSet| {
             let mut subjects = stream.subjects.filters().iter();
             stream.spec.sources.is_empty()
-                && !crate::wire::jetstream::has_rules(&stream.spec)
+                && stream.jetstream.is_none()
                 && subjects.all(|subject| set.filters().iter().any(|filter| filter.covers(subject)))
         };
         Self {

@@ -6,7 +6,7 @@ use crate::jetstream::error::{ApiError, ApiResult};
 use crate::jetstream::json::{Unknown, format_time, is_default, parse_time, reject_unknown};
 use crate::model::subject::{Filter, texts_overlap};
 use crate::model::transform;
-use crate::wire::jetstream::{self, Start};
+use crate::wire::jetstream;
 use crate::wire::{spec, v1};
 
 /// The error codes of a source, which differ from those of a mirror.
@@ -124,10 +124,11 @@ impl Source {
     /// Describes native sources that differ only in their filters and subjects. `parts` must not be empty.
     pub(super) fn derive(spec: &v1::StreamSpec, parts: &[v1::StreamSource]) -> Self {
         let first = &parts[0];
+        let start = jetstream::start(spec, first);
         let mut derived = Self {
             name: first.stream.clone(),
-            opt_start_seq: Start::Sequence.get(spec, first),
-            opt_start_time: match Start::Time.get(spec, first) {
+            opt_start_seq: start.sequence,
+            opt_start_time: match start.time_us {
                 0 => String::new(),
                 time_us => format_time(time_us),
             },
@@ -211,7 +212,7 @@ impl Source {
         for (index, transform) in self.subject_transforms.iter().enumerate() {
             let native = transform.to_native(spec, codes.transform)?;
             // A mirror can store only one copy of a message.
-            let is_mirror = spec.metadata.contains_key(jetstream::MIRROR_KEY);
+            let is_mirror = jetstream::settings(spec).is_some_and(|settings| settings.mirror);
             let overlaps = |other: &Transform| {
                 other.src == transform.src || (is_mirror && texts_overlap(other.filter(), transform.filter()))
             };
@@ -231,9 +232,9 @@ impl Source {
                 subject,
             };
             if self.opt_start_seq > 0 {
-                Start::Sequence.set(spec, &source, self.opt_start_seq);
+                jetstream::set_start(spec, &source, |start| &mut start.sequence, self.opt_start_seq);
             } else {
-                Start::Time.set(spec, &source, time_us);
+                jetstream::set_start(spec, &source, |start| &mut start.time_us, time_us);
             }
             spec.sources.push(source);
         }

@@ -12,7 +12,7 @@ use crate::model::batch::{BatchBuilder, Codec, RecordFields, erased_batch};
 use crate::model::{OF_SCHEDULE, Sequence};
 use crate::read::resolve_start;
 use crate::wire::internal::shard_piece::Content;
-use crate::wire::jetstream::Start;
+use crate::wire::jetstream;
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError, require_one_shard};
 
@@ -51,7 +51,8 @@ pub enum Imported {
 /// Copies the positions of the sources, which an import knows only when it is about to finish.
 pub(super) fn copy_source_positions(from: &v1::StreamSpec, to: &mut v1::StreamSpec) {
     for source in &from.sources {
-        Start::Resume.set(to, source, Start::Resume.get(from, source));
+        let position = jetstream::start(from, source).resume_sequence;
+        jetstream::set_start(to, source, |start| &mut start.resume_sequence, position);
     }
 }
 
