@@ -42,6 +42,15 @@ pub struct ReplyTo {
 }
 
 impl ReplyTo {
+    pub fn new(tag: u64, submitted: Instant, channel: &mpsc::Sender<(u64, Outcome)>) -> Self {
+        let channel = channel.clone();
+        Self {
+            tag,
+            submitted,
+            channel,
+        }
+    }
+
     /// Returns `true` if the session or request has ended, so that no caller is waiting for the outcome.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.channel.is_closed()
@@ -107,6 +116,25 @@ pub struct Item {
     /// the message IDs of an earlier attempt, and would store duplicates.
     pub deadline: Option<Instant>,
     pub reply: ReplyTo,
+}
+
+impl Item {
+    /// Creates an item with default options, and without a producer, an expectation or a source.
+    pub fn new(batch: Bytes, stream_revision: Revision, permit: BytePermit, reply: ReplyTo) -> Self {
+        Self {
+            batch,
+            digest: None,
+            producer: None,
+            expect: None,
+            stream_revision,
+            source: None,
+            options: BatchOptions::default(),
+            permit,
+            relayed: false,
+            deadline: None,
+            reply,
+        }
+    }
 }
 
 /// Returns `true` if an item with these producer fields is not a batch, but a resuming producer's query for its last

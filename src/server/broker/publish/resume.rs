@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::Publishes;
-use super::ingest::{BatchOptions, Item, Outcome, QUERY_SEQUENCE, ReplyTo};
+use super::ingest::{Item, Outcome, QUERY_SEQUENCE, ReplyTo};
 use crate::base::RetryClass;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
@@ -48,30 +48,20 @@ impl Publishes {
         let (channel, mut responses) = mpsc::channel(shards.len().max(1));
         let submitted = Instant::now();
         for (access, tag) in shards.iter().zip(0..) {
-            let permit = self.memory.try_acquire(0);
-            let item = Item {
-                batch: Bytes::new(),
-                digest: None,
-                producer: Some(pb::ProducerStamp {
-                    producer_id,
-                    epoch,
-                    sequence: QUERY_SEQUENCE,
-                }),
-                expect: None,
-                stream_revision: stream.revision,
-                source: None,
-                options: BatchOptions::default(),
-                permit: permit.ok_or(PublishError::Overloaded {
-                    what: "memory for publishes",
-                })?,
-                relayed: false,
-                deadline: None,
-                reply: ReplyTo {
-                    tag,
-                    submitted,
-                    channel: channel.clone(),
-                },
-            };
+            let permit = self.memory.try_acquire(0).ok_or(PublishError::Overloaded {
+                what: "memory for publishes",
+            })?;
+            let mut item = Item::new(
+                Bytes::new(),
+                stream.revision,
+                permit,
+                ReplyTo::new(tag, submitted, &channel),
+            );
+            item.producer = Some(pb::ProducerStamp {
+                producer_id,
+                epoch,
+                sequence: QUERY_SEQUENCE,
+            });
             self.submit(access, item);
         }
         drop(channel);

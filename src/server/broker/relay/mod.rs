@@ -243,11 +243,7 @@ fn publish_to_shard(broker: &Broker, call: pb::RelayPublish, submitted: Instant)
             permit: part,
             relayed: true,
             deadline: within.and_then(|within| submitted.checked_add(within)),
-            reply: ReplyTo {
-                tag,
-                submitted,
-                channel: tx.clone(),
-            },
+            reply: ReplyTo::new(tag, submitted, &tx),
         });
     }
     async move {

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use super::distributor::{SkipReason, Skipped, SourceBatch};
 use super::error::SourceError;
 use crate::base::RetryClass;
-use crate::broker::publish::ingest::{BatchOptions, Item, ReplyTo};
+use crate::broker::publish::ingest::{Item, ReplyTo};
 use crate::broker::publish::instructions::for_sourced_batch;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
@@ -73,26 +73,10 @@ async fn submit(
         }
         let access = accesses.get(shard).ok_or(SourceError::StreamChanged)?;
         broker.publishes().admit(access.place.group)?;
-        let item = Item {
-            batch,
-            digest: None,
-            producer: None,
-            expect: None,
-            stream_revision: stream.revision,
-            source: Some(stamp),
-            options: BatchOptions {
-                instructions,
-                ..BatchOptions::default()
-            },
-            permit: permit.ok_or(SourceError::BufferFull)?,
-            relayed: false,
-            deadline: None,
-            reply: ReplyTo {
-                tag: tag as u64,
-                submitted: Instant::now(),
-                channel: channel.clone(),
-            },
-        };
+        let reply = ReplyTo::new(tag as u64, Instant::now(), &channel);
+        let mut item = Item::new(batch, stream.revision, permit.ok_or(SourceError::BufferFull)?, reply);
+        item.source = Some(stamp);
+        item.options.instructions = instructions;
         broker.publishes().submit(access, item);
     }
     drop(channel);

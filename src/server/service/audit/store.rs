@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use super::event::{CHANGE_SUBJECTS, Event};
 use crate::broker::error::{PublishError, ReadError, StreamError};
-use crate::broker::publish::ingest::{BatchOptions, Item, ReplyTo, work};
+use crate::broker::publish::ingest::{Item, ReplyTo, work};
 use crate::broker::read::get::MessageSelector;
 use crate::broker::{Broker, Consistency};
 use crate::control::AdminError;
@@ -104,27 +104,17 @@ async fn submit(
         what: "memory for publishes",
     })?;
     let (channel, mut outcomes) = mpsc::channel(1);
-    let item = Item {
-        options: BatchOptions {
-            work: work::of_records(&stream.spec, &batch, None),
-            ..BatchOptions::default()
-        },
+    let mut item = Item::new(
         batch,
-        digest: None,
-        producer: None,
-        expect,
-        stream_revision: stream.revision,
-        source: None,
+        stream.revision,
         permit,
-        relayed: false,
-        deadline: None,
-        reply: ReplyTo {
-            tag: 0,
-            submitted: Instant::now(),
-            channel,
-        },
-    };
+        ReplyTo::new(0, Instant::now(), &channel),
+    );
+    item.options.work = work::of_records(&stream.spec, &item.batch, None);
+    item.expect = expect;
     broker.publishes().submit(&access, item);
+    // The channel closes if the reply is lost.
+    drop(channel);
     let (_, outcome) = outcomes.recv().await.ok_or(PublishError::Stopping)?;
     match outcome? {
         ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Ok(()),

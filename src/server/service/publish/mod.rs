@@ -6,17 +6,17 @@ mod claims;
 mod producer_usage;
 mod rights;
 mod session;
+mod validated;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::claims::Claims;
 use self::rights::PublishRights;
+use self::validated::{Candidate, Rejection, ValidatedBatch};
 use super::{Input, ServiceError, SessionKind, SessionStream};
 use crate::access::Rate;
 use crate::admission::Admission;
@@ -24,20 +24,18 @@ use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::PublishError;
-use crate::broker::publish::counters::increments;
-use crate::broker::publish::ingest::{BatchOptions, Ingest, Item, Outcome, ReplyTo, Reservation, work};
-use crate::broker::publish::transform::{slot_of, transform_batch, transform_expectation};
-use crate::broker::publish::validate::{Unvalidated, check_subject, check_subject_lengths};
+use crate::broker::publish::ingest::{Ingest, Outcome, ReplyTo, Reservation};
+use crate::broker::publish::transform::slot_of;
+use crate::broker::publish::validate::{Unvalidated, check_subject};
 use crate::broker::{Broker, namespace_or_default};
 use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
-use crate::model::Revision;
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordError, RecordFields};
 use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::resolver::StreamResolver;
 use crate::topology::Topology;
-use crate::wire::{internal as pb, v1};
+use crate::wire::v1;
 use crate::{NamespaceQuotas, Permission, RequestContext};
 
 /// Maximum number of frames queued for one client.
@@ -59,11 +57,7 @@ struct Part {
 struct PreparedPart {
     shard: u32,
     positions: Vec<usize>,
-    batch: Bytes,
-    increments: Vec<i64>,
-    instructions: Option<pb::Instructions>,
-    work: u32,
-    expect: Option<v1::Expectation>,
+    batch: ValidatedBatch,
     permit: BytePermit,
     ingest: Ingest,
 }
@@ -220,9 +214,9 @@ impl PublishHandler {
         let ready = self.prepare(context, &stream, parts, request.expect.as_ref());
         let ready = ready.map_err(counted)?;
         check(&stream).map_err(counted)?;
-        context.charge(Rate::Publish, ready.iter().map(|part| part.batch.len() as u64).sum());
+        context.charge(Rate::Publish, ready.iter().map(|part| part.batch.bytes() as u64).sum());
         let (tx, mut rx) = mpsc::channel(ready.len());
-        let submitted = self.submit_all(ready, stream.revision, (request, checked, deadline), &tx);
+        let submitted = self.submit_all(ready, (request, checked, deadline), &tx);
         let places = submitted.map_err(counted)?;
         // Messages may be stored from here on, so do not return early. The channel closes if a reply is lost.
         drop(tx);
@@ -279,7 +273,6 @@ impl PublishHandler {
         let mut ready = Vec::with_capacity(parts.len());
         let count = parts.iter().map(|part| part.positions.len()).sum();
         let rights = PublishRights::compile(context, stream)?;
-        rights.check_expectation(context, stream, expect)?;
         for mut part in parts {
             let access = broker.shard(stream, part.shard)?;
             broker.publishes().admit(access.place.group)?;
@@ -287,41 +280,31 @@ impl PublishHandler {
                 .builder
                 .build(Codec::None)
                 .ok_or_else(|| ServiceError::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
-            let valid = rights.validate(
-                context,
-                stream,
-                (part.shard, stream.map.epoch()),
-                Unvalidated::Built(&batch),
-                broker.clock(),
-            );
-            let level = broker.view().feature_level();
-            let valid = valid.and_then(|found| check_subject_lengths(level, stream, &batch).map(|()| found));
-            let instructions = valid.map_err(|fault| {
-                let record = fault
-                    .records
-                    .first()
-                    .and_then(|record| part.positions.get(*record as usize));
-                match record {
-                    Some(place) => message_error(*place, count, fault.error),
-                    None => fault.error.into(),
+            let candidate = Candidate {
+                batch: Unvalidated::Built(&batch),
+                shard: part.shard,
+                map_epoch: stream.map.epoch(),
+                expect,
+            };
+            let batch = ValidatedBatch::new(self, (context, &rights), stream, candidate);
+            let batch = batch.map_err(|rejection| match rejection {
+                Rejection::Records(fault) => {
+                    match fault
+                        .records
+                        .first()
+                        .and_then(|record| part.positions.get(*record as usize))
+                    {
+                        Some(place) => message_error(*place, count, fault.error),
+                        None => fault.error.into(),
+                    }
                 }
+                Rejection::Transform(error) => error.into(),
+                Rejection::Other(error) => error,
             })?;
-            let expect = expect
-                .map(|expect| transform_expectation(stream, &batch, expect))
-                .transpose()?;
-            if let Some(expect) = &expect {
-                broker.check_expectation(stream, part.shard, expect)?;
-            }
-            self.namespace_quota.check(stream, &batch)?;
-            let batch = transform_batch(stream, &batch)?.unwrap_or(batch);
             ready.push(PreparedPart {
-                permit: self.permit(batch.len())?,
+                permit: batch.reserve(self)?,
                 ingest: broker.publishes().ingest(&access),
-                increments: increments(stream, &batch),
-                work: work::of_records(&stream.spec, &batch, instructions.as_ref()),
                 batch,
-                instructions,
-                expect: expect.map(Cow::into_owned),
                 shard: part.shard,
                 positions: part.positions,
             });
@@ -334,7 +317,6 @@ impl PublishHandler {
     fn submit_all(
         &self,
         ready: Vec<PreparedPart>,
-        stream_revision: Revision,
         (request, submitted, deadline): (&v1::PublishRequest, Instant, Option<Instant>),
         replies: &mpsc::Sender<(u64, Outcome)>,
     ) -> Result<Vec<(u32, Vec<usize>)>, ServiceError> {
@@ -343,41 +325,11 @@ impl PublishHandler {
         let mut places = Vec::with_capacity(ready.len());
         for ((part, slot), tag) in ready.into_iter().zip(slots).zip(0..) {
             places.push((part.shard, part.positions));
-            slot.submit(Item {
-                batch: part.batch,
-                digest: None,
-                producer: None,
-                expect: part.expect,
-                stream_revision,
-                source: None,
-                options: BatchOptions {
-                    divisible: false,
-                    atomic: request.atomic,
-                    increments: part.increments,
-                    instructions: part.instructions,
-                    work: part.work,
-                    earlier_settled: false,
-                },
-                permit: part.permit,
-                relayed: false,
-                deadline,
-                reply: ReplyTo {
-                    tag,
-                    submitted,
-                    channel: replies.clone(),
-                },
-            });
+            let mut item = part.batch.into_item(part.permit, ReplyTo::new(tag, submitted, replies));
+            (item.options.atomic, item.deadline) = (request.atomic, deadline);
+            slot.submit(item);
         }
         Ok(places)
-    }
-
-    fn permit(&self, bytes: usize) -> Result<BytePermit, ServiceError> {
-        self.broker.publish_memory().try_acquire(bytes).ok_or_else(|| {
-            PublishError::Overloaded {
-                what: "memory for publishes",
-            }
-            .into()
-        })
     }
 }
 

@@ -5,12 +5,10 @@
 
 mod open;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use self::open::open;
@@ -20,15 +18,14 @@ use super::claims::Claim;
 use super::has_new_expectations;
 use super::producer_usage::{ProducerUsage, consumes_sequence};
 use super::rights::PublishRights;
+use super::validated::{Candidate, Rejection, ValidatedBatch};
 use crate::access::Rate;
 use crate::base::RetryClass;
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::error::{PublishError, StreamError};
-use crate::broker::publish::counters::increments;
-use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
-use crate::broker::publish::transform::{transform_batch, transform_expectation};
-use crate::broker::publish::validate::{Unvalidated, check_subject_lengths, is_larger_than_stream};
+use crate::broker::publish::ingest::{Outcome, ReplyTo};
+use crate::broker::publish::validate::Unvalidated;
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::batch::BatchHeader;
@@ -207,9 +204,6 @@ struct Session {
     /// Positions of the invalid records in the current batch. They are reported so that the producer can resend the
     /// batch without them.
     invalid_records: Vec<u32>,
-    /// The current batch and its publish conditions after the stream's subject transform. `None` if the transform
-    /// changed nothing.
-    transformed: Option<(Bytes, Option<v1::Expectation>)>,
     /// The last producer sequence that each shard has used up, by shard index.
     used: BTreeMap<u32, u64>,
     usage: ProducerUsage,
@@ -295,7 +289,7 @@ impl Session {
     /// submitted as an empty placeholder, and the client receives the original error.
     fn try_submit(
         &mut self,
-        mut batch: v1::PublishBatch,
+        batch: v1::PublishBatch,
         replies: &mpsc::Sender<(u64, Outcome)>,
         is_newest: bool,
     ) -> Result<Option<v1::PublishBatch>, ServiceError> {
@@ -303,27 +297,22 @@ impl Session {
         let Some(_claim) = claim.hold() else {
             return Err(ServiceError::replaced());
         };
-        let mut instructions = None;
-        let (error, digest) = match self.check(&batch) {
-            Ok(parsed) => {
-                instructions = parsed;
-                (None, None)
-            }
+        let (validated, error) = match self.check(&batch) {
+            Ok(validated) => (validated, None),
             Err(error) if !is_newest && STALE_VIEW_REASONS.contains(&error.reason) => return Ok(Some(batch)),
             Err(error) if batch.divisible && !self.invalid_records.is_empty() => {
                 let retry = RetryClass::DidNotHappen;
                 return Err(ServiceError { retry, ..error });
             }
             Err(error) if error.retry == RetryClass::CannotWork && batch.producer_sequence > 0 => {
-                let sent = std::mem::replace(&mut batch.batch, Bytes::new());
-                batch.expect = None;
-                // An earlier attempt may have stored the batch before the stream's settings changed. The digest lets
-                // the shard recognize the batch as a retry.
-                (Some(error), Some(machine::batch_digest(&sent)))
+                (ValidatedBatch::placeholder(&self.stream), Some(error))
             }
             Err(error) => return Err(error),
         };
-        let submitted = self.submit(batch, (digest, instructions), replies);
+        // An earlier attempt may have stored the batch before the stream's settings changed. The digest of the batch as
+        // it was sent lets the shard recognize a retry.
+        let digest = (error.is_some() || validated.is_transformed()).then(|| machine::batch_digest(&batch.batch));
+        let submitted = self.submit(&batch, validated, digest, replies);
         match (submitted, error) {
             (Ok(tag), Some(error)) => {
                 self.placeholder_errors.insert(tag, error);
@@ -338,9 +327,8 @@ impl Session {
         }
     }
 
-    fn check(&mut self, batch: &v1::PublishBatch) -> Result<Option<pb::Instructions>, ServiceError> {
+    fn check(&mut self, batch: &v1::PublishBatch) -> Result<ValidatedBatch, ServiceError> {
         self.invalid_records.clear();
-        self.transformed = None;
         let broker = &self.handler.broker;
         let bytes = batch.batch.len() as u64;
         if bytes > BATCH_BYTES_MAX as u64 {
@@ -369,28 +357,30 @@ impl Session {
             Some(_) | None => return Err(PublishError::Removed.into()),
         }
         let has_several = BatchHeader::peek(&batch.batch).is_ok_and(|header| header.count > 1);
-        let (context, stream) = (&self.context, &*self.stream);
-        self.rights.refresh(context, stream)?;
-        self.rights.check_expectation(context, stream, batch.expect.as_ref())?;
-        let place = (batch.shard, batch.map_epoch);
-        let valid = self.rights.validate(
-            context,
-            stream,
-            place,
-            Unvalidated::Received(&batch.batch),
-            broker.clock(),
-        );
-        let level = broker.view().feature_level();
-        let valid = valid.and_then(|found| check_subject_lengths(level, stream, &batch.batch).map(|()| found));
-        let instructions = valid.map_err(|fault| {
-            let mut error = ServiceError::from(fault.error);
-            if has_several && let Some(first) = fault.records.first() {
-                error.message = format!("record {first}: {}", error.message);
-                self.invalid_records = fault.records;
+        let can_split = batch.divisible && has_several;
+        // This error asks the client to split the batch.
+        let split = || PublishError::Refused(machine::PublishRejection::StreamFull).into();
+        self.rights.refresh(&self.context, &self.stream)?;
+        let candidate = Candidate {
+            batch: Unvalidated::Received(&batch.batch),
+            shard: batch.shard,
+            map_epoch: batch.map_epoch,
+            expect: batch.expect.as_ref(),
+        };
+        let validated = ValidatedBatch::new(&self.handler, (&self.context, &self.rights), &self.stream, candidate);
+        let validated = validated.map_err(|rejection| match rejection {
+            Rejection::Records(fault) => {
+                let mut error = ServiceError::from(fault.error);
+                if has_several && let Some(first) = fault.records.first() {
+                    error.message = format!("record {first}: {}", error.message);
+                    self.invalid_records = fault.records;
+                }
+                error
             }
-            error
+            Rejection::Transform(_) if can_split => split(),
+            Rejection::Transform(error) => error.into(),
+            Rejection::Other(error) => error,
         })?;
-        self.handler.namespace_quota.check(&self.stream, &batch.batch)?;
         if let Some(place) = self.stream.shards.get(batch.shard as usize) {
             broker.publishes().admit(place.group)?;
         }
@@ -399,50 +389,27 @@ impl Session {
                 .resolver
                 .require_version_2("a publish that expects several subjects")?;
         }
-        let expect = batch.expect.as_ref();
-        let expect = expect.map(|expect| transform_expectation(&self.stream, &batch.batch, expect));
-        let expect = expect.transpose()?;
-        if let Some(expect) = &expect {
-            broker.check_expectation(&self.stream, batch.shard, expect)?;
-        }
         if batch.producer_sequence == 0 {
             return Err(ServiceError::new(
                 reason::BAD_PRODUCER_SEQUENCE,
                 "producer sequences start at 1 for each shard",
             ));
         }
-        let renamed = transform_batch(&self.stream, &batch.batch).map_err(|error| {
-            if batch.divisible && has_several {
-                // The transform made the batch too large. Ask the client to split it.
-                PublishError::Refused(machine::PublishRejection::StreamFull)
-            } else {
-                error
-            }
-        });
-        let renamed = renamed?;
-        let stored = renamed.as_ref().unwrap_or(&batch.batch);
-        let is_too_much_work = || work::is_excessive(&self.stream.spec, stored, instructions.as_ref());
-        if batch.divisible && has_several && (is_larger_than_stream(&self.stream, stored) || is_too_much_work()) {
-            // Ask the client to split the batch, because a part of it may fit.
-            return Err(PublishError::Refused(machine::PublishRejection::StreamFull).into());
+        if can_split && validated.needs_split(&self.stream) {
+            return Err(split());
         }
-        self.transformed = renamed.map(|batch| (batch, expect.map(Cow::into_owned)));
-        Ok(instructions)
+        Ok(validated)
     }
 
     fn submit(
         &mut self,
-        mut batch: v1::PublishBatch,
-        (mut digest, instructions): (Option<u64>, Option<pb::Instructions>),
+        batch: &v1::PublishBatch,
+        validated: ValidatedBatch,
+        digest: Option<u64>,
         replies: &mpsc::Sender<(u64, Outcome)>,
     ) -> Result<u64, ServiceError> {
-        if let Some((renamed, expect)) = self.transformed.take() {
-            digest = Some(machine::batch_digest(&batch.batch));
-            batch.batch = renamed;
-            batch.expect = expect;
-        }
         let broker = &self.handler.broker;
-        let bytes = batch.batch.len() as u64;
+        let bytes = validated.bytes() as u64;
         let access = match self.shards.get(&batch.shard) {
             Some(access) => access.clone(),
             None => {
@@ -451,49 +418,20 @@ impl Session {
                 access
             }
         };
-        let permit = broker
-            .publish_memory()
-            .try_acquire(prost::Message::encoded_len(&batch))
-            .ok_or(PublishError::Overloaded {
-                what: "memory for publishes",
-            })?;
-        let options = BatchOptions {
-            earlier_settled: false,
-            divisible: batch.divisible,
-            atomic: false,
-            increments: increments(&self.stream, &batch.batch),
-            work: work::of_records(&self.stream.spec, &batch.batch, instructions.as_ref()),
-            instructions,
-        };
+        let permit = validated.reserve(&self.handler)?;
         let tag = self.next_tag;
         self.next_tag += 1;
         self.in_flight
             .insert(tag, (batch.shard, batch.producer_sequence, bytes));
         self.bytes_in_flight += bytes;
-        broker.publishes().submit(
-            &access,
-            Item {
-                batch: batch.batch,
-                digest,
-                producer: Some(pb::ProducerStamp {
-                    producer_id: self.producer,
-                    epoch: self.epoch,
-                    sequence: batch.producer_sequence,
-                }),
-                expect: batch.expect,
-                stream_revision: self.stream.revision,
-                source: None,
-                options,
-                permit,
-                relayed: false,
-                deadline: None,
-                reply: ReplyTo {
-                    tag,
-                    submitted: self.received,
-                    channel: replies.clone(),
-                },
-            },
-        );
+        let mut item = validated.into_item(permit, ReplyTo::new(tag, self.received, replies));
+        (item.options.divisible, item.digest) = (batch.divisible, digest);
+        item.producer = Some(pb::ProducerStamp {
+            producer_id: self.producer,
+            epoch: self.epoch,
+            sequence: batch.producer_sequence,
+        });
+        broker.publishes().submit(&access, item);
         Ok(tag)
     }
 

@@ -7,17 +7,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::{Entry, Receipt, lookups};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::PublishError;
-use crate::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo, work};
-use crate::broker::publish::validate::is_larger_than_stream;
+use crate::broker::publish::ingest::{Outcome, ReplyTo};
 use crate::control::view::StreamView;
 use crate::model::limits::SESSION_WINDOW_BATCHES_MAX;
 use crate::publish::producer_usage::consumes_sequence;
+use crate::publish::validated::ValidatedBatch;
 use crate::publish::{PublishHandler, for_each_ack, lost_outcome, split};
 use crate::resolver::{STALE_VIEW_REASONS, check_not_restoring};
 use crate::wire::{internal as pb, v1};
@@ -30,17 +29,10 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
-#[derive(Clone)]
-struct Encoded {
-    batch: Bytes,
-    expect: Option<v1::Expectation>,
-    options: BatchOptions,
-}
-
 struct Batch<R> {
     entries: Vec<Entry<R>>,
     /// Set once the batch has been sent in the current epoch. It may then be stored, and its bytes must not change.
-    sent: Option<Encoded>,
+    sent: Option<ValidatedBatch>,
 }
 
 impl<R> Batch<R> {
@@ -210,7 +202,7 @@ impl<R: Receipt> Producer<R> {
         Ok(())
     }
 
-    fn encode(&self, entries: &[Entry<R>]) -> Result<Encoded, ServiceError> {
+    fn encode(&self, entries: &[Entry<R>]) -> Result<ValidatedBatch, ServiceError> {
         let messages: Vec<_> = entries.iter().flat_map(|entry| entry.append.messages()).collect();
         let parts = split(&self.stream, messages.into_iter())?;
         let expect = entries.first().and_then(|entry| entry.append.expectation());
@@ -218,29 +210,15 @@ impl<R: Receipt> Producer<R> {
         let mut parts = self
             .handler
             .prepare(&RequestContext::system(), &self.stream, parts, expect)?;
-        let part = parts.pop().ok_or(PublishError::Removed)?;
-        let divisible = entries.len() > 1;
-        if divisible
-            && (is_larger_than_stream(&self.stream, &part.batch)
-                || work::is_excessive(&self.stream.spec, &part.batch, part.instructions.as_ref()))
-        {
+        let mut batch = parts.pop().ok_or(PublishError::Removed)?.batch;
+        batch.options.divisible = entries.len() > 1;
+        if batch.options.divisible && batch.needs_split(&self.stream) {
             return Err(ServiceError::new(reason::BATCH_TOO_LARGE, "the batch must be split"));
         }
-        let options = BatchOptions {
-            divisible,
-            atomic: entries
-                .first()
-                .is_some_and(|entry| entry.append.has(|unit| unit.is_atomic)),
-            increments: part.increments,
-            instructions: part.instructions,
-            work: part.work,
-            earlier_settled: false,
-        };
-        Ok(Encoded {
-            batch: part.batch,
-            expect: part.expect,
-            options,
-        })
+        batch.options.atomic = entries
+            .first()
+            .is_some_and(|entry| entry.append.has(|unit| unit.is_atomic));
+        Ok(batch)
     }
 
     fn submit(&mut self, index: usize, replies: &mpsc::Sender<(u64, Outcome)>) -> Result<(), ServiceError> {
@@ -251,31 +229,15 @@ impl<R: Receipt> Producer<R> {
         encoded.options.divisible &= index >= self.unknown;
         encoded.options.earlier_settled = index == 0;
         let broker = &self.handler.broker;
-        let (access, permit) = (
-            broker.shard(&self.stream, self.shard)?,
-            self.handler.permit(encoded.batch.len())?,
-        );
+        let (access, permit) = (broker.shard(&self.stream, self.shard)?, encoded.reserve(&self.handler)?);
         self.batches[index].sent = Some(encoded.clone());
-        let item = Item {
-            batch: encoded.batch,
-            digest: None,
-            producer: Some(pb::ProducerStamp {
-                sequence: self.stamp.sequence + 1 + index as u64,
-                ..self.stamp
-            }),
-            expect: encoded.expect,
-            stream_revision: self.stream.revision,
-            source: None,
-            options: encoded.options,
-            permit,
-            relayed: false,
-            deadline: None,
-            reply: ReplyTo {
-                tag: index as u64,
-                submitted: Instant::now(),
-                channel: replies.clone(),
-            },
-        };
+        let mut item = encoded.into_item(permit, ReplyTo::new(index as u64, Instant::now(), replies));
+        // A batch that is sent again goes to the stream as it is now.
+        item.stream_revision = self.stream.revision;
+        item.producer = Some(pb::ProducerStamp {
+            sequence: self.stamp.sequence + 1 + index as u64,
+            ..self.stamp
+        });
         broker.publishes().submit(&access, item);
         Ok(())
     }

@@ -129,7 +129,6 @@ pub(super) async fn open(
         bytes_in_flight: 0,
         placeholder_errors: HashMap::new(),
         invalid_records: Vec::new(),
-        transformed: None,
         used: BTreeMap::new(),
         usage: ProducerUsage::new(open.producer_id.is_none()),
         leaders: leaders.iter().map(|l| (l.shard, (0, l.node_id))).collect(),

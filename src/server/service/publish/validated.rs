@@ -1,0 +1,137 @@
+//! Admits a batch. Unary publishes, publish sessions and appenders all use these checks, in this order.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+
+use super::PublishHandler;
+use super::rights::PublishRights;
+use crate::base::budget::BytePermit;
+use crate::broker::error::PublishError;
+use crate::broker::publish::counters::increments;
+use crate::broker::publish::ingest::{BatchOptions, Item, ReplyTo, work};
+use crate::broker::publish::transform::{transform_batch, transform_expectation};
+use crate::broker::publish::validate::{BatchFault, Unvalidated, check_subject_lengths, is_larger_than_stream};
+use crate::control::view::StreamView;
+use crate::model::Revision;
+use crate::wire::{internal as pb, v1};
+use crate::{RequestContext, ServiceError};
+
+/// A batch as its publisher sent it.
+pub(super) struct Candidate<'a> {
+    pub batch: Unvalidated<'a>,
+    pub shard: u32,
+    /// The epoch of the shard map that selected `shard`.
+    pub map_epoch: u64,
+    pub expect: Option<&'a v1::Expectation>,
+}
+
+/// The reason that a batch was not admitted.
+pub(super) enum Rejection {
+    /// The batch is malformed, or some of its messages are invalid or denied.
+    Records(BatchFault),
+    /// The stream's transform failed, for example because it made the batch too large.
+    Transform(PublishError),
+    Other(ServiceError),
+}
+
+fn other(error: impl Into<ServiceError>) -> Rejection {
+    Rejection::Other(error.into())
+}
+
+/// A batch that may be submitted to its shard, in the form in which it is stored.
+#[derive(Clone)]
+pub(super) struct ValidatedBatch {
+    batch: Bytes,
+    expect: Option<v1::Expectation>,
+    stream_revision: Revision,
+    is_transformed: bool,
+    pub options: BatchOptions,
+}
+
+impl ValidatedBatch {
+    /// Checks the caller's rights, the messages, the expectation and the quota, and applies the stream's transform.
+    pub fn new(
+        handler: &PublishHandler,
+        (context, rights): (&RequestContext, &PublishRights),
+        stream: &StreamView,
+        candidate: Candidate<'_>,
+    ) -> Result<Self, Rejection> {
+        let Candidate {
+            batch,
+            shard,
+            map_epoch,
+            expect,
+        } = candidate;
+        let (Unvalidated::Built(sent) | Unvalidated::Received(sent)) = batch;
+        let broker = &handler.broker;
+        rights.check_expectation(context, stream, expect).map_err(other)?;
+        let valid = rights.validate(context, stream, (shard, map_epoch), batch, broker.clock());
+        let instructions = valid.map_err(Rejection::Records)?;
+        check_subject_lengths(broker.view().feature_level(), stream, sent).map_err(Rejection::Records)?;
+        let expect = expect.map(|expect| transform_expectation(stream, sent, expect));
+        let expect = expect.transpose().map_err(other)?;
+        if let Some(expect) = &expect {
+            broker.check_expectation(stream, shard, expect).map_err(other)?;
+        }
+        handler.namespace_quota.check(stream, sent).map_err(other)?;
+        let transformed = transform_batch(stream, sent).map_err(Rejection::Transform)?;
+        Ok(Self {
+            is_transformed: transformed.is_some(),
+            expect: expect.map(Cow::into_owned),
+            ..Self::of(stream, transformed.unwrap_or_else(|| sent.clone()), instructions)
+        })
+    }
+
+    /// Returns an empty batch, which stores nothing but uses up the producer sequence of a rejected one.
+    pub fn placeholder(stream: &StreamView) -> Self {
+        Self::of(stream, Bytes::new(), None)
+    }
+
+    fn of(stream: &StreamView, batch: Bytes, instructions: Option<pb::Instructions>) -> Self {
+        Self {
+            options: BatchOptions {
+                increments: increments(stream, &batch),
+                work: work::of_records(&stream.spec, &batch, instructions.as_ref()),
+                instructions,
+                ..BatchOptions::default()
+            },
+            batch,
+            expect: None,
+            stream_revision: stream.revision,
+            is_transformed: false,
+        }
+    }
+
+    /// Returns the size of the encoded messages.
+    pub fn bytes(&self) -> usize {
+        self.batch.len()
+    }
+
+    pub fn is_transformed(&self) -> bool {
+        self.is_transformed
+    }
+
+    /// Returns `true` if the batch is larger than its stream, or too much work for one log entry. A part of it may fit.
+    pub fn needs_split(&self, stream: &StreamView) -> bool {
+        is_larger_than_stream(stream, &self.batch)
+            || work::is_excessive(&stream.spec, &self.batch, self.options.instructions.as_ref())
+    }
+
+    /// Reserves the memory that the batch occupies until its outcome is known.
+    pub fn reserve(&self, handler: &PublishHandler) -> Result<BytePermit, PublishError> {
+        let bytes = self.bytes() + self.expect.as_ref().map_or(0, prost::Message::encoded_len);
+        let permit = handler.broker.publish_memory().try_acquire(bytes);
+        permit.ok_or(PublishError::Overloaded {
+            what: "memory for publishes",
+        })
+    }
+
+    pub fn into_item(self, permit: BytePermit, reply: ReplyTo) -> Item {
+        Item {
+            expect: self.expect,
+            options: self.options,
+            ..Item::new(self.batch, self.stream_revision, permit, reply)
+        }
+    }
+}
