@@ -28,6 +28,7 @@ mod outgoing;
 mod overview;
 mod publish;
 mod read;
+pub mod region_choice;
 mod region_route;
 mod resolver;
 mod server_info;

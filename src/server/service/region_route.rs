@@ -1,10 +1,11 @@
-//! Decides which region serves a request for a stream. Only this cluster's own state is consulted.
+//! Routes a gRPC or HTTP request to the region that serves its stream. Only this cluster's own state is consulted.
 
 use std::sync::Arc;
 
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
+use crate::region_choice::{LocalConsumer, LocalCopy, Need, RegionChoice, RegionFacts};
 use crate::wire::internal::CopyRole;
 use crate::{Permission, RemoteStream, RequestContext, Service, ServiceError, StreamView};
 
@@ -111,34 +112,50 @@ impl Service {
         let Some(remote) = self.remote_target(target) else {
             return Ok(None);
         };
-        let may_follow = remote.shared || matches!(target.usage, Usage::Tokens(_));
+        let (shares_names, follows_any_link) = (remote.shared, matches!(target.usage, Usage::Tokens(_)));
         // The local handler denies a hidden stream without revealing that it exists.
-        if !may_follow || !context.allows(Permission::visible(target.namespace, &remote.name)) {
+        if !(shares_names || follows_any_link) || !context.allows(Permission::visible(target.namespace, &remote.name)) {
             return Ok(None);
         }
         let role_of = |stream: Arc<StreamView>| stream.copy.as_ref().map_or(CopyRole::Writer, |copy| copy.role());
-        let has_fallback = match (self.local_target(target).map(role_of), target.usage) {
-            (None, _) if remote.shared => false,
-            (None | Some(CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside), _)
-            | (Some(CopyRole::Mirror), Usage::Scan)
-            | (_, Usage::AnyCopy) => return Ok(None),
-            (Some(CopyRole::Mirror), Usage::Get) => true,
-            (_, Usage::Write | Usage::Get | Usage::Scan) => false,
-            (_, Usage::FindConsumer(name) | Usage::Consumer(name) | Usage::Tokens(name)) => {
-                match self
-                    .consumers
-                    .directory
-                    .consumer(target.namespace, target.stream, name)
-                    .await
-                {
-                    Ok(found) if found.is_standby => matches!(target.usage, Usage::FindConsumer(_)),
-                    Err(error) if error.reason == reason::STREAM_CREATING && remote.shared => false,
-                    Err(error) if error.reason != reason::CONSUMER_NOT_FOUND => return Err(error),
-                    Err(_) if remote.shared => false,
-                    Ok(_) | Err(_) => return Ok(None),
-                }
-            }
+        let copy = match self.local_target(target).map(role_of) {
+            None => LocalCopy::Absent,
+            Some(CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside) => LocalCopy::Responsible,
+            Some(CopyRole::Mirror) => LocalCopy::Mirror,
+            Some(_) => LocalCopy::Fenced,
         };
+        let (need, name) = match target.usage {
+            Usage::Write => (Need::Write, ""),
+            Usage::Get => (Need::Get, ""),
+            Usage::Scan => (Need::Scan, ""),
+            Usage::AnyCopy => (Need::AnyCopy, ""),
+            Usage::FindConsumer(name) => (Need::AnyConsumer, name),
+            Usage::Consumer(name) | Usage::Tokens(name) => (Need::ActiveConsumer, name),
+        };
+        let facts = RegionFacts {
+            copy,
+            need,
+            shares_names,
+            follows_any_link,
+        };
+        let mut choice = facts.choose(None);
+        if choice == RegionChoice::DependsOnConsumer {
+            let found = self
+                .consumers
+                .directory
+                .consumer(target.namespace, target.stream, name)
+                .await;
+            choice = facts.choose(Some(match found {
+                Ok(found) if found.is_standby => LocalConsumer::Standby,
+                Ok(_) => LocalConsumer::Active,
+                Err(error) if error.reason == reason::CONSUMER_NOT_FOUND => LocalConsumer::Absent,
+                Err(error) if error.reason == reason::STREAM_CREATING && shares_names => LocalConsumer::Absent,
+                Err(error) => return Err(error),
+            }));
+        }
+        if choice == RegionChoice::Local {
+            return Ok(None);
+        }
         if is_read {
             self.admission.ensure_accepting(context, Permission::Connect)?;
         } else {
@@ -146,7 +163,7 @@ impl Service {
         }
         Ok(Some(RegionRoute {
             cluster: remote.cluster,
-            has_fallback,
+            has_fallback: choice == RegionChoice::WriterOrLocal,
         }))
     }
 }

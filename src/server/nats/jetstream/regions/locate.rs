@@ -1,4 +1,4 @@
-//! Decides which cluster serves an operation. Only this cluster's state is consulted.
+//! Finds the cluster that serves an operation. Only this cluster's state is consulted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use super::call::{Call, Kind};
 use crate::Nats;
 use crate::base::reason;
 use crate::jetstream::api::Account;
+use crate::service::region_choice::{LocalConsumer, LocalCopy, Need, RegionChoice, RegionFacts};
 use crate::service::{RequestContext, StreamView};
 use crate::wire::internal::CopyRole;
 
@@ -29,17 +30,10 @@ impl Nats {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ConsumerState {
-    Active,
-    Standby,
-    Unknown,
-}
-
 #[derive(Default)]
 pub(super) struct Locator {
     /// By stream, consumer, and the revision of the stream's role.
-    consumers: HashMap<(String, String, u64), ConsumerState>,
+    consumers: HashMap<(String, String, u64), LocalConsumer>,
     expires: Option<Instant>,
 }
 
@@ -48,32 +42,42 @@ impl Locator {
     pub async fn locate(&mut self, account: Account<'_>, call: &Call, has_domain: bool) -> Option<Arc<str>> {
         let namespace = &account.access.namespace;
         let writer = account.nats.remote_writer(namespace, &call.stream)?;
-        let Some(copy) = account.service().stream_for_name(namespace, &call.stream) else {
-            return (!has_domain).then_some(writer);
+        let stream = account.service().stream_for_name(namespace, &call.stream);
+        let copy = match &stream {
+            None => LocalCopy::Absent,
+            Some(stream) if is_mirror(stream) => LocalCopy::Mirror,
+            Some(_) => LocalCopy::Fenced,
         };
-        let is_shared = !has_domain && account.service().shares_names(&writer);
-        let is_remote = match call.kind {
-            Kind::Publish | Kind::Purge => true,
-            Kind::ChangeStream | Kind::Other => is_shared,
-            // A fenced copy is outdated.
-            Kind::ChangeConsumer | Kind::Read | Kind::Pull | Kind::Ack if !is_mirror(&copy) => true,
-            Kind::ChangeConsumer | Kind::Read | Kind::Pull | Kind::Ack => {
-                match self.consumer_state(account, &copy, call).await {
-                    ConsumerState::Active => false,
-                    ConsumerState::Standby => is_shared || matches!(call.kind, Kind::Pull | Kind::Ack),
-                    ConsumerState::Unknown => is_shared,
-                }
+        // NATS clients do not follow redirects, so operations on messages follow any link.
+        let (need, follows_any_link) = match call.kind {
+            Kind::Publish | Kind::Purge => (Need::Write, true),
+            Kind::ChangeStream | Kind::Other => (Need::Write, false),
+            Kind::ChangeConsumer | Kind::Read | Kind::Pull | Kind::Ack if copy == LocalCopy::Fenced => {
+                (Need::Scan, true)
             }
+            Kind::ChangeConsumer | Kind::Read => (Need::ActiveConsumer, false),
+            Kind::Pull | Kind::Ack => (Need::ActiveConsumer, true),
         };
-        is_remote.then_some(writer)
+        let shares_names = !has_domain && (stream.is_none() || account.service().shares_names(&writer));
+        let facts = RegionFacts {
+            copy,
+            need,
+            shares_names,
+            follows_any_link,
+        };
+        let mut choice = facts.choose(None);
+        if let (RegionChoice::DependsOnConsumer, Some(mirror)) = (choice, &stream) {
+            choice = facts.choose(Some(self.consumer_state(account, mirror, call).await));
+        }
+        (choice != RegionChoice::Local).then_some(writer)
     }
 
-    async fn consumer_state(&mut self, account: Account<'_>, mirror: &StreamView, call: &Call) -> ConsumerState {
+    async fn consumer_state(&mut self, account: Account<'_>, mirror: &StreamView, call: &Call) -> LocalConsumer {
         if call.consumer.is_empty() {
-            return ConsumerState::Unknown;
+            return LocalConsumer::Absent;
         }
         if account.ordered(&call.stream, &call.consumer).is_some() {
-            return ConsumerState::Active;
+            return LocalConsumer::Active;
         }
         if self.expires.is_none_or(|expires| expires <= Instant::now()) {
             self.consumers.clear();
@@ -86,15 +90,15 @@ impl Locator {
                 let (delivery, namespace) = (&account.nats.service.delivery, &account.access.namespace);
                 let bind = delivery.bind(RequestContext::system(), namespace, &call.stream, &call.consumer);
                 match timeout(LOOKUP_TIMEOUT, Box::pin(bind)).await {
-                    Ok(Ok(_)) => ConsumerState::Active,
+                    Ok(Ok(_)) => LocalConsumer::Active,
                     Ok(Err(error)) if matches!(error.reason, reason::STREAM_IS_MIRROR | reason::HANDING_OVER) => {
-                        ConsumerState::Standby
+                        LocalConsumer::Standby
                     }
                     // A mirror that is being created serves no consumers. This state is too brief to cache.
-                    Ok(Err(error)) if error.reason == reason::STREAM_CREATING => return ConsumerState::Unknown,
-                    Ok(Err(error)) if error.retry == crate::base::RetryClass::CannotWork => ConsumerState::Unknown,
+                    Ok(Err(error)) if error.reason == reason::STREAM_CREATING => return LocalConsumer::Absent,
+                    Ok(Err(error)) if error.retry == crate::base::RetryClass::CannotWork => LocalConsumer::Absent,
                     // The consumer may be local, and the writer may have another one with the same name.
-                    Ok(Err(_)) | Err(_) => ConsumerState::Active,
+                    Ok(Err(_)) | Err(_) => LocalConsumer::Active,
                 }
             }
         };
