@@ -16,7 +16,7 @@
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem user create shop --publish orders
 #
 # `docker compose ... kill eu1 eu2 eu3` simulates the loss of a region, and `up -d` restarts it;
-# docs/operate/multi-region.md describes the failover. Links between the regions are encrypted. Client and peer traffic
+# docs/operate/region-failover.md has the procedure. Links between the regions are encrypted. Client and peer traffic
 # is not (MAINSTEM_INSECURE), and all nodes share the network `wan`. On any other network, configure TLS as described in
 # cluster.yml.
 

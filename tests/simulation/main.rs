@@ -1,7 +1,7 @@
 //! Deterministic simulation tests.
 //!
 //! A whole cluster runs in one process on simulated time, network and disk. The store, the replicas, the transport and,
-//! in some scenarios, the control plane are the real code. See `docs/internals/testing.md`.
+//! in some scenarios, the control plane are the real code. See `tests/simulation/README.md`.
 //!
 //! `make test` runs a few seeds and `make torture` runs many. Rerun one seed with
 //! `SEED=n cargo test --workspace --test simulation`. `LOUD=1` prints the trace as it is produced, and `DIGESTS=1`

@@ -1,4 +1,4 @@
-//! A model-based test of features in combination. `docs/internals/testing.md` describes how to run and extend it.
+//! A model-based test of features in combination. `tests/README.md` describes how to run and extend it.
 
 mod app;
 mod case;

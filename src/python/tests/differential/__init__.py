@@ -1,1 +1,1 @@
-"""Compares the NATS listener with nats-server. See `docs/internals/testing.md`."""
+"""Compares the NATS listener with nats-server. See `tests/README.md`."""
