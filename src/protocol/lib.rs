@@ -8,6 +8,8 @@
 #[doc(hidden)]
 pub mod backoff;
 #[doc(hidden)]
+pub mod feature;
+#[doc(hidden)]
 pub mod kv;
 #[doc(hidden)]
 pub mod message;

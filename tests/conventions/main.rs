@@ -9,3 +9,4 @@ mod help;
 mod paths;
 mod released;
 mod tidy;
+mod version_table;
