@@ -128,9 +128,10 @@ test-all test-rest: test-%: build-dev
 	@deploy/build/deps.sh python console curl go monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
 	@$(RUN_TESTS) $* $(ONLY)
 
-test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client and the manual
+test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client, the NATS listener and the manual
 	@deploy/build/deps.sh curl
 	$(TESTED) src/python/venv.sh pytest src/python/tests
+	$(TESTED) src/python/venv.sh pytest tests/external/nats
 	$(TESTED) src/python/venv.sh pytest tests/external/manual
 
 test-console: $(if $(PROGRAM),,build-dev) ## Test the web console in Chromium

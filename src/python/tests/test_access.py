@@ -30,8 +30,8 @@ from mainstem import (
 from mainstem.config import Config
 from mainstem.connection import Connection
 from mainstem.v1.types_pb2 import ServerNode
+from servers import Server, cli, program, until
 
-from .conftest import Server, cli, program, until
 from .proxy import Proxy
 
 # A call that is retried by mistake exceeds every timeout of these tests.

@@ -14,8 +14,8 @@ import pytest
 
 import mainstem
 from mainstem import Client, Entry, Message, aio
+from servers import Server, cli, program, until
 
-from .conftest import Server, cli, program, until
 from .proxy import Proxy
 
 

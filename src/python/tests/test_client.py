@@ -18,8 +18,7 @@ import pytest
 import mainstem
 from mainstem import Client, Message, Start, aio
 from mainstem.batch import Compression
-
-from .conftest import Server, program, until
+from servers import Server, program, until
 
 
 def test_publish_and_read_back(client: Client, stream: str) -> None:

@@ -20,8 +20,8 @@ import mainstem
 from mainstem import Client, ConnectionState, aio, rpc
 from mainstem.errors import error_of_rpc
 from mainstem.v1 import admin_pb2, admin_pb2_grpc
+from servers import Server, program
 
-from .conftest import Server, program
 from .proxy import Proxy
 
 

@@ -15,8 +15,7 @@ import mainstem
 from mainstem import Client, Message, Source, Start, aio
 from mainstem.v1 import consumer_pb2 as wire
 from mainstem.v1.consumer_pb2_grpc import ConsumerServiceStub
-
-from .conftest import Server, until
+from servers import Server, until
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -16,8 +16,7 @@ import mainstem
 from mainstem import Client, Delivery, Message, StoredMessage, aio, rpc
 from mainstem.connection import Connection
 from mainstem.errors import lost
-
-from .conftest import Server, until
+from servers import Server, until
 
 
 def fill(client: Client, stream: str, count: int) -> None:

@@ -8,8 +8,7 @@ import sys
 import pytest
 
 from mainstem import Client, Message
-
-from .conftest import Server
+from servers import Server
 
 
 def run(source: str, server: str, stream: str) -> str:

@@ -12,8 +12,7 @@ import pytest
 
 import mainstem
 from mainstem import Client, Consumer, Delivery
-
-from .conftest import Server, cli, program, until
+from servers import Server, cli, program, until
 
 Regions = tuple[Server, Server]
 

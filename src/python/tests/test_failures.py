@@ -14,8 +14,7 @@ import pytest
 
 import mainstem
 from mainstem import Client, Message, Start, aio
-
-from .conftest import Server
+from servers import Server
 
 T = TypeVar("T")
 MESSAGES = 60_000

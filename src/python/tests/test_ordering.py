@@ -14,8 +14,7 @@ import pytest
 from mainstem import Client, Message, aio, rpc
 from mainstem.session import Session
 from mainstem.v1 import read_pb2
-
-from .conftest import Server, cli, until
+from servers import Server, cli, until
 
 
 def keyed(client: Client, stream: str, keys: str, ack_wait: float = 30) -> None:

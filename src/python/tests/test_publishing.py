@@ -11,8 +11,8 @@ import pytest
 
 import mainstem
 from mainstem import Ack, Client, Message, aio
+from servers import Server, until
 
-from .conftest import Server, until
 from .proxy import Proxy
 
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from .conftest import Server, until
+from servers import Server, until
 
 ADDRESS = "127.0.0.1:7411"
 PACKAGE = Path(__file__).resolve().parents[1]

@@ -11,8 +11,7 @@ import pytest
 
 import mainstem
 from mainstem import Client
-
-from .conftest import Server, program, until
+from servers import Server, program, until
 
 Regions = tuple[Server, Server]
 

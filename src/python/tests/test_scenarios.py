@@ -27,8 +27,8 @@ from pathlib import Path
 import pytest
 
 from mainstem import Client, Message
+from servers import Server, program, until
 
-from .conftest import Server, program, until
 from .proxy import Proxy
 
 

@@ -13,8 +13,8 @@ import pytest
 
 import mainstem
 from mainstem import Client, Message, aio
+from servers import Server
 
-from .conftest import Server
 from .fake import ACK_WAIT, Fake, Fault, with_fake
 
 

@@ -45,7 +45,8 @@ def list_tests(run: Run, name: str, command: list[str], pattern: str) -> list[st
 
 def python_jobs(run: Run) -> Iterator[Job]:
     # The tests of one file share a server.
-    for path in [*sorted(Path("src/python/tests").glob("test_*.py")), Path("tests/support/runner")]:
+    files = (path for directory in suites.PROCESS_PER_FILE for path in sorted(Path(directory).glob("test_*.py")))
+    for path in [*files, Path("tests/support/runner")]:
         yield Job(str(path), [VENV, *PYTEST, str(path)])
     listing = [VENV, *PYTEST, "--collect-only", "tests/external/manual"]
     for page in list_tests(run, "tests/external/manual", listing, r"::test_examples_run\[(.*)\]$"):

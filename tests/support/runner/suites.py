@@ -3,7 +3,17 @@
 # Each test of these programs is a job, named PROGRAM/TEST. Any other Rust test program is one job.
 PROCESS_PER_TEST = {"cluster", "node", "raft_cluster", "simulation"}
 
-NEED_TOOLS = ["tests/external/backup", "tests/external/console", "tests/external/dist", "tests/external/go", "tests/external/monitoring", "tests/external/openapi"]
+# Each test file in these directories is a job.
+PROCESS_PER_FILE = ["src/python/tests", "tests/external/nats"]
+
+NEED_TOOLS = [
+    "tests/external/backup",
+    "tests/external/console",
+    "tests/external/dist",
+    "tests/external/go",
+    "tests/external/monitoring",
+    "tests/external/openapi",
+]
 
 QUICK_TARGETS = ["--tests", "--exclude", "mainstem-bench"]
 QUICK = [

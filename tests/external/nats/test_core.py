@@ -23,9 +23,8 @@ from nats.errors import NoRespondersError
 from nats.js.errors import APIError, KeyNotFoundError, KeyWrongLastSequenceError
 
 from mainstem import Client
-
-from .conftest import Server, cli, program, until
-from .nats_support import TIMEOUT, listener, run
+from servers import Server, cli, program, until
+from support import TIMEOUT, listener, run
 
 
 @pytest.fixture(scope="module")

@@ -9,9 +9,9 @@ import nats
 import pytest
 from nats.aio.client import Client
 
-from .conftest import Server, cli
-from .nats_support import TIMEOUT, listener, run
-from .test_nats_streams import create, info_when, ok
+from servers import Server, cli
+from support import TIMEOUT, listener, run
+from test_streams import create, info_when, ok
 
 COPIES = ("sourced", "mirrored")
 

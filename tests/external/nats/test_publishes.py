@@ -12,9 +12,9 @@ import pytest
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 
-from .conftest import Server, cli, until
-from .nats_support import TIMEOUT, listener, run
-from .test_nats_regions import regions as regions
+from servers import Server, cli, until
+from support import TIMEOUT, listener, run
+from test_regions import regions as regions
 
 
 @pytest.fixture(scope="module")

@@ -17,9 +17,9 @@ from nats.js import JetStreamContext
 from nats.js.api import ConsumerConfig, DeliverPolicy, Placement, RetentionPolicy, StreamSource
 from nats.js.errors import APIError, NotFoundError
 
-from .conftest import Server, cli, program, until
-from .nats_support import TIMEOUT, listener, run
-from .test_nats_publishes import create
+from servers import Server, cli, program, until
+from support import TIMEOUT, listener, run
+from test_publishes import create
 
 
 @pytest.fixture

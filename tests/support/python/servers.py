@@ -1,4 +1,4 @@
-"""Starts servers for the tests, using the binary in MAINSTEM_PROGRAM or else `mainstem`."""
+"""A pytest plugin that starts servers, using the binary in MAINSTEM_PROGRAM or else `mainstem`."""
 
 from __future__ import annotations
 

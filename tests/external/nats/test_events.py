@@ -17,9 +17,8 @@ from nats.js.api import DiscardPolicy, RePublish, RetentionPolicy
 from nats.js.errors import APIError
 
 from mainstem import Client, MainstemError
-
-from .conftest import ANY_PORT, Server, cli, until
-from .nats_support import TIMEOUT, listener, run
+from servers import ANY_PORT, Server, cli, until
+from support import TIMEOUT, listener, run
 
 ADVISORY = "$JS.EVENT.ADVISORY"
 

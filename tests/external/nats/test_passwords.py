@@ -10,14 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from . import test_nats, test_nats_regions
-from .conftest import Server, cli, until
-from .nats_support import TIMEOUT, listener, run
-from .test_nats import Closed
-from .test_nats_regions import admin
+import test_core
+import test_regions
+from servers import Server, cli, until
+from support import TIMEOUT, listener, run
+from test_core import Closed
+from test_regions import admin
 
-closed = test_nats.closed
-regions = test_nats_regions.regions
+closed = test_core.closed
+regions = test_regions.regions
 
 # The hash of "secret", from libxcrypt.
 HASH = "$2a$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW"

@@ -6,7 +6,7 @@ import json
 import socket
 from dataclasses import dataclass, field
 
-from ..nats_support import TIMEOUT
+from support import TIMEOUT
 
 
 @dataclass

@@ -11,9 +11,8 @@ import nats
 import pytest
 
 from mainstem import Client, MainstemError, Message, PermissionDenied
-
-from .conftest import Server, cli, program, until
-from .nats_support import TIMEOUT, listener, run
+from servers import Server, cli, program, until
+from support import TIMEOUT, listener, run
 
 
 @pytest.fixture(scope="module")

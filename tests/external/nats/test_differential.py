@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import until
-from .differential.compare import ALLOWED
-from .differential.history import KINDS, History
-from .differential.pair import Pair
-from .differential.wire import Connection
-from .nats_support import listener
+from differential.compare import ALLOWED
+from differential.history import KINDS, History
+from differential.pair import Pair
+from differential.wire import Connection
+from servers import until
+from support import listener
 
 SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or 1)

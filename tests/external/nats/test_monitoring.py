@@ -15,9 +15,9 @@ from nats.aio.client import Client as NatsClient
 from nats.errors import NoRespondersError
 from nats.js.errors import APIError
 
-from .conftest import ANY_PORT, Server, until
-from .nats_support import TIMEOUT, listener, run
-from .test_nats import Closed, echo, monitor
+from servers import ANY_PORT, Server, until
+from support import TIMEOUT, listener, run
+from test_core import Closed, echo, monitor
 
 KEDA_QUERY = "jsz?acc=%24G&config=true&consumers=true"
 

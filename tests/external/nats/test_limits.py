@@ -15,9 +15,8 @@ from nats.js.api import ConsumerConfig
 from mainstem import Client, MainstemError, Message
 from mainstem.session import Session
 from mainstem.v1.consumer_pb2 import ListConsumersRequest, ListConsumersResponse
-
-from .conftest import ANY_PORT, Server, cli, program, until
-from .nats_support import TIMEOUT, listener, run
+from servers import ANY_PORT, Server, cli, program, until
+from support import TIMEOUT, listener, run
 
 GOLDEN = Path(__file__).parents[3] / "tests" / "support" / "golden"
 WEEK = 7 * 86_400

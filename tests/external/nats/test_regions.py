@@ -13,8 +13,8 @@ import pytest
 from nats.js import JetStreamContext
 from nats.js.errors import APIError, NotFoundError
 
-from .conftest import ANY_PORT, Server, cli, program, until
-from .nats_support import TIMEOUT, listener, run
+from servers import ANY_PORT, Server, cli, program, until
+from support import TIMEOUT, listener, run
 
 RIGHTS = "read,publish,mirror,take-over,messages"
 

@@ -15,9 +15,8 @@ import pytest
 from nats.aio.client import Client
 
 import mainstem
-
-from .conftest import ANY_PORT, Server, cli, program, until
-from .nats_support import TIMEOUT, listener, run
+from servers import ANY_PORT, Server, cli, program, until
+from support import TIMEOUT, listener, run
 
 Json = dict[str, Any]
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any, ParamSpec
 
-from .conftest import Server
+from servers import Server
 
 P = ParamSpec("P")
 TIMEOUT = 30

@@ -11,9 +11,9 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from .conftest import ANY_PORT, Server, program, until
-from .nats_support import TIMEOUT, listener
-from .test_nats import Closed, monitor
+from servers import ANY_PORT, Server, program, until
+from support import TIMEOUT, listener
+from test_core import Closed, monitor
 
 ENABLE = ("--nats-websocket-listen", ANY_PORT)
 BINARY, CLOSE, PING, PONG = 0x82, 0x88, 0x89, 0x8A

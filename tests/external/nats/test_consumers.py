@@ -14,8 +14,8 @@ from nats.aio.client import Client as NatsClient
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 
-from .conftest import ANY_PORT, Server, cli
-from .nats_support import TIMEOUT, listener, run
+from servers import ANY_PORT, Server, cli
+from support import TIMEOUT, listener, run
 
 SECOND = 10**9
 
