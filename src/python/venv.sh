@@ -41,4 +41,6 @@ prepare "${groups[@]}"
 [[ $name != tools ]] || once client "$(client_checksum)" install_client
 # The tests use no plugins, and pytest must not load those that a concurrent call is still installing.
 export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
+# Packages are installed without bytecode, so every process would otherwise compile its imports again.
+unset PYTHONDONTWRITEBYTECODE
 exec "$venv/bin/$1" "${@:2}"
