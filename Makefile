@@ -163,7 +163,7 @@ test-kubernetes: $(if $(PROGRAM),,build-dev) ## Install, scale and repair the He
 	$(TESTED) src/python/venv.sh python tests/external/kubernetes/isolated.py
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
-RELEASED ?= 3a0114e 3f70641 4385113
+RELEASED ?= 3a0114e 3f70641 4385113 5a186d64
 
 $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
 	@$(WITH_ENV) deploy/build/released.sh "$*" "$@"

@@ -7,16 +7,16 @@ use std::time::UNIX_EPOCH;
 use super::{Shell, wait_for_backup_support};
 use crate::harness::{Node, Options, until};
 
-const VERSION_3: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/tests/support/golden/release-4385113.tar.gz"
-);
-const VERSION_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/golden/cluster-v4.tar.gz");
+const VERSION_3: &str = "release-4385113.tar.gz";
+/// The archives of a build before release 0.2.0, and of that release.
+const VERSION_4: [&str; 2] = ["cluster-v4.tar.gz", "release-5a186d64.tar.gz"];
 
 /// Returns a shell in the unpacked archive. It has no server yet.
 fn unpack(archive: &str) -> Shell {
     let home = tempfile::Builder::new().prefix("mainstem-test-").tempdir().unwrap();
-    let status = Command::new("tar").args(["-xzf", archive]).current_dir(&home).status();
+    let archive = format!("{}/tests/support/golden/{archive}", env!("CARGO_MANIFEST_DIR"));
+    println!("unpacking {archive}");
+    let status = Command::new("tar").args(["-xzf", &archive]).current_dir(&home).status();
     assert!(status.expect("tar is installed").success());
     Shell {
         servers: String::new(),
@@ -110,35 +110,34 @@ async fn released_backup_is_restored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directory_of_version_4_is_readable_and_writable() {
-    let mut shell = unpack(VERSION_4);
-    let options = soon_after(&shell);
-    let _node = open(&mut shell, options).await;
-    assert_version_4_content(&shell).await;
-    assert_deduplicates(&shell, "recent-second", 10);
-    let settings = shell.json("cluster settings --key-file root.key").to_string();
-    assert!(settings.contains(r#""default_replicas":3"#), "{settings}");
-    shell.ok("pub recent.new third --key-file root.key");
-    until("the source continues", async || {
-        shell.ok("sub sourced --raw --key-file root.key").ends_with("third\n")
-    })
-    .await;
+    for mut shell in VERSION_4.into_iter().map(unpack) {
+        let options = soon_after(&shell);
+        let _node = open(&mut shell, options).await;
+        assert_version_4_content(&shell).await;
+        assert_deduplicates(&shell, "recent-second", 10);
+        let settings = shell.json("cluster settings --key-file root.key").to_string();
+        assert!(settings.contains(r#""default_replicas":3"#), "{settings}");
+        shell.ok("pub recent.new third --key-file root.key");
+        until("the source continues", async || {
+            shell.ok("sub sourced --raw --key-file root.key").ends_with("third\n")
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_of_version_4_is_restored() {
-    let mut shell = unpack(VERSION_4);
-    let options = soon_after(&shell);
-    let _node = restore(&mut shell, options).await;
-    assert_version_4_content(&shell).await;
+    for mut shell in VERSION_4.into_iter().map(unpack) {
+        let options = soon_after(&shell);
+        let _node = restore(&mut shell, options).await;
+        assert_version_4_content(&shell).await;
+    }
 }
 
 /// `tests/support/golden/write-regions.sh` wrote the archive.
 #[tokio::test(flavor = "multi_thread")]
 async fn region_of_version_4_keeps_the_names_users_and_failover_of_its_link() {
-    let mut shell = unpack(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/tests/support/golden/regions-v4.tar.gz"
-    ));
+    let mut shell = unpack("regions-v4.tar.gz");
     let mut node = Node::new("us", Options::plain().flag("--cluster-name", "us"));
     node.set_data(&shell.home.path().join("data"));
     node.restart().await;
