@@ -123,10 +123,10 @@ test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests 
 	@$(RUN_TESTS) quick $(ONLY)
 
 test-all: ## Run every test of CI, including those that need further tools
-test-rest: ## Run the tests that `make test` omits
+test-rest: ## Run the tests that `make test` omits; SHARD=i/n runs one of n parts, also of test-all
 test-all test-rest: test-%: build-dev
 	@deploy/build/deps.sh python console curl go monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
-	@$(RUN_TESTS) $* $(ONLY)
+	@$(RUN_TESTS) $(if $(SHARD),--shard=$(SHARD)) $* $(ONLY)
 
 test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client, the NATS listener and the manual
 	@deploy/build/deps.sh curl
@@ -204,3 +204,5 @@ torture: deps ## Try new seeds of the randomised tests: make torture MINUTES=30,
 
 clean-data: ## Remove the temporary files of interrupted demos and tests
 	rm -rf -- "$${TMPDIR:-/tmp}"/mainstem-demo.* "$${TMPDIR:-/tmp}"/mainstem-test-*
+
+include $(wildcard deploy/build/*.mk)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import os
 import re
@@ -10,6 +11,7 @@ import subprocess
 import tempfile
 import threading
 import time
+import zlib
 from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,6 +29,24 @@ class Job:
     command: list[str]
     directory: Path = Path()
     timeout_seconds: float = 1200
+
+
+@dataclass(frozen=True)
+class Shard:
+    """One of several parts of a suite. The name of a job decides its part, so machines need not agree on an order."""
+
+    number: int
+    total: int
+
+    @classmethod
+    def parse(cls, text: str) -> Shard:
+        match = re.fullmatch(r"(\d+)/(\d+)", text)
+        if not match or not 1 <= int(match[1]) <= int(match[2]):
+            raise argparse.ArgumentTypeError(f"SHARD must be i/n with i from 1 to n, such as 1/3, not {text!r}")
+        return cls(int(match[1]), int(match[2]))
+
+    def has(self, job: Job) -> bool:
+        return zlib.crc32(job.name.encode()) % self.total == self.number - 1
 
 
 def count(output: str, succeeded: bool) -> Counter[str]:

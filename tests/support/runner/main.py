@@ -23,7 +23,7 @@ from itertools import chain
 from pathlib import Path
 
 import suites
-from jobs import Job, Run
+from jobs import Job, Run, Shard
 
 CARGO_TEST = ["cargo", "test", "--locked", "--workspace"]
 PYTEST = ["pytest", "-q", "-rsfE", "--color=no", "-p", "no:cacheprovider"]
@@ -119,6 +119,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("suite", choices=["quick", "rest", "all"])
     parser.add_argument("only", nargs="*", help="run the jobs whose names contain one of these texts")
+    parser.add_argument("--shard", type=Shard.parse, default="1/1", metavar="I/N", help="run the Ith of N parts")
     arguments = parser.parse_args()
     # As in .cargo/config.toml.
     os.environ.setdefault("PROPTEST_RNG_SEED", os.environ.get("SEED") or "1")
@@ -127,7 +128,7 @@ def main() -> int:
 
     run, started = Run(), time.monotonic()
     try:
-        execute(run, select(run, arguments.suite, arguments.only))
+        execute(run, filter(arguments.shard.has, select(run, arguments.suite, arguments.only)))
     except KeyboardInterrupt:
         run.record("interrupted", "`make clean-data` removes the files of the unfinished tests.", succeeded=False)
     finally:

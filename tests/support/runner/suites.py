@@ -18,7 +18,7 @@ NEED_TOOLS = [
 QUICK_TARGETS = ["--tests", "--exclude", "mainstem-bench"]
 QUICK = [
     # Every layer.
-    *(f"mainstem_{crate}" for crate in ("client", "core", "storage", "raft", "control", "broker", "bus")),
+    *(f"mainstem_{crate}" for crate in ("protocol", "client", "core", "storage", "raft", "control", "broker", "bus")),
     *(f"mainstem_{crate}" for crate in ("service", "nats", "frontend", "gateway", "node", "cli")),
     "conventions",
     "simulation/one_group",
