@@ -54,7 +54,7 @@ SEEDS ?= 500
 FIGURE ?=
 OPTIONS ?=
 
-.PHONY: help deps env python build build-dev install dist demo demo-regions check tidy fix bench torture clean-data
+.PHONY: help deps env python build build-dev install dist demo demo-regions check lint tidy fix bench torture clean-data
 .PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-dist test-kubernetes test-upgrade
 
 help: ## List the targets
@@ -122,11 +122,12 @@ test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests 
 	@deploy/build/deps.sh python
 	@$(RUN_TESTS) quick $(ONLY)
 
+# LINT=1 also runs `make lint`, at the lowest priority.
 test-all: ## Run every test of CI, including those that need further tools
 test-rest: ## Run the tests that `make test` omits; SHARD=i/n runs one of n parts, also of test-all
 test-all test-rest: test-%: build-dev
 	@deploy/build/deps.sh python console curl go monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
-	@$(RUN_TESTS) $(if $(SHARD),--shard=$(SHARD)) $* $(ONLY)
+	@$(RUN_TESTS) $(if $(SHARD),--shard=$(SHARD)) $(if $(filter 1,$(LINT)),--lint) $* $(ONLY)
 
 test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client, the NATS listener and the manual
 	@deploy/build/deps.sh curl
@@ -174,11 +175,13 @@ test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Up
 	    LD_LIBRARY_PATH="$${ROCKSDB_LIB_DIR:-$${ROCKSDB_DEV_LIB_DIR:-}}$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}" \
 	    MAINSTEM_RELEASED="$$binary" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture; done
 
-check: deps ## Check formatting, lints and API documentation
+check: lint tidy ## Check formatting, lints, project rules and API documentation
+
+# The checks that `make test` does not repeat.
+lint: deps
 	cargo fmt --all --check
 	@$(WITH_ENV) cargo clippy --locked --keep-going --workspace --all-targets -- -D warnings
 	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable
-	@$(WITH_ENV) cargo test --locked --workspace --quiet --test conventions tidy::
 	@$(WITH_ENV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --keep-going --workspace --no-deps --document-private-items
 	src/python/check.sh
 

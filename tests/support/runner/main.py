@@ -11,6 +11,7 @@ import atexit
 import json
 import os
 import re
+import resource
 import signal
 import subprocess
 import sys
@@ -82,15 +83,17 @@ def execute(run: Run, jobs: Iterable[Job]) -> None:
     waiting = ThreadPoolExecutor(int(os.environ.get("JOBS") or min(3 * cores // 2, 24)))
     loaded = ThreadPoolExecutor(max(cores // 2, 1))
     computing = ThreadPoolExecutor(cores)
+    compiling = ThreadPoolExecutor(1)
     foreground: list[Future[None]] = []
     background: list[Future[None]] = []
     alone = []
     for job in jobs:
         if matches(job.name, suites.ALONE):
             alone.append(job)
-        elif matches(job.name, suites.CPU_BOUND):
+        elif matches(job.name, [*suites.CPU_BOUND, *suites.USE_CARGO]):
             job = replace(job, command=["nice", "-n", "19", *job.command], timeout_seconds=4 * job.timeout_seconds)
-            background.append(computing.submit(run.execute, job))
+            pool = compiling if matches(job.name, suites.USE_CARGO) else computing
+            background.append(pool.submit(run.execute, job))
         else:
             foreground.append((loaded if matches(job.name, suites.LOADED) else waiting).submit(run.execute, job))
     for future in foreground:
@@ -120,6 +123,7 @@ def main() -> int:
     parser.add_argument("suite", choices=["quick", "rest", "all"])
     parser.add_argument("only", nargs="*", help="run the jobs whose names contain one of these texts")
     parser.add_argument("--shard", type=Shard.parse, default="1/1", metavar="I/N", help="run the Ith of N parts")
+    parser.add_argument("--lint", action="store_true", help="also run `make lint`, in the time that the tests leave")
     arguments = parser.parse_args()
     # As in .cargo/config.toml.
     os.environ.setdefault("PROPTEST_RNG_SEED", os.environ.get("SEED") or "1")
@@ -127,8 +131,9 @@ def main() -> int:
         signal.signal(number, signal.default_int_handler)
 
     run, started = Run(), time.monotonic()
+    tests = filter(arguments.shard.has, select(run, arguments.suite, arguments.only))
     try:
-        execute(run, filter(arguments.shard.has, select(run, arguments.suite, arguments.only)))
+        execute(run, chain(tests, [Job("lint", ["make", "lint"])] if arguments.lint else []))
     except KeyboardInterrupt:
         run.record("interrupted", "`make clean-data` removes the files of the unfinished tests.", succeeded=False)
     finally:
@@ -138,8 +143,9 @@ def main() -> int:
     for name in run.failures:
         print(f"failed: {name}")
     if run.failures:
-        print("To run one again: make test ONLY=NAME")
-    print(f"{run.summary()} in {time.monotonic() - started:.0f} s")
+        print("To run a test again: make test ONLY=NAME")
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    print(f"{run.summary()} in {time.monotonic() - started:.0f} s, with {usage.ru_utime + usage.ru_stime:.0f} s of CPU")
     return bool(run.failures)
 
 

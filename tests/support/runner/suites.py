@@ -50,6 +50,9 @@ QUICK = [
 # These do not depend on elapsed time, and run at the lowest priority.
 CPU_BOUND = ["machine", "simulation/*"]
 
+# These also run at the lowest priority. They lock Cargo's build directory, so they run in turn, after the compilation.
+USE_CARGO = ["doc", "lint"]
+
 # Each of these keeps a core busy with client load or six nodes, so they starve each other if they run concurrently.
 LOADED = [
     *(f"cluster/faults::{module}::*" for module in ("disks", "namespaces", "quorum", "random", "upgrade")),
