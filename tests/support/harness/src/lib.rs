@@ -90,14 +90,26 @@ pub fn skip(reason: &str) {
 
 /// Polls until `condition` holds. Panics with `what` after [`TIMEOUT`].
 pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "timed out after {TIMEOUT:?} waiting until: {what}"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
+    let start = tokio::time::Instant::now();
+    loop {
+        let poll_start = tokio::time::Instant::now();
+        if condition().await {
+            return;
+        }
+        let waited = start.elapsed();
+        assert!(waited < TIMEOUT, "timed out after {TIMEOUT:?} waiting until: {what}");
+        tokio::time::sleep(poll_interval(waited, poll_start.elapsed())).await;
     }
+}
+
+/// Returns the pause after a poll that took `cost`. Without a longer pause, polls that run a command or fetch the
+/// metrics would occupy a core for the whole wait. Cheap polls and those of the first second stay frequent, so that
+/// they observe brief states.
+fn poll_interval(waited: Duration, cost: Duration) -> Duration {
+    let allowed = waited.saturating_sub(Duration::from_secs(1)) / 10;
+    allowed
+        .min(4 * cost)
+        .clamp(Duration::from_millis(5), Duration::from_millis(200))
 }
 
 /// Returns how long to wait for another message: [`TIMEOUT`] until all expected messages have arrived, and then briefly,
