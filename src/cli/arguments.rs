@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::failure::Failure;
-use super::{api_key, help, hints, suggest};
+use super::{api_key, entry, help, hints, suggest};
 use crate::client::model::access::contains_key;
 
 /// IDs of the arguments that accept an empty string, either as a valid value or because other code validates them.
@@ -67,6 +67,11 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
                 path.push(subcommand.get_name());
                 command = subcommand;
             }
+        }
+        if path.is_empty()
+            && let Err(failure) = entry::require_available(tree, &unknown)
+        {
+            return failure.report();
         }
         if let Some(advice) = hints::advice(&path, &unknown) {
             let command = [&["mainstem"], &path[..]].concat().join(" ");

@@ -5,7 +5,9 @@
 
 use clap::{Arg, Command};
 
-/// The top-level commands, by task.
+use super::entry;
+
+/// The top-level commands, by task. The client-only build omits the first group.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Server commands", &["dev", "server", "deploy"]),
     ("Messaging commands", &["stream", "pub", "sub", "consumer", "consume"]),
@@ -22,6 +24,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Other commands", &["context", "bench", "completions", "help"]),
 ];
+
+const FOOTER: &str = "Start with `mainstem dev`. Run `mainstem COMMAND --help` for details.";
+const CLIENT_ONLY_FOOTER: &str = "This is the client-only build. `dev`, `server`, `deploy` and `rescue` need the full binary.\n\
+    Run `mainstem COMMAND --help` for details.";
 
 const DEV_EXAMPLES: &str = "  \
   mainstem dev                  One node, with its data in ./mainstem-data
@@ -55,7 +61,12 @@ pub(super) fn with_layout(tree: &Command) -> Command {
     // Building the tree adds the `help` command.
     let mut built = tree.clone();
     built.build();
-    let groups: String = GROUPS
+    let (groups, footer) = if entry::is_client_only(tree) {
+        (&GROUPS[1..], CLIENT_ONLY_FOOTER)
+    } else {
+        (GROUPS, FOOTER)
+    };
+    let groups: String = groups
         .iter()
         .map(|(title, names)| group(&built, title, names))
         .collect();
@@ -64,7 +75,7 @@ pub(super) fn with_layout(tree: &Command) -> Command {
         .help_template(format!(
             "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{header}Options:{header:#}\n{{options}}{{after-help}}"
         ))
-        .after_help("Start with `mainstem dev`. Run `mainstem COMMAND --help` for details.")
+        .after_help(footer)
         .mut_subcommands(|command| match (command.get_name(), tree.find_subcommand("server")) {
             ("dev", Some(server)) => dev(command, server),
             _ => command,

@@ -1,4 +1,4 @@
-//! The command line. Depends only on the client; `main.rs` adds the commands that run a server.
+//! The command line. Depends only on the client; the `mainstem` crate adds the commands that run a server.
 
 mod access;
 mod annotations;
@@ -17,6 +17,7 @@ mod context;
 mod copy_progress;
 mod counter;
 mod deploy;
+mod entry;
 mod failure;
 mod flag_names;
 mod gateway;
@@ -52,6 +53,7 @@ use mainstem_client::current as client;
 
 pub use arguments::{report_parse_error, with_shorthands};
 pub use connect::Globals;
+pub use entry::main;
 pub use failure::{Exit, Failure};
 
 /// All commands except those that run a server.
@@ -144,7 +146,9 @@ pub fn default_server_is_overridden() -> bool {
 /// Runs a command to completion. `globals` are the flags before the command, `tree` is the definition of the whole
 /// command line, and `matches` is the result of parsing with it.
 pub fn run(command: Command, globals: &Globals, tree: clap::Command, matches: &clap::ArgMatches) -> ExitCode {
-    let checked = arguments::reject_empty(&tree, matches).and_then(|()| arguments::reject_keys(&tree, matches));
+    let checked = entry::require_available(&tree, matches.subcommand_name().unwrap_or_default())
+        .and_then(|()| arguments::reject_empty(&tree, matches))
+        .and_then(|()| arguments::reject_keys(&tree, matches));
     match checked.and_then(|()| execute(command, globals, tree)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),

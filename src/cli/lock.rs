@@ -99,6 +99,7 @@ impl Drop for Watchdog {
 }
 
 /// Makes the kernel kill the command if this process dies, even before the watchdog is armed.
+#[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 fn kill_with_parent(command: &mut Command) -> &mut Command {
     let parent = std::process::id();
@@ -115,6 +116,12 @@ fn kill_with_parent(command: &mut Command) -> &mut Command {
             Ok(())
         })
     }
+}
+
+/// Other systems have no parent-death signal, and rely on the watchdog alone.
+#[cfg(not(target_os = "linux"))]
+fn kill_with_parent(command: &mut Command) -> &mut Command {
+    command
 }
 
 async fn terminate(child: &mut Child, grace: Duration) -> Result<(), Failure> {

@@ -19,11 +19,7 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn watch() -> std::io::Result<Self> {
-        let ignored = ignored();
-        let watched = |kind: SignalKind| {
-            let bit = 1 << (kind.as_raw_value() - 1);
-            (ignored & bit == 0).then(|| signal(kind)).transpose()
-        };
+        let watched = |kind| (!is_ignored(kind)).then(|| signal(kind)).transpose();
         Ok(Self {
             interrupts: watched(SignalKind::interrupt())?,
             terminations: watched(SignalKind::terminate())?,
@@ -46,11 +42,13 @@ async fn receive(signal: &mut Option<Signal>) {
     }
 }
 
-/// Returns the bit mask of signals that the process inherited as ignored, such as SIGINT in a script's background job.
-/// These signals stay ignored.
-fn ignored() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .unwrap_or(0)
+/// Returns whether the process inherited a signal as ignored, such as SIGINT in a script's background job.
+#[allow(unsafe_code)]
+fn is_ignored(kind: SignalKind) -> bool {
+    // SAFETY: all zeros is a valid `sigaction`. Without a new action, the call only writes the current one to `action`.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(kind.as_raw_value(), std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
+    }
 }
