@@ -5,15 +5,16 @@
 #   deploy/build/deps.sh --env          prints the `export` lines that cargo needs after the task `build`, if any
 #   deploy/build/deps.sh --pip-wheel    runs the task `python`, and prints the path of a wheel of pip
 #
-# The tasks are build (the default), python, deb, console, monitoring, nats, curl, go, dist-test, network, helm and kubernetes.
+# The tasks are build (the default), python, deb, console, monitoring, nats, curl, go, dist-test, network, helm, kubernetes,
+# cargo-deny and actionlint.
 # On Debian and Ubuntu, --install installs the missing packages without starting their services. For build and python, root
-# installs them without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian has no Helm or Kubernetes
-# servers, so those come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a recent
-# nats-server for the differential test, unless NATS_REFERENCE names one.
+# installs them without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian lacks the programs of the
+# last four tasks, so those come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a
+# recent nats-server for the differential test, unless NATS_REFERENCE names one.
 set -euo pipefail
 
 if [[ "$(uname -s)" != Linux ]]; then
-    echo "the Mainstem server and command line support Linux only; on $(uname -s), use a container (deploy/Dockerfile)" >&2
+    echo "the Mainstem server supports Linux only; on $(uname -s), use a container (deploy/Dockerfile), or \`make client\`" >&2
     exit 1
 fi
 
@@ -126,6 +127,8 @@ conda_create() {
 
 libclang_from_conda() { conda_create libclang13 && libclang_in out/lib >/dev/null; }
 helm_from_conda() { conda_create kubernetes-helm=4; }
+cargo-deny_from_conda() { conda_create cargo-deny=0.19; }
+actionlint_from_conda() { conda_create actionlint=1.7; }
 kubernetes_from_conda() { conda_create kubernetes-server=1.34 kubernetes-client=1.34 etcd; }
 
 # `download NAME SOURCE..` creates $cache/NAME atomically, from the first source that works. It fails if the package manager is
@@ -220,7 +223,7 @@ for task in $tasks; do
         need systemd-analyze systemd
         ;;
     network) need ip iproute2 ;;
-    helm) need_download helm helm ;;
+    helm | cargo-deny | actionlint) need_download "$task" "$task" ;;
     kubernetes)
         need openssl
         need_download kubernetes etcd kubectl kube-{apiserver,controller-manager,scheduler}

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Prints the licence texts of the third-party code in the `mainstem` binary, for this machine's platform."""
+"""Prints the licence texts of the third-party code in the `mainstem` binary, for this machine's platform.
+
+The argument `mainstem-cli` selects the client-only binary.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +29,8 @@ INTRODUCTION = """\
 Third-party software in Mainstem
 
 The mainstem binary contains the Rust standard library, the crates below, and the C and C++ libraries that those crates
-bundle. RocksDB is used under the Apache License 2.0, and Zstandard under its BSD licence. The list is followed by the
-licence texts. Each text appears once, after the names of the components that it applies to.
+bundle. Where included, RocksDB is used under the Apache License 2.0, and Zstandard under its BSD licence. The list is
+followed by the licence texts. Each text appears once, after the names of the components that it applies to.
 """
 
 Package = dict[str, Any]
@@ -45,9 +48,10 @@ def label(package: Package) -> str:
     return f"{package['name']} v{package['version']}"
 
 
-def linked_packages() -> list[Package]:
-    """Returns the binary's third-party crates. Features are resolved for the whole workspace, as in `make build`."""
-    tree = output("cargo", "tree", "--locked", "--workspace", "--edges=normal,no-proc-macro", "--prefix=depth")
+def linked_packages(root: str) -> list[Package]:
+    """Returns the third-party crates in a package's binary, with the features of `make build` or `make client`."""
+    selection = "--workspace" if root == "mainstem" else f"--package={root}"
+    tree = output("cargo", "tree", "--locked", selection, "--edges=normal,no-proc-macro", "--prefix=depth")
     dependencies: defaultdict[str, set[str]] = defaultdict(set)
     ancestors: list[str] = []
     for depth, crate in re.findall(r"^(\d+)(\S+ \S+)", tree, re.MULTILINE):
@@ -56,7 +60,7 @@ def linked_packages() -> list[Package]:
             dependencies[ancestors[-1]].add(crate)
         ancestors.append(crate)
 
-    (binary,) = (crate for crate in dependencies if crate.startswith("mainstem "))
+    (binary,) = (crate for crate in dependencies if crate.startswith(f"{root} "))
     linked: set[str] = set()
     pending = {binary}
     while pending:
@@ -89,7 +93,7 @@ def substitute_files(package: Package, packages: list[Package]) -> dict[str, Pat
 
 
 def main() -> None:
-    packages = linked_packages()
+    packages = linked_packages(sys.argv[1] if sys.argv[1:] else "mainstem")
     files = {"Rust standard library: Apache-2.0": ROOT / "LICENSE"}
     for package in packages:
         found = license_files(package) or substitute_files(package, packages)

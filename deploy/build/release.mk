@@ -1,0 +1,43 @@
+# Release artefacts, and the checks that the workflows run besides the tests. No target publishes anything.
+
+.PHONY: tools deny lint-workflows fuzz check-tag crates client image
+
+VERSION := $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' Cargo.toml)
+# Where deploy/build/deps.sh puts the programs that it downloads.
+DOWNLOADS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem
+TOOLS ?= build python deb console monitoring nats curl go dist-test network helm
+
+tools: ## Install the tools of every test on Debian, or only TOOLS="build python"; needs root or sudo
+	@deploy/build/deps.sh --install $(TOOLS)
+
+deny: ## Check the licences, sources and duplicate versions of the Rust dependencies
+	@deploy/build/deps.sh cargo-deny
+	@PATH="$(DOWNLOADS)/cargo-deny/bin:$$PATH" cargo-deny --locked check --config deploy/build/deny.toml licenses bans sources
+
+lint-workflows: ## Check the GitHub workflows with actionlint
+	@deploy/build/deps.sh actionlint
+	@PATH="$(DOWNLOADS)/actionlint/bin:$$PATH" actionlint .github/workflows/*.yml
+
+fuzz: ## Fuzz the NATS parser: make fuzz MINUTES=1
+	@tests/external/fuzz/run.sh "$(CARGO_TARGET_DIR)/fuzz" "$(or $(MINUTES),1)"
+
+check-tag: ## Check that TAG=vX.Y.Z names the current version, and that the changelog describes it
+	@[[ "$${TAG:-}" == "v$(VERSION)" ]] || { echo "TAG must be v$(VERSION), not '$${TAG:-}'" >&2 && exit 1; }
+	@grep -qE '^## $(VERSION)( |$$)' CHANGELOG.md || { echo 'CHANGELOG.md has no section for $(VERSION)' >&2 && exit 1; }
+
+crates: ## Package the protocol and client crates in DIST=dir, and check that they compile
+	cargo package --locked --package mainstem-protocol --package mainstem-client
+	@mkdir -p "$(DIST)"
+	cp "$(CARGO_TARGET_DIR)"/package/mainstem-{protocol,client}-$(VERSION).crate "$(DIST)"
+
+# This target also runs on macOS, so it does not depend on `deps`.
+client: ## Build a tarball of the client-only binary in DIST=dir; needs only Rust, a C compiler and Python
+ifndef PROGRAM
+	cargo rustc --release --locked --package mainstem-cli --bin mainstem-cli -- -Cstrip=symbols
+endif
+	@deploy/build/client.sh "$(or $(PROGRAM),$(CARGO_TARGET_DIR)/release/mainstem-cli)" "$(DIST)"
+
+image: ## Build the container image mainstem:VERSION, and save it in DIST=dir for `docker load`
+	docker build --file deploy/Dockerfile --build-arg COMMIT="$(MAINSTEM_COMMIT)" --tag mainstem:$(VERSION) .
+	@mkdir -p "$(DIST)"
+	docker save mainstem:$(VERSION) | gzip >"$(DIST)/mainstem-image-$(VERSION)-linux-$$(uname -m).tar.gz"
