@@ -1,0 +1,60 @@
+# The steps of .ci/run, in parallel jobs.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  CARGO_INCREMENTAL: 0
+  # Tests that need network namespaces fail, instead of being skipped, if they cannot create them.
+  MAINSTEM_REQUIRE_TOOLS: 1
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v6
+      - uses: ./.github/actions/setup
+        with:
+          cache: check
+      - run: rustup component add rustfmt clippy
+      - run: make lint-workflows
+      - run: make deny
+      - run: make check
+      - run: make crates
+
+  test:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-24.04
+    container:
+      # The tests use Debian's packages.
+      image: rust:1.95-bookworm
+      # The tests need an init process that reaps killed servers, and the right to create network namespaces.
+      options: --init --privileged
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - make demo demo-regions test
+          - make test-rest SHARD=1/3
+          - make test-rest SHARD=2/3
+          - make test-rest SHARD=3/3
+    steps:
+      - uses: actions/checkout@v6
+      - uses: ./.github/actions/setup
+        with:
+          cache: test
+          tools: ""
+      - run: ${{ matrix.command }}
