@@ -56,3 +56,12 @@ jobs:
         with:
           name: fuzz-failures
           path: ~/.cache/mainstem/target/fuzz/failures
+
+  # No other job compiles for macOS before a release.
+  client:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: make client

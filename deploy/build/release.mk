@@ -23,7 +23,7 @@ fuzz: ## Fuzz the NATS parser: make fuzz MINUTES=1
 
 check-tag: ## Check that TAG=vX.Y.Z names the current version, and that the changelog describes it
 	@[[ "$${TAG:-}" == "v$(VERSION)" ]] || { echo "TAG must be v$(VERSION), not '$${TAG:-}'" >&2 && exit 1; }
-	@grep -qE '^## $(VERSION)( |$$)' CHANGELOG.md || { echo 'CHANGELOG.md has no section for $(VERSION)' >&2 && exit 1; }
+	@grep -qE '^## $(VERSION) \([0-9-]+\)$$' CHANGELOG.md || { echo 'CHANGELOG.md has no dated section for $(VERSION)' >&2 && exit 1; }
 
 crates: ## Package the protocol and client crates in DIST=dir, and check that they compile
 	cargo package --locked --package mainstem-protocol --package mainstem-client

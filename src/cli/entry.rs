@@ -81,7 +81,7 @@ mod tests {
     fn client_only_build_explains_the_missing_commands() {
         let tree = Mainstem::<Infallible>::command();
         let help = help::with_layout(&tree).render_help().to_string();
-        assert!(help.contains("Messaging commands:") && help.contains("need the full binary"));
+        assert!(help.contains("Messaging commands:") && help.contains("client-only build"));
         assert!(!help.contains("Server commands:") && !help.contains("Start with"));
 
         assert!(require_available(&tree, "stream").is_ok());
