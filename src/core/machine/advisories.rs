@@ -17,8 +17,6 @@ use crate::wire::internal::v1 as pb;
 /// The queue is stored as the records of this consumer ID, which no consumer has. Snapshots and shard moves therefore
 /// include it.
 pub const ADVISORY_QUEUE_ID: u64 = 0;
-/// The first feature level with advisories.
-pub const ADVISORY_LEVEL: u32 = 4;
 /// The number of the record with the queue's counters. Each advisory is stored under its own number, from 1.
 const COUNTERS_PART: u64 = 0;
 /// Size at which new advisories are dropped, so that an unavailable advisory stream cannot stop consumers.

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::advisories::{ADVISORY_LEVEL, ADVISORY_QUEUE_ID};
+use mainstem_protocol::feature::Feature;
+
+use super::advisories::ADVISORY_QUEUE_ID;
 use super::consumer::Consumed;
 use super::meta::{MetaMachine, MetaOutcome};
 use super::outcome::{ExpireOutcome, ItemOutcome, MirrorOutcome, PurgeOutcome, PurgeRejection, UpdateOutcome};
@@ -222,7 +224,7 @@ impl GroupMachine {
                 Err(outcome) => outcome,
             },
             Op::Consume(consume) => match self.open_shard(consume.shard_id) {
-                Ok(shard) if level >= ADVISORY_LEVEL && consume.consumer == ADVISORY_QUEUE_ID => {
+                Ok(shard) if Feature::Advisories.is_active(level) && consume.consumer == ADVISORY_QUEUE_ID => {
                     shard.apply_remove_advisories(sink, consume.until);
                     GroupOutcome::Consumed(Consumed::default())
                 }

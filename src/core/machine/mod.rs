@@ -26,6 +26,7 @@ pub use outcome::{
 };
 pub use shard::{AdoptFault, Epochs, ExpiryDeadlines, ShardMachine, Timing, batch_digest};
 
+use mainstem_protocol::feature::Feature;
 use port::ViewError;
 
 /// The newest feature level that this binary supports. A feature level is a version of the rules for applying log
@@ -33,18 +34,15 @@ use port::ViewError;
 ///
 /// Each log entry records its feature level and is always applied by that level's rules, which never change after a
 /// release. See `docs/internals/state-machines.md`.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = Feature::NEWEST_VERSION;
 
 /// The newest cluster version that this binary supports.
-pub const CLUSTER_VERSION: u32 = 4;
+pub const CLUSTER_VERSION: u32 = Feature::NEWEST_VERSION;
 
-/// Maps each cluster version to the highest feature level that all nodes support at that version.
-const LEVELS: &[(u32, u32)] = &[(1, 1), (2, 2), (3, 3), (CLUSTER_VERSION, FEATURE_LEVEL)];
-
-/// Returns the newest feature level that a leader may use for new log entries at `cluster_version`.
+/// Returns the newest feature level that a leader may use for new log entries at `cluster_version`. Version 0
+/// predates cluster versions, and counts as 1.
 pub fn feature_level_of(cluster_version: u32) -> u32 {
-    let allowed = LEVELS.iter().filter(|(version, _)| *version <= cluster_version.max(1));
-    allowed.map(|(_, level)| *level).max().unwrap_or(1).min(FEATURE_LEVEL)
+    cluster_version.clamp(1, FEATURE_LEVEL)
 }
 
 /// A fatal error while applying a log entry. The replica must stop. Unlike a rejection, this error is not a response to
@@ -103,17 +101,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_feature_level_has_a_cluster_version() {
-        assert_eq!(feature_level_of(0), 1, "version 0 predates cluster versions");
-        for pair in LEVELS.windows(2) {
-            assert!(pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1, "{pair:?}");
-        }
-        let newest = LEVELS.last().map(|(_, level)| *level);
-        assert_eq!(
-            newest,
-            Some(FEATURE_LEVEL),
-            "no cluster version enables the newest feature level"
-        );
+    fn each_cluster_version_allows_the_level_of_its_number() {
+        assert_eq!([0, 1, 2, 3, 4].map(feature_level_of), [1, 1, 2, 3, 4]);
         assert_eq!(feature_level_of(u32::MAX), FEATURE_LEVEL);
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::feature::Feature;
 use serde::{Deserialize, Serialize};
 
 use super::jetstream_keys;
@@ -16,8 +17,6 @@ use crate::model::transform::{Transform, TransformError};
 /// The metadata key under which a stream or consumer stores the settings that only the NATS listener knows. Its value is
 /// a JSON object, in which each setting is a pair of its value and a fingerprint.
 pub const CONFIG_KEY: &str = "nats.config";
-/// The first cluster version that supports these settings.
-pub const SINCE_VERSION: u32 = 4;
 
 /// Returns the stream's settings, or `None` if it has the native rules for sources and transforms.
 pub fn settings(spec: &StreamSpec) -> Option<JetStreamSettings> {
@@ -161,7 +160,7 @@ pub fn inherit(spec: &mut StreamSpec, current: &StreamSpec) {
 
 /// Rejects these settings in a cluster whose nodes might ignore them.
 pub fn check_version(spec: &StreamSpec, version: u32) -> Result<(), SpecError> {
-    if version < SINCE_VERSION && has_rules(spec) {
+    if !Feature::JetStreamRules.is_active(version) && has_rules(spec) {
         let why = "this mirror, source or transform needs cluster version 4; see `mainstem cluster upgrade`";
         return Err(SpecError::new("metadata", why));
     }

@@ -1,6 +1,7 @@
 //! Enforces the lower limits that apply below cluster version 4, where a node of an earlier release may be present.
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 
 use super::spec::SpecError;
 use super::v1::{ConsumerSpec, StreamSpec};
@@ -8,9 +9,6 @@ use crate::model::batch::{BatchView, has_long_subjects};
 use crate::model::limits::{ACK_PENDING_MAX, FILTERS_BYTES_MAX, SHORT_SUBJECT_BYTES_MAX};
 use crate::model::schedule::{TARGET, value_of};
 use crate::model::subject::SubjectError;
-
-/// The first feature level with long subjects and the other raised limits.
-pub const LEVEL: u32 = 4;
 
 const FILTERS_MAX_LEVEL_3: usize = 64;
 const DUPLICATE_WINDOW_MAX_US_LEVEL_3: u64 = 86_400_000_000;
@@ -41,7 +39,7 @@ pub fn needs_long_subjects(batch: &Bytes, has_schedules: bool) -> bool {
 
 /// Checks that a subject or filter of this length is allowed at a feature level.
 pub fn check_length(bytes: usize, level: u32) -> Result<(), SubjectError> {
-    if level < LEVEL && bytes > SHORT_SUBJECT_BYTES_MAX {
+    if !Feature::RaisedLimits.is_active(level) && bytes > SHORT_SUBJECT_BYTES_MAX {
         return Err(SubjectError::TooLong { bytes });
     }
     Ok(())
@@ -60,8 +58,11 @@ pub fn check_total_length(field: &str, filters: &[String]) -> Result<(), SpecErr
 /// Rejects the first field that exceeds its former limit, unless `level` allows that.
 fn check_fields(level: u32, fields: &[(&str, bool, &str)]) -> Result<(), SpecError> {
     match fields.iter().find(|(_, exceeds, _)| *exceeds) {
-        Some((field, _, what)) if level < LEVEL => {
-            let why = format!("{what} needs cluster version {LEVEL}; see `mainstem cluster upgrade`");
+        Some((field, _, what)) if !Feature::RaisedLimits.is_active(level) => {
+            let why = format!(
+                "{what} needs cluster version {}; see `mainstem cluster upgrade`",
+                Feature::RaisedLimits.version()
+            );
             Err(SpecError::new(field, why))
         }
         Some(_) | None => Ok(()),

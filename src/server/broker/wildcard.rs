@@ -1,6 +1,8 @@
 //! Wildcard filters in `last_by_subject` reads and in publish conditions. Sequences are per shard, so a filter has a
 //! last message only if all matching subjects are in one shard.
 
+use mainstem_protocol::feature::Feature;
+
 use super::error::PublishError;
 use super::publish::validate;
 use crate::control::view::StreamView;
@@ -33,7 +35,7 @@ pub(super) enum WildcardError {
 /// Returns the index of the shard that stores every subject matched by the filter.
 pub(super) fn shard_of_filter(feature_level: u32, stream: &StreamView, filter: &Filter) -> Result<u32, WildcardError> {
     let (name, text) = (&stream.spec.name, filter.as_str());
-    if feature_level < 3 {
+    if !Feature::WildcardLookups.is_active(feature_level) {
         return Err(WildcardError::ClusterTooOld {
             filter: text.to_owned(),
         });

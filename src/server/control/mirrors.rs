@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::streams::{StreamAdmin, stream_of};
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
@@ -47,12 +49,12 @@ impl StreamAdmin {
         copy: pb::StreamCopy,
         origin: Origin,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
-        if self.local.view.feature_level() < 2 {
+        if !Feature::Mirrors.is_active(self.local.view.feature_level()) {
             let what = "mirrors need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()));
         }
         let mut copy = super::failover::at_level(copy, self.local.view.feature_level());
-        if self.local.view.feature_level() >= 3 {
+        if Feature::MirrorOrigin.is_active(self.local.view.feature_level()) {
             copy.first_origin = copy.cluster.clone();
         }
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());

@@ -1,5 +1,7 @@
 //! Catalog operations on links to other clusters.
 
+use mainstem_protocol::feature::Feature;
+
 use super::catalog::Catalog;
 use super::operations::{OperationError, outcome_error};
 use super::region::ConfiguredLink;
@@ -23,7 +25,7 @@ impl<'a> RemoteAdmin<'a> {
     /// Proposes a change to the links. Requires cluster version 2, because a version 1 node would stop when it applied
     /// the command.
     pub(super) async fn change(&self, origin: Origin, op: Op) -> Result<pb::ClusterRecord, OperationError> {
-        if self.view.feature_level() < 2 {
+        if !Feature::Links.is_active(self.view.feature_level()) {
             let what = "links to other clusters need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }
@@ -31,13 +33,15 @@ impl<'a> RemoteAdmin<'a> {
             remote: Some(remote), ..
         }) = &op
             && remote.rights().any(|right| right == v1::RemoteRight::Messages)
-            && self.view.feature_level() < 3
+            && !Feature::MessagesRight.is_active(self.view.feature_level())
         {
             let what = "the right `messages` needs cluster version 3; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }
         let has_options = matches!(&op, Op::SetRemote(set) if set.sharing.is_some() || !set.protect.is_empty());
-        if (has_options || matches!(op, Op::UpdateLink(_))) && self.view.feature_level() < 4 {
+        if (has_options || matches!(op, Op::UpdateLink(_)))
+            && !Feature::LinkOptions.is_active(self.view.feature_level())
+        {
             let what = "link options and failover records need cluster version 4; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use super::catalog::Catalog;
@@ -329,7 +330,9 @@ impl Control {
             }
             // The other voters may have no leader because they need the old replica's vote. Keep it until a leader
             // confirms that it is no longer a voter. Leaders at cluster version 1 do not send this confirmation.
-            if self.local.view.feature_level() >= 2 && !self.catalog.liveness.has_no_vote(former) {
+            if Feature::KeepFormerVoter.is_active(self.local.view.feature_level())
+                && !self.catalog.liveness.has_no_vote(former)
+            {
                 return;
             }
             tracing::warn!(%replica, "replacing this node's catalog replica");

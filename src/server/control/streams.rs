@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
 use super::catalog::Catalog;
 use super::directory::DroppedClaims;
 use super::local::LocalNode;
@@ -178,7 +180,7 @@ impl StreamAdmin {
     /// Rejects settings that require a higher feature level than the cluster's.
     fn check_feature_level(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
         let newer = spec::newer_settings(spec);
-        if newer.is_empty() || self.local.view.feature_level() >= 2 {
+        if newer.is_empty() || Feature::ExtendedStreamOptions.is_active(self.local.view.feature_level()) {
             return Ok(());
         }
         Err(AdminError::NotReady(format!(
@@ -377,7 +379,7 @@ impl StreamAdmin {
         self.check_feature_level(&spec)?;
         self.check_added_subjects(&current.spec, &spec)?;
         self.check_dedicated(&current, &spec)?;
-        let is_history_fixed = self.local.view.feature_level() < spec::HISTORY_EDITABLE_FROM;
+        let is_history_fixed = !Feature::HistoryEdits.is_active(self.local.view.feature_level());
         if is_history_fixed && spec.max_per_subject != current.spec.max_per_subject {
             let why = "max_per_subject: changing it needs cluster version 4; see `mainstem cluster upgrade`";
             return Err(AdminError::Invalid(why.to_owned()));
@@ -399,7 +401,7 @@ impl StreamAdmin {
         }
         let view = &self.local.view;
         let mut groups = current.shards.iter().filter_map(|place| view.group_record(place.group));
-        let why = if view.feature_level() < spec::DEDICATED_EDITABLE_FROM {
+        let why = if !Feature::DedicatedEdits.is_active(view.feature_level()) {
             "changing it needs cluster version 4; see `mainstem cluster upgrade`"
         } else if new.dedicated && self.local.peers.is_none() && groups.any(|group| group.pooled) {
             "a node without a peer listener cannot move shards between Raft groups"

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -18,8 +19,6 @@ use crate::wire::{internal as pb, v1};
 pub const CLUSTER_URI: &str = "mainstem://";
 /// Maximum number of rejected callers that a node remembers for its status report.
 const MAX_REJECTED_CALLERS: usize = 32;
-/// The cluster version that has users. Once it is active, no node can return to a release that ignores them.
-const USERS_CLUSTER_VERSION: u32 = 3;
 
 /// The reason why a caller is rejected. The message is displayed in the caller's cluster.
 #[derive(Debug, thiserror::Error)]
@@ -205,7 +204,8 @@ impl AccessControl {
             },
             refused: rejection.unwrap_or_default(),
             cut_off: self.local.control.is_partitioned(),
-            enforces_users: record.cluster_version >= USERS_CLUSTER_VERSION,
+            // Once this version is active, no node can return to a release that ignores users.
+            enforces_users: Feature::AccessControl.is_active(record.cluster_version),
             feature_level: self.local.control.view().feature_level(),
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _, try_unfold};
+use mainstem_protocol::feature::Feature;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -34,7 +35,7 @@ const MAX_DELETED_BATCHES: usize = 64;
 
 /// Returns true if this cluster can send and store consumers in feeds.
 pub(super) fn mirrors_consumers(broker: &Broker) -> bool {
-    broker.view().feature_level() >= 3
+    Feature::StandbyConsumers.is_active(broker.view().feature_level())
 }
 
 /// Deletions that are withheld until the receiving cluster has every message below the sequence `tail`.
@@ -174,7 +175,7 @@ pub(super) async fn follow(
     feed.add_ids(&at, &mut first).await?;
     feed.add_consumers(&mut first)?;
     feed.queued = Some(first);
-    let is_older = request.feature_level < raised_limits::LEVEL;
+    let is_older = !Feature::RaisedLimits.is_active(request.feature_level);
     let frames = try_unfold(feed, move |mut feed| async move {
         let mut next = feed.next().await.map_err(Status::from)?;
         if is_older && let Some(frame) = &mut next {
@@ -320,7 +321,7 @@ impl Feed {
     /// Reports purges and expired delete markers to a mirror once it has the resulting deletions. A watch that reloaded
     /// earlier would still find the deleted values there.
     fn deletions_sent(&mut self, expired_marker: u64) -> Option<pb::DeletionsSent> {
-        if self.purges.is_none() || self.broker.view().feature_level() < 4 {
+        if self.purges.is_none() || !Feature::WatchResync.is_active(self.broker.view().feature_level()) {
             return None;
         }
         let at = self.parts.positions();
@@ -383,7 +384,10 @@ impl Feed {
             upto: frame.batches.iter().rfind(has_holes).map_or(start, end_of),
         };
         self.dedup_sent = frame.batches.last().map_or(start, end_of);
-        if range.from >= range.upto || self.purges.is_none() || self.broker.view().feature_level() < 4 {
+        if range.from >= range.upto
+            || self.purges.is_none()
+            || !Feature::MirrorDeduplication.is_active(self.broker.view().feature_level())
+        {
             return Ok(frame);
         }
         let page = self.broker.mirroring().dedup_page(&self.access, range).await?;

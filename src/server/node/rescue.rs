@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::run::Exit;
@@ -246,7 +247,7 @@ fn rescue_command(
         })),
     };
     let op = Some(pb::group_command::Op::Meta(command));
-    Ok((feature_level >= 2).then_some(pb::GroupCommand { feature_level, op }))
+    Ok((Feature::RescueRecord.is_active(feature_level)).then_some(pb::GroupCommand { feature_level, op }))
 }
 
 fn open(dir: &Path) -> Result<std::sync::Arc<Store>, RescueError> {

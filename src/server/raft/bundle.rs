@@ -5,6 +5,7 @@
 //! commands use only in-memory state and can therefore accompany a publish.
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use crate::machine::GroupMachine;
@@ -15,8 +16,6 @@ use crate::wire::internal::{self as pb, group_command::Op};
 use crate::wire::settled;
 use crate::wire::v1::RetentionPolicy;
 
-/// The first feature level that has bundles.
-pub const BUNDLE_LEVEL: u32 = 4;
 /// Maximum total size of a bundle's commands.
 const BYTES_MAX: usize = 30 << 10;
 const COMMANDS_MAX: usize = 128;
@@ -78,7 +77,7 @@ pub struct Footprint {
 impl Footprint {
     /// Describes a publish with the given estimated work. Returns `None` if the feature level has no bundles.
     pub fn of_publish(feature_level: u32, shard: ShardId, work: u64) -> Option<Self> {
-        (feature_level >= BUNDLE_LEVEL).then_some(Self {
+        (Feature::Bundles.is_active(feature_level)).then_some(Self {
             shard,
             work,
             sharing: Sharing::Exclusive,
@@ -113,7 +112,7 @@ impl Footprint {
             Some(_) | None => return None,
         };
         let shard = ShardId::new(shard);
-        (command.feature_level >= BUNDLE_LEVEL).then_some(Self { shard, work, sharing })
+        (Feature::Bundles.is_active(command.feature_level)).then_some(Self { shard, work, sharing })
     }
 }
 
@@ -156,7 +155,7 @@ impl<T> PackedEntry<T> {
             return (only.clone(), self.replies);
         }
         let bundle = pb::GroupCommand {
-            feature_level: BUNDLE_LEVEL,
+            feature_level: Feature::Bundles.version(),
             op: Some(Op::Bundle(pb::Bundle {
                 commands: self.commands,
             })),
@@ -192,7 +191,7 @@ pub(crate) fn pack<T>(entries: &mut Vec<PackedEntry<T>>, command: Bytes, footpri
 /// Decodes the commands of a log entry. Their batches remain slices of `payload`, which payload files rely on.
 pub(crate) fn unpack(payload: Bytes) -> Result<Vec<pb::GroupCommand>, prost::DecodeError> {
     let command = pb::GroupCommand::decode(payload)?;
-    if command.feature_level == BUNDLE_LEVEL
+    if command.feature_level == Feature::Bundles.version()
         && let Some(Op::Bundle(bundle)) = &command.op
     {
         return bundle.commands.iter().cloned().map(pb::GroupCommand::decode).collect();
@@ -208,7 +207,7 @@ mod tests {
     fn layout(shards: &[u64], bytes: usize, work: u64) -> Vec<Vec<usize>> {
         let mut entries = Vec::new();
         for (at, shard) in shards.iter().enumerate() {
-            let level = if *shard == 0 { 1 } else { BUNDLE_LEVEL };
+            let level = if *shard == 0 { 1 } else { Feature::Bundles.version() };
             let footprint = Footprint::of_publish(level, ShardId::new(*shard), work);
             pack(&mut entries, vec![0; bytes].into(), footprint, at);
         }
@@ -249,8 +248,8 @@ mod tests {
             }
             entries.into_iter().map(|entry| entry.replies).collect()
         };
-        assert_eq!(packed(BUNDLE_LEVEL), [vec![0, 2], vec![1, 3], vec![4]]);
-        assert_eq!(packed(BUNDLE_LEVEL - 1).len(), 5);
+        assert_eq!(packed(Feature::Bundles.version()), [vec![0, 2], vec![1, 3], vec![4]]);
+        assert_eq!(packed(Feature::Bundles.version() - 1).len(), 5);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use mainstem_core::{base, machine, wire};
 use mainstem_protocol::model;
 use mainstem_storage as storage;
 
-pub use bundle::{BUNDLE_LEVEL, Footprint};
+pub use bundle::Footprint;
 pub use group::in_sync::{ReplicaReport, in_sync_replicas};
 pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Members};
 pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode, Urgency};
@@ -42,5 +42,5 @@ pub use shard::{Positions, ShardDirectory, ShardHandle};
 pub use state_machine::catalog::{MetaChange, MetaObserver};
 pub use state_machine::observer::{EntryObserver, Notification, ShardChange};
 pub use state_machine::resolution::ResolutionStep;
-pub use state_machine::unreadable::{Blocked, Containment, DROP_LOST_LEVEL};
+pub use state_machine::unreadable::{Blocked, Containment};
 pub use types::Applied;

@@ -3,12 +3,12 @@
 //! A client computes a token as `((epoch - 1) << 22) + revision`. The epoch is 1 until one of those events occurs, so
 //! until then the token equals that of a client that ignores the epoch.
 
+use mainstem_protocol::feature::Feature;
+
 use crate::broker::publish::buckets::is_bucket;
 use crate::control::view::StreamView;
 use crate::model::StreamId;
 
-/// The feature level from which every node reports the epoch.
-const FEATURE_LEVEL: u32 = 4;
 /// A stream ID has the layout of a UUIDv7: 48 bits of milliseconds, and then 4 bits for the version.
 const TIME_SHIFT: u32 = 80;
 const VERSION_MASK: u128 = 0xf << 76;
@@ -20,7 +20,7 @@ const WRITER_EPOCH_STEP: u64 = 256;
 
 /// Marks a new ID as that of a restored stream. Mirrors share the ID, so every region derives the same epoch.
 pub(crate) fn mark_restored(id: StreamId, feature_level: u32) -> StreamId {
-    if feature_level < FEATURE_LEVEL {
+    if !Feature::FencingEpoch.is_active(feature_level) {
         return id;
     }
     StreamId::new((id.get() & !VERSION_MASK) | RESTORED_VERSION)

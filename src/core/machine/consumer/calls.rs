@@ -3,6 +3,8 @@
 //! The messages that a call holds carry its ID. The ID is dropped when they are settled or their ack wait expires, so
 //! it needs no limit or expiry of its own.
 
+use mainstem_protocol::feature::Feature;
+
 use super::claim::push_merged;
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState};
@@ -41,7 +43,7 @@ impl CallId {
 
 impl ConsumerState {
     pub(super) fn call_of(&self, claim: &pb::Claim) -> Option<CallId> {
-        if self.level >= 4 {
+        if Feature::ConsumerCalls.is_active(self.level) {
             claim.call.map(CallId::from)
         } else {
             None

@@ -4,6 +4,8 @@
 //! and moves `next` no further than the parts that it has applied. An interrupted import therefore leaves a state that
 //! may redeliver messages but skips none.
 
+use mainstem_protocol::feature::Feature;
+
 use xxhash_rust::xxh3::Xxh3;
 
 use super::runs::{CHUNK, Run, RunState};
@@ -264,7 +266,7 @@ impl ConsumerState {
         (self.delivered, self.acknowledged, self.skipped) = (source.delivered, source.acknowledged, source.skipped);
         self.time = TimeUs::new(source.time_us);
         self.has_imported_time = true;
-        self.level = self.level.max(3);
+        self.level = self.level.max(Feature::ConsumerLevel.version());
         self.sessions.clear();
         self.holder = 0;
         self.standby = true;

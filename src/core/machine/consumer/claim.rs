@@ -5,6 +5,8 @@
 
 use std::ops::ControlFlow;
 
+use mainstem_protocol::feature::Feature;
+
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState, RUNS_MAX, Session};
 use crate::model::{Sequence, TimeUs};
@@ -172,7 +174,8 @@ impl ConsumerState {
     /// the outcome of a delivery rather than on its assignment, because a client may return messages unprocessed. An
     /// exclusive consumer always delivers in sequence order.
     pub(super) fn pass_turn(&mut self, attempt: u32, has_failed: bool) {
-        let takes_turns = self.level >= 3 && self.spec().sharing() != ConsumerSharing::Exclusive;
+        let takes_turns =
+            Feature::FairRedelivery.is_active(self.level) && self.spec().sharing() != ConsumerSharing::Exclusive;
         if takes_turns && (attempt <= 1 || has_failed) {
             self.new_first = attempt > 1;
         }

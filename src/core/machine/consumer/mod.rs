@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -509,7 +510,9 @@ impl ConsumerState {
             done.undeliverable += sequence - at;
             done.pass(at..sequence);
             at = sequence + 1;
-            if self.level >= 3 && (self.deferred.contains(key) || !(has_space || self.may_track(key))) {
+            if Feature::DeferredKeys.is_active(self.level)
+                && (self.deferred.contains(key) || !(has_space || self.may_track(key)))
+            {
                 self.deferred.add(key, sequence);
             } else {
                 self.runs.add(sequence..at, Run { key, ..Run::NEW });
@@ -555,7 +558,7 @@ impl ConsumerState {
         floor: Sequence,
         tail: Sequence,
     ) -> (Consumed, Finished) {
-        if level >= 3 {
+        if Feature::ConsumerLevel.is_active(level) {
             self.level = self.level.max(level);
         }
         self.advance(TimeUs::new(consume.time_us));
@@ -564,7 +567,10 @@ impl ConsumerState {
             ..Finished::default()
         };
         self.next = self.next.max(floor.get());
-        if let Some(unmatched) = consume.unmatched.filter(|range| level >= 3 && range.from <= self.next) {
+        if let Some(unmatched) = consume
+            .unmatched
+            .filter(|range| Feature::SkipUnmatched.is_active(level) && range.from <= self.next)
+        {
             self.next = self.next.max(unmatched.upto.min(tail.get()));
         }
         if self.runs.first().is_some_and(|first| first < floor.get()) {

@@ -4,6 +4,8 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
+use mainstem_protocol::feature::Feature;
+
 use super::runs::{Run, RunState};
 use super::{ConsumerState, Finished, ack_wait_us, spec_of};
 use crate::model::TimeUs;
@@ -102,7 +104,7 @@ impl ConsumerState {
                     done.undeliverable += run.count;
                     // These messages do not match the filters, so they were never retained for this consumer. From
                     // feature level 3, the shard does not check whether they can now be deleted.
-                    if level < 3 {
+                    if !Feature::SkipUnmatched.is_active(level) {
                         done.passed.push(range);
                     }
                     None
@@ -116,7 +118,11 @@ impl ConsumerState {
                     };
                     // A message that a client naks is known to match the filters, so the shard can enforce
                     // `max_deliver` itself rather than leave that to the node that serves the client.
-                    let max_deliver = if level >= 3 { spec.max_deliver } else { max_deliver };
+                    let max_deliver = if Feature::ShardMaxDeliver.is_active(level) {
+                        spec.max_deliver
+                    } else {
+                        max_deliver
+                    };
                     Some(returned(run, time.plus_us(settled.delay_us), max_deliver))
                 }
                 SettledKind::Unused if is_held => Some(unseen_run(run)),
@@ -192,7 +198,8 @@ impl ConsumerState {
         let tracked_limit = tracks_losses.then_some(limit);
         let silent: HashSet<u64> = silent.iter().copied().collect();
         // Retries are served in the order in which they became due, so that the lowest sequences cannot starve the others.
-        let is_fifo = self.level >= 3 && self.spec().sharing() != ConsumerSharing::Exclusive;
+        let is_fifo =
+            Feature::FairRedelivery.is_active(self.level) && self.spec().sharing() != ConsumerSharing::Exclusive;
         while let Some((first, run)) = self.runs.overdue(self.time)
             && let RunState::Held { session, due } = run.state
         {

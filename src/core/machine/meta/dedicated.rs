@@ -9,15 +9,14 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::feature::Feature;
+
 use super::{MetaMachine, MetaRejection, spec_of};
 use crate::machine::placement::{NodeShape, wanted_replicas};
 use crate::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::v1::StreamSpec;
-
-/// The first cluster version that enforces the limit.
-const LIMITED_FROM: u32 = 3;
 
 /// Counts the replicas of dedicated Raft groups per node, including groups that the planner has yet to create.
 #[derive(Debug, Default)]
@@ -65,7 +64,7 @@ pub(super) fn limit_reached() -> MetaRejection {
 impl MetaMachine {
     /// Counts the replicas of dedicated groups per node. Returns `None` if the cluster version does not limit them.
     pub(super) fn dedicated_load(&self) -> Option<DedicatedLoad> {
-        (self.cluster_version() >= LIMITED_FROM).then(|| self.load_with(None))
+        (Feature::DedicatedGroupLimit.is_active(self.cluster_version())).then(|| self.load_with(None))
     }
 
     /// Rejects a stream update that would exceed the limit on dedicated groups per node.

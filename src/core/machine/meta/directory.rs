@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::listing::Listing;
@@ -13,8 +14,6 @@ use crate::wire::internal::v1::directory_record::Record;
 use crate::wire::internal::v1::update_directory::Change;
 use crate::wire::internal::v1::{self as pb, DirectoryEntry};
 
-/// The cluster version that introduced the directory.
-const DIRECTORY_VERSION: u32 = 4;
 /// Maximum number of concurrent claims.
 const CLAIMS_MAX: usize = 4_096;
 /// A command stores or removes entries until it has reached this size.
@@ -154,7 +153,7 @@ impl MetaMachine {
         sink: &mut dyn ShardSink,
         update: &pb::UpdateDirectory,
     ) -> Result<MetaOutcome, MetaRejection> {
-        let (needed, active) = (DIRECTORY_VERSION, self.cluster_version());
+        let (needed, active) = (Feature::Directory.version(), self.cluster_version());
         if active < needed {
             return Err(MetaRejection::UpgradeNeeded { needed, active });
         }

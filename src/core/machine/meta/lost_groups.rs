@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::place::{new_replicas, node_shapes};
 use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::placement::{NodeShape, Request, is_lost, place, wanted_replicas};
@@ -53,7 +55,7 @@ impl MetaMachine {
             .collect();
         for group in lost {
             let node = self.replacement_node(&group, unreachable);
-            let needs_replacement = if self.cluster_version() >= 4 {
+            let needs_replacement = if Feature::StablePoolSize.is_active(self.cluster_version()) {
                 sets_pool_size(&group)
             } else {
                 wanted_replicas(&group) == 1
@@ -116,7 +118,7 @@ impl MetaMachine {
             return Err(rejected("has not lost its quorum"));
         }
         let node = self.replacement_node(&group, &lost.unreachable_nodes);
-        if node.is_none() && sets_pool_size(&group) && self.cluster_version() >= 4 {
+        if node.is_none() && sets_pool_size(&group) && Feature::StablePoolSize.is_active(self.cluster_version()) {
             return Err(rejected("has no node for its replacement"));
         }
         self.replace_pool_group(sink, &mut cluster, &group, node);

@@ -33,6 +33,7 @@ mod tombstones;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::placement::ClusterShape;
@@ -44,7 +45,7 @@ use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{StreamSpec, StreamState};
 
 pub use access::{
-    ACCESS_VERSION, ADMIN_USER, AccessView, Account, CARRY_USERS_MAX, LinkScope, Resource, RoleView, Route, UserView,
+    ADMIN_USER, AccessView, Account, CARRY_USERS_MAX, LinkScope, Resource, RoleView, Route, UserView,
     check_access_command, check_carried_user,
 };
 pub use audit::{
@@ -245,7 +246,7 @@ impl MetaMachine {
             let is_full = matches!(outcome, MetaOutcome::Rejected(MetaRejection::RequestsFull));
             let removes_node = command.window_us > 0 && matches!(op, Op::RemoveNode(_));
             // Any user who can create streams can fill the table, and must not be able to prevent a revocation that way.
-            let revokes = self.cluster_version() >= ACCESS_VERSION && access::only_revokes(op);
+            let revokes = Feature::AccessControl.is_active(self.cluster_version()) && access::only_revokes(op);
             if is_full && (removes_node || revokes) {
                 return Ok(self.execute(sink, command, op));
             }
@@ -269,15 +270,15 @@ impl MetaMachine {
     /// Runs the checks that precede every command.
     fn admit(&self, op: &Op) -> Result<(), MetaRejection> {
         let active = self.cluster_version();
-        if check_access_command(op)? && active < ACCESS_VERSION {
+        if check_access_command(op)? && !Feature::AccessControl.is_active(active) {
             return Err(MetaRejection::UpgradeNeeded {
-                needed: ACCESS_VERSION,
+                needed: Feature::AccessControl.version(),
                 active,
             });
         }
-        if access::adds_password(op) && active < access::PASSWORD_VERSION {
+        if access::adds_password(op) && !Feature::Passwords.is_active(active) {
             return Err(MetaRejection::UpgradeNeeded {
-                needed: access::PASSWORD_VERSION,
+                needed: Feature::Passwords.version(),
                 active,
             });
         }

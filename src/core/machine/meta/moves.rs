@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::place::new_replicas;
 use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::port::ShardSink;
@@ -327,10 +329,10 @@ impl MetaMachine {
         };
         let may_end = |shard: &ShardId, moving: &pb::ShardMove| {
             (is_lost(moving.from_group) && is_lost(moving.to_group))
-                || (self.cluster_version() >= 4 && left_shards.contains(&shard.get()))
+                || (Feature::EndPartlyLostMoves.is_active(self.cluster_version()) && left_shards.contains(&shard.get()))
         };
-        if let Some((shard, _)) =
-            moves(&stream).find(|(shard, moving)| !self.checks_revisions() || !may_end(shard, moving))
+        if let Some((shard, _)) = moves(&stream)
+            .find(|(shard, moving)| !Feature::EndLostMoves.is_active(self.cluster_version()) || !may_end(shard, moving))
         {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved to another group"),

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::reuse::CHECKED_FROM;
+use mainstem_protocol::feature::Feature;
+
 use super::{FIRST_META_REPLICA, MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::placement::Settings;
 use crate::machine::port::{MetaKind, ShardSink};
@@ -238,7 +239,7 @@ impl MetaMachine {
 
     pub(super) fn drain_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, drain: &pb::DrainNode) -> Outcome {
         let outcome = self.set_node_state(sink, time_us, drain.node_id, NodeState::Draining, drain.leaders_only)?;
-        if !drain.leaders_only && self.cluster_version() >= 4 {
+        if !drain.leaders_only && Feature::DropUnplaceableGroups.is_active(self.cluster_version()) {
             self.drop_unplaceable_groups(sink);
         }
         Ok(outcome)
@@ -350,10 +351,10 @@ impl MetaMachine {
             return Ok(MetaOutcome::ClusterChanged(cluster.clone()));
         }
         let mut cluster = pb::ClusterRecord::clone(cluster);
-        if now < CHECKED_FROM && set.version >= CHECKED_FROM {
+        if !Feature::RevisionChecks.is_active(now) && Feature::RevisionChecks.is_active(set.version) {
             self.close_removed(sink);
         }
-        if now < 4 && set.version >= 4 {
+        if !Feature::Republish.is_active(now) && Feature::Republish.is_active(set.version) {
             self.remove_unchecked_republish(sink);
         }
         cluster.cluster_version = set.version;
@@ -392,7 +393,7 @@ impl MetaMachine {
         }
         // At an earlier version, some replicas may not know the field, so all of them must ignore it.
         if let Some(replicas) = update.default_replicas
-            && self.cluster_version() >= Settings::DEFAULT_REPLICAS_VERSION
+            && Feature::DefaultReplicas.is_active(self.cluster_version())
         {
             if !(1..=REPLICAS_MAX).contains(&replicas) {
                 return bad(format!("default_replicas is {replicas}; 1-{REPLICAS_MAX} is allowed"));

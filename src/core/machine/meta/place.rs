@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::dedicated::{DedicatedLoad, limit_reached};
 use super::{MetaMachine, MetaRejection};
 use crate::machine::placement::{
@@ -192,7 +194,7 @@ impl GroupBuilder<'_> {
                 && !self.absent.replicas.contains(&replica.replica_id)
                 && node.is_some_and(|node| node.state() != NodeState::Removed)
         };
-        let is_changing = self.machine.checks_revisions() && may_have_changed(group);
+        let is_changing = Feature::PendingVoters.is_active(self.machine.cluster_version()) && may_have_changed(group);
         voters_of(group).filter(is_live).count() > voters_of(group).count() / 2
             && (!is_changing || voters_after(group).filter(is_live).count() > voters_after(group).count() / 2)
     }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::{MetaMachine, MetaRejection, is_live, spec_of};
 use crate::base::abbreviate_list;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
@@ -151,7 +153,7 @@ impl MetaMachine {
             if remove.force && !remove.accept_loss && holds_data(group) {
                 check(voters_of(group).collect())?;
                 // The group may have completed its membership change before the leader could report it.
-                if self.cluster_version() >= 2 && may_have_changed(group) {
+                if Feature::PendingVoters.is_active(self.cluster_version()) && may_have_changed(group) {
                     check(voters_after(group).collect())?;
                 }
             }
@@ -186,7 +188,7 @@ impl MetaMachine {
     /// Returns whether a group holds data that is still needed. From cluster version 2, only the shards in `used`
     /// count, which normally excludes those of removed streams.
     fn holds_data(&self, group: &pb::GroupRecord, used: &ShardsInUse<'_>) -> bool {
-        if self.cluster_version() >= 2 {
+        if Feature::ShardsInUse.is_active(self.cluster_version()) {
             used.contains_key(&group.group_id)
         } else {
             group.shards > 0
@@ -202,9 +204,9 @@ impl MetaMachine {
                 // The target group of a move also counts as holding the shard. The source group may already have frozen
                 // the shard, and then the move cannot be aborted.
                 let moving = place.moving.filter(|moving| moving.step() != pb::MoveStep::GivenUp);
-                if let Some(moving) =
-                    moving.filter(|moving| moving.to_group != place.group_id && self.cluster_version() >= 2)
-                {
+                if let Some(moving) = moving.filter(|moving| {
+                    moving.to_group != place.group_id && Feature::ShardsInUse.is_active(self.cluster_version())
+                }) {
                     used.entry(moving.to_group).or_default().push(shard);
                 }
             }

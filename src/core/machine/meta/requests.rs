@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::{MetaMachine, MetaOutcome, MetaRejection};
@@ -13,14 +14,12 @@ use crate::wire::internal::v1 as pb;
 
 /// Maximum number of expired responses that one log entry deletes.
 const DROPPED_MAX: usize = 1_000;
-/// The first cluster version in which each stream raises the limit on stored responses.
-const LIMIT_PER_STREAM_VERSION: u32 = 4;
 
 impl MetaMachine {
     /// Returns the maximum number of stored responses. It grows with the number of streams, so that creating many
     /// streams does not block other requests.
     pub(super) fn request_limit(&self) -> usize {
-        if self.cluster_version() >= LIMIT_PER_STREAM_VERSION {
+        if Feature::RequestLimitPerStream.is_active(self.cluster_version()) {
             REQUESTS_MAX + self.streams.len()
         } else {
             REQUESTS_MAX

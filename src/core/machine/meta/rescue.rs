@@ -7,7 +7,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::tombstones::TOMBSTONES_VERSION;
+use mainstem_protocol::feature::Feature;
+
 use super::{MetaMachine, MetaOutcome, MetaRejection, is_live};
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
@@ -92,7 +93,7 @@ impl MetaMachine {
         };
         let mut streams: Vec<_> = self.streams.values().cloned().collect();
         streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
-        let has_tombstones = cluster.cluster_version >= TOMBSTONES_VERSION;
+        let has_tombstones = Feature::Tombstones.is_active(cluster.cluster_version);
         let is_new = |stream: &&Arc<pb::StreamRecord>| {
             if has_tombstones {
                 let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;

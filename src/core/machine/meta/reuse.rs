@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::{MetaMachine, MetaOutcome, MetaRejection, filters_of, is_live, spec_of};
 use crate::machine::port::ShardSink;
 use crate::model::{Filter, GroupId};
@@ -13,9 +15,6 @@ use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{StreamSpec, StreamState};
 
 type Outcome = Result<MetaOutcome, MetaRejection>;
-
-/// From this cluster version on, shards check publishes against the stream's revision.
-pub(super) const CHECKED_FROM: u32 = 2;
 
 /// Returns the shards that have not yet applied the stream's last removal, restore, or update that dropped subjects.
 /// These lagging shards may still accept publishes from nodes with a stale view of the catalog.
@@ -92,11 +91,6 @@ pub fn activation_waits_for<'a>(
 }
 
 impl MetaMachine {
-    /// Returns whether shards check publishes against the stream's revision, which they do from cluster version 2.
-    pub(super) fn checks_revisions(&self) -> bool {
-        self.cluster_version() >= CHECKED_FROM
-    }
-
     /// Raises the revision of streams that were removed at cluster version 1, so that their shards are notified of the
     /// removal.
     pub(super) fn close_removed(&mut self, sink: &mut dyn ShardSink) {
@@ -124,7 +118,7 @@ impl MetaMachine {
     }
 
     pub(super) fn check_activation(&self, stream: &pb::StreamRecord) -> Result<(), MetaRejection> {
-        if !self.checks_revisions() {
+        if !Feature::RevisionChecks.is_active(self.cluster_version()) {
             return Ok(());
         }
         let wait = activation_waits_for(stream, self.updating(), |group| self.can_apply(group));
@@ -134,7 +128,7 @@ impl MetaMachine {
     /// Checks that the subjects that `new` adds to a stream have been released by every shard of their previous owner.
     pub(super) fn check_added(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> Result<(), MetaRejection> {
         let added = without(&new.subjects, &spec_of(stream).subjects);
-        if added.is_empty() || !self.checks_revisions() {
+        if added.is_empty() || !Feature::RevisionChecks.is_active(self.cluster_version()) {
             return Ok(());
         }
         let spec = StreamSpec {
@@ -151,7 +145,7 @@ impl MetaMachine {
     /// The value is unchanged for a stream that was never active, because no node can be publishing to it.
     pub(super) fn next_publish_revision(&self, stream: &pb::StreamRecord) -> u64 {
         let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
-        if was_active && self.checks_revisions() {
+        if was_active && Feature::RevisionChecks.is_active(self.cluster_version()) {
             stream.next_revision()
         } else {
             stream.publish_revision

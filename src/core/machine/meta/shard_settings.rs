@@ -4,6 +4,8 @@
 //! catalog could delete messages that the new settings retain, treat a new message as a duplicate, or accept a message
 //! that the new settings reject.
 
+use mainstem_protocol::feature::Feature;
+
 use super::MetaMachine;
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec;
@@ -42,12 +44,14 @@ impl MetaMachine {
     /// cluster version 4, only a change to looser settings counts.
     pub(super) fn next_loosened_revision(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
         let config = |spec| spec::shard_config(spec, &stream.stream_id, stream.epoch, 0);
-        let is_awaited = if self.cluster_version() >= 4 {
+        let is_awaited = if Feature::AwaitAllSettings.is_active(self.cluster_version()) {
             config(old) != config(new)
         } else {
             is_looser(old, new)
         };
-        if self.checks_revisions() && (is_awaited || stream.rescued_revision != 0) {
+        if Feature::AwaitLooserSettings.is_active(self.cluster_version())
+            && (is_awaited || stream.rescued_revision != 0)
+        {
             stream.next_revision()
         } else {
             stream.loosened_revision

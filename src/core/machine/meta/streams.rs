@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::place::Unavailable;
 use super::{LOST, MetaMachine, MetaOutcome, MetaRejection, accepts_publishes, filters_of, id_of, is_live, spec_of};
 use crate::machine::placement::wanted_replicas;
@@ -137,7 +139,9 @@ impl MetaMachine {
         let stream = self.by_name(&update.namespace, &update.name)?;
         let name = || update.name.clone();
         let is_other = !update.stream_id.is_empty() && update.stream_id != stream.stream_id;
-        if stream.revision != update.base_revision || (is_other && self.checks_revisions()) {
+        if stream.revision != update.base_revision
+            || (is_other && Feature::StreamIdChecks.is_active(self.cluster_version()))
+        {
             return Err(MetaRejection::RevisionMismatch {
                 name: name(),
                 actual: Revision::new(stream.revision),
@@ -238,7 +242,7 @@ impl MetaMachine {
     ) -> Outcome {
         let stream = self.by_name(&remove.namespace, &remove.name)?;
         let is_other = !remove.stream_id.is_empty() && remove.stream_id != stream.stream_id;
-        if is_other && self.checks_revisions() {
+        if is_other && Feature::StreamIdChecks.is_active(self.cluster_version()) {
             return Err(MetaRejection::NotFound {
                 name: remove.name.clone(),
             });
@@ -284,7 +288,7 @@ impl MetaMachine {
         self.check_stream_quota(&undelete.namespace)?;
         self.check_overlap(spec_of(&stream), None)?;
         let is_lost = |place: &pb::ShardPlacement| !self.can_apply(GroupId::new(place.group_id));
-        if self.checks_revisions() && stream.shards.iter().any(is_lost) {
+        if Feature::RevisionChecks.is_active(self.cluster_version()) && stream.shards.iter().any(is_lost) {
             return Err(MetaRejection::WrongState {
                 name: name(),
                 state: LOST,
@@ -322,7 +326,9 @@ impl MetaMachine {
             let spec = spec_of(stream);
             spec.namespace == undelete.namespace && spec.name == undelete.name
         };
-        let is_better = |stream: &pb::StreamRecord| self.cluster_version() >= 2 && self.can_restore(stream, time_us);
+        let is_better = |stream: &pb::StreamRecord| {
+            Feature::RestorableUndelete.is_active(self.cluster_version()) && self.can_restore(stream, time_us)
+        };
         let stream = match &undelete.stream_id {
             Some(id) => self.by_id(id).ok().filter(|stream| is_meant(&stream)),
             None => self
@@ -409,7 +415,8 @@ impl MetaMachine {
     /// (`doomed`), so that one node's fast clock cannot end the grace period. At version 1, the end of the grace period
     /// is compared with `time_us`.
     fn can_restore(&self, stream: &pb::StreamRecord, time_us: u64) -> bool {
-        !stream.doomed && (self.checks_revisions() || stream.removed_until_us > time_us)
+        !stream.doomed
+            && (Feature::ExplicitGraceEnd.is_active(self.cluster_version()) || stream.removed_until_us > time_us)
     }
 
     fn by_name(&self, namespace: &str, name: &str) -> Result<Arc<pb::StreamRecord>, MetaRejection> {

@@ -7,13 +7,13 @@
 
 use std::ops::Range;
 
+use mainstem_protocol::feature::Feature;
+
 use super::{MetaMachine, MetaOutcome, MetaRejection, spec_of};
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId};
 use crate::wire::internal::v1 as pb;
 
-/// The first cluster version that records tombstones.
-pub(super) const TOMBSTONES_VERSION: u32 = 3;
 /// Maximum number of ranges of deleted group IDs. Adjacent ranges are merged, so a cluster reaches this limit only if
 /// about as many live groups lie between deleted ones.
 const GROUP_RANGES_MAX: usize = 1_024;
@@ -81,7 +81,7 @@ impl MetaMachine {
     /// Adds the tombstones of the current change to the cluster record that is about to be written.
     pub(super) fn add_tombstones(&mut self, cluster: &mut pb::ClusterRecord) {
         let dropped = std::mem::take(&mut self.dropped_groups);
-        if cluster.cluster_version < TOMBSTONES_VERSION {
+        if !Feature::Tombstones.is_active(cluster.cluster_version) {
             return;
         }
         match &mut cluster.tombstones {

@@ -254,9 +254,6 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The first cluster version in which `default_replicas` can be set.
-    pub const DEFAULT_REPLICAS_VERSION: u32 = 4;
-
     /// Reads the settings from the cluster record.
     pub fn of(cluster: &pb::ClusterRecord) -> Self {
         let default = Self::default();

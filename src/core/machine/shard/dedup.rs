@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use mainstem_protocol::feature::Feature;
+
 use super::ids::deleted::DeletedIds;
 use super::ids::mirrored::OriginIds;
 use super::ids::{IdWindow, sequences_of};
@@ -187,7 +189,7 @@ impl Deduplication {
     ) -> u64 {
         let time = TimeUs::new(expire.time_us);
         let own = |us: u64| match us {
-            us if level >= 2 && us > 0 => TimeUs::new(us).min(time),
+            us if Feature::DeduplicationClock.is_active(level) && us > 0 => TimeUs::new(us).min(time),
             _ => time,
         };
         self.window = self.window.max(own(expire.ids_us));
@@ -195,7 +197,7 @@ impl Deduplication {
         self.forget_ids(sink, config);
         let shard = self.shard;
         let idle_by = match expire.producers_us {
-            us if level >= 2 && us > 0 => self.window.min(own(us)),
+            us if Feature::DeduplicationClock.is_active(level) && us > 0 => self.window.min(own(us)),
             _ => self.window,
         };
         self.producers
@@ -244,7 +246,7 @@ impl Deduplication {
         time: TimeUs,
         earliest: TimeUs,
     ) {
-        if level < 2 {
+        if !Feature::DeduplicationClock.is_active(level) {
             (self.window, self.stamped) = (clock, clock);
             return;
         }
@@ -276,7 +278,9 @@ impl Deduplication {
         // Use the origin's time, because a fast clock may have advanced the shard's own time while this cluster was the
         // writer.
         let last = mirror.batches.last().map(|last| last.append_time_us);
-        if last.is_some() || (level >= 4 && mirror.dedup.is_some() && mirror.clock_us > 0) {
+        if last.is_some()
+            || (Feature::MirrorDeduplication.is_active(level) && mirror.dedup.is_some() && mirror.clock_us > 0)
+        {
             let time = TimeUs::new(mirror.clock_us.max(last.unwrap_or(0)));
             self.advance_window(sink, config, clock, level, time, time);
         }
@@ -392,7 +396,11 @@ impl Deduplication {
         };
         // After a clock was ahead, append times stop advancing until real time catches up, and message IDs stop
         // expiring. To bound their number, also enforce the highest limit that the origin can have.
-        let configured = if level >= 3 { config.duplicate_ids_max } else { 0 };
+        let configured = if Feature::IdFingerprints.is_active(level) {
+            config.duplicate_ids_max
+        } else {
+            0
+        };
         let max = configured.max(DUPLICATE_IDS_MAX_LEVEL_2) as usize;
         let is_full = self.ids.len() > max + max / SLACK as usize;
         if is_full {

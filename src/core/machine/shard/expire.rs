@@ -1,5 +1,7 @@
 //! Applies expiry commands, and tells the leader when to propose the next one.
 
+use mainstem_protocol::feature::Feature;
+
 use super::ShardMachine;
 use super::retention::markers::ExpiredSubjects;
 use super::store::trim::Trimmed;
@@ -96,7 +98,8 @@ impl ShardMachine {
         let mut emptied = ExpiredSubjects::default();
         // Use the entry's time rather than the shard's clock, so that messages do not expire early if an earlier
         // leader's clock was ahead.
-        let is_current = level < 2 || expire.revision == 0 || expire.revision == self.revision.get();
+        let is_current =
+            !Feature::StaleExpiry.is_active(level) || expire.revision == 0 || expire.revision == self.revision.get();
         let aged = if is_current {
             self.retention
                 .expire_aged(view, sink, &mut self.store, time, &mut work, &mut emptied)?

@@ -24,6 +24,7 @@ mod schedules;
 mod store;
 mod timers;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use crate::machine::LoadError;
@@ -271,7 +272,7 @@ impl ShardMachine {
         self.revision = revision;
         self.retention.configure(&self.config, &config);
         self.store.configure(&config);
-        if level >= 4 {
+        if Feature::HistoryEdits.is_active(level) {
             self.retention.configure_history(&mut self.store, &self.config, &config);
         }
         let did_await = self.config.awaits_consumers;
@@ -279,9 +280,12 @@ impl ShardMachine {
         let old_epoch = self.mirror.epochs().newest();
         self.mirror.begin_epoch(&self.store, &self.config, revision, did_follow);
         let (epoch, epoch_start) = (self.mirror.epochs().newest(), self.mirror.epoch_start());
-        let new_epoch = (level >= 3 && epoch != old_epoch).then_some(epoch);
+        let new_epoch = (Feature::PromotionCleanup.is_active(level) && epoch != old_epoch).then_some(epoch);
         self.switch_consumers(sink, level, did_follow, new_epoch);
-        self.suspend_interest(did_await, level >= 4 && new_epoch.is_some());
+        self.suspend_interest(
+            did_await,
+            Feature::SuspendedInterest.is_active(level) && new_epoch.is_some(),
+        );
         if new_epoch.is_some() {
             self.retention.inherit_surplus(&self.store, epoch_start);
         }

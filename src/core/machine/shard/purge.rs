@@ -1,5 +1,7 @@
 //! Purges messages on request: up to a sequence, all but the last N, or by subject.
 
+use mainstem_protocol::feature::Feature;
+
 use super::ShardMachine;
 use super::store::read::Keep;
 use super::store::trim::Rule;
@@ -26,7 +28,7 @@ impl ShardMachine {
         if let Some(denied) = self.check_purge_allowed(purge) {
             return Ok(Err(denied));
         }
-        if level >= 2
+        if Feature::MessageDeletion.is_active(level)
             && let Some(sequence) = purge.only_sequence
         {
             return self.delete_one(view, sink, level, sequence).map(Ok);
@@ -60,13 +62,13 @@ impl ShardMachine {
             },
         };
         let before = self.store.messages();
-        let deletes_values = level >= 4 && self.begin_purge(view, filter.as_ref(), below)?;
+        let deletes_values = Feature::WatchResync.is_active(level) && self.begin_purge(view, filter.as_ref(), below)?;
         let next = match filter {
             None => {
                 // Nothing is purged if `keep` covers all messages.
                 let purges_any = purge.keep.is_none() || below > self.store.floor();
                 let trimmed = self.store.trim(view, sink, Rule::Below(below), &mut work)?;
-                if level >= 2 && purges_any {
+                if Feature::PurgeForgetsIds.is_active(level) && purges_any {
                     let gone = below.min(self.store.floor());
                     self.dedup
                         .purge_ids(sink, |ids, rewrite| ids.purge_below(gone, rewrite));
@@ -83,7 +85,7 @@ impl ShardMachine {
                 let next = self
                     .store
                     .delete_matching(view, sink, &filter, from..below, &mut work, &mut gone)?;
-                if level >= 2 {
+                if Feature::PurgeForgetsIds.is_active(level) {
                     self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(&gone, rewrite));
                 }
                 next

@@ -1,5 +1,7 @@
 //! Tracks the deletions that a watch cannot observe as a delete marker, so that watches reload the current values.
 
+use mainstem_protocol::feature::Feature;
+
 use super::ShardMachine;
 use super::store::single;
 use crate::machine::port::{ShardView, ViewError};
@@ -16,7 +18,7 @@ impl ShardMachine {
     }
 
     pub(super) fn invalidate_watches(&mut self, level: u32) {
-        if level >= 4 {
+        if Feature::WatchResync.is_active(level) {
             self.resync.get_or_insert_default().purges += 1;
         }
     }

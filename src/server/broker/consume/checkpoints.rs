@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::{ConsumerResponse, Consumers, What};
@@ -124,7 +125,7 @@ impl Consumers {
         group: &Group,
         mut import: pb::ImportConsumers,
     ) -> Result<PendingImport, ProposeError> {
-        if self.view.feature_level() < 4 {
+        if !Feature::ConsumerFilterEdits.is_active(self.view.feature_level()) {
             // Older nodes would not store the field, so the replicas would differ.
             let parts = import.changes.iter_mut().flat_map(|changes| &mut changes.checkpoints);
             for consumer in parts.filter_map(|part| part.consumer.as_mut()) {
@@ -137,7 +138,7 @@ impl Consumers {
     }
 
     async fn checkpoint_request(&self, access: &ShardAccess, request: What) -> Result<pb::RelayCheckpoints, ReadError> {
-        if self.view.feature_level() < 3 {
+        if !Feature::StandbyConsumers.is_active(self.view.feature_level()) {
             let message = "consumer checkpoints need cluster version 3; see `mainstem cluster upgrade`";
             return Err(ReadError::BadRequest(message.into()));
         }

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use mainstem_protocol::feature::Feature;
+
 use super::backlog::{Backlog, ScanLimit, backlogs, first_unclaimed};
 use super::dispatcher::Dispatcher;
 use crate::machine::ConsumerStatus;
@@ -77,7 +79,7 @@ impl Dispatcher {
     /// Returns a range of messages that are known not to match the filters. The next log entry moves the consumer past
     /// that range.
     pub(super) fn unmatched(&self) -> Option<pb::Unmatched> {
-        if self.matches.subscription.is_none() || self.view.feature_level() < 3 {
+        if self.matches.subscription.is_none() || !Feature::SkipUnmatched.is_active(self.view.feature_level()) {
             return None;
         }
         let (status, at) = (self.shared.consumer(self.consumer)?, self.shared.positions());

@@ -26,6 +26,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
@@ -324,7 +325,7 @@ impl Consumers {
                     }),
                 );
             }
-            What::Import(_) if self.view.feature_level() < 3 => {
+            What::Import(_) if !Feature::StandbyConsumers.is_active(self.view.feature_level()) => {
                 return Err(rejected("the shard's leader has not activated cluster version 3 yet"));
             }
             What::Import(import) => {

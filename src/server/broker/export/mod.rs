@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
@@ -27,8 +28,6 @@ use crate::{Consistency, Replicas, ShardAccess, ShardSource};
 
 pub use pb::relay_export::Part;
 
-/// The feature level from which every node can pin a shard.
-const FEATURE_LEVEL: u32 = 4;
 const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time to wait for one read. The export then continues with a new snapshot.
 const EXCERPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,7 +82,7 @@ impl Exports {
     /// not support snapshots.
     pub async fn pin(self: &Arc<Self>, access: &ShardAccess) -> Result<Option<pb::ExportSnapshot>, ReadError> {
         let local = self.pin_local(access).await?;
-        if local.is_some() || self.router.view.feature_level() < FEATURE_LEVEL {
+        if local.is_some() || !Feature::RemoteSnapshots.is_active(self.router.view.feature_level()) {
             return Ok(local);
         }
         let call = pb::RelayExport {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
@@ -18,8 +19,8 @@ use tokio::time::Instant;
 use crate::base::RetryClass;
 use crate::base::tasks::Tasks;
 use crate::model::{GroupId, NodeId};
+use crate::raft::GroupLinger;
 use crate::raft::transport::{CallError, PeerMethod, Peers, PendingCall};
-use crate::raft::{BUNDLE_LEVEL, GroupLinger};
 use crate::wire::internal as pb;
 
 /// Time to wait for the response to a forwarded entry. After that, its batches are resent or fail with an unknown
@@ -67,7 +68,7 @@ impl Forwarders {
         timeout: Duration,
     ) -> Result<BoxFuture<'static, Response>, CallError> {
         let (payload, deadline) = (Bytes::from(call.encode_to_vec()), Instant::now() + timeout);
-        if call.feature_level >= BUNDLE_LEVEL && payload.len() <= SMALL_BYTES {
+        if Feature::Bundles.is_active(call.feature_level) && payload.len() <= SMALL_BYTES {
             let (sent, sending) = oneshot::channel();
             let request = Request {
                 payload: payload.clone(),

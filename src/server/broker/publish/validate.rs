@@ -1,6 +1,7 @@
 //! Validates each batch once, before it enters the log, so that it can always be applied and read.
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 
 use super::counters::{check_increment, check_size_with_totals};
 use super::instructions::InstructionsBuilder;
@@ -137,7 +138,9 @@ pub fn validate_batch(
 /// Rejects the records of a validated batch that would store a subject which is too long for the feature level.
 pub fn check_subject_lengths(level: u32, stream: &StreamView, batch: &Bytes) -> Result<(), BatchFault> {
     let has_schedules = stream.spec.allow_schedules;
-    if level >= raised_limits::LEVEL || !(has_long_subjects(batch) || has_schedules || stream.transform.is_some()) {
+    if Feature::RaisedLimits.is_active(level)
+        || !(has_long_subjects(batch) || has_schedules || stream.transform.is_some())
+    {
         return Ok(());
     }
     let view = BatchView::trusted(batch.clone()).map_err(|e| map_parse_error(batch, e))?;

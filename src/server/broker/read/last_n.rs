@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use mainstem_protocol::feature::Feature;
+
 use super::lookup::Lookups;
 use super::reader::damaged;
 use crate::error::ReadError;
@@ -28,7 +30,9 @@ impl Lookups {
         let found = match &access.source {
             ShardSource::Local { shared, .. } => self.last_local(shared, n).await?,
             // Nodes of cluster version 1 do not support this request.
-            ShardSource::Remote(_) if self.view.feature_level() < 2 => Sequence::new(at.tail.get().saturating_sub(n)),
+            ShardSource::Remote(_) if !Feature::RemoteLastN.is_active(self.view.feature_level()) => {
+                Sequence::new(at.tail.get().saturating_sub(n))
+            }
             ShardSource::Remote(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::Last(n)).await?;
                 found.map_or(at.floor, Sequence::new)

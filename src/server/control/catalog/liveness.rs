@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -167,7 +168,7 @@ impl Liveness {
     pub fn failed_replica_ids(&self) -> Vec<u64> {
         // Report none below feature level 2, because older nodes ignore this list and would place shards differently
         // from newer nodes.
-        if self.local.view.feature_level() < 2 {
+        if !Feature::AvoidFailedReplicas.is_active(self.local.view.feature_level()) {
             return Vec::new();
         }
         let mut ended: BTreeSet<u64> = self

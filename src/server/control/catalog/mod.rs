@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use encode::outcome_from_pb;
@@ -21,8 +22,8 @@ use super::local::LocalNode;
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
 use crate::base::RetryClass;
-use crate::machine::meta::{ACCESS_VERSION, bounded_event, check_access_command, protected_namespace};
-use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection, feature_level_of};
+use crate::machine::meta::{bounded_event, check_access_command, protected_namespace};
+use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::{CallError, PeerMethod};
@@ -146,9 +147,9 @@ impl Catalog {
     /// stop at it.
     fn check_command(&self, op: &pb::meta_command::Op) -> Result<(), MetaRejection> {
         let view = &self.local.view;
-        if check_access_command(op)? && view.feature_level() < feature_level_of(ACCESS_VERSION) {
+        if check_access_command(op)? && !Feature::AccessControl.is_active(view.feature_level()) {
             return Err(MetaRejection::UpgradeNeeded {
-                needed: ACCESS_VERSION,
+                needed: Feature::AccessControl.version(),
                 active: view.cluster().map_or(1, |cluster| cluster.cluster_version.max(1)),
             });
         }
@@ -338,7 +339,7 @@ impl Catalog {
             Some(_) | None => None,
         };
         command.time_us = self.local.clock.now_us();
-        if feature_level >= 2 {
+        if Feature::RequestWindow.is_active(feature_level) {
             command.window_us = self.request_cache_window_us();
         }
         if self.local.peers.is_some() {

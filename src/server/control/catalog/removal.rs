@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use mainstem_protocol::feature::Feature;
 use tokio::sync::MutexGuard;
 
 use super::Catalog;
@@ -18,8 +19,6 @@ use crate::raft::Group;
 use crate::wire::internal as pb;
 use pb::meta_command::Op;
 
-/// First feature level at which a removal command can include the catalog's current voters, as read from its Raft log.
-const LOG_VOTERS_FEATURE_LEVEL: u32 = 2;
 /// Timeout for ping responses from the other nodes, and for committing the no-op entry that tests their disks.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum time a node removal waits for a change of the catalog's voters that must complete first.
@@ -93,7 +92,7 @@ impl<'a> RemovalCheck<'a> {
         // A newly elected leader may not have applied all committed entries yet.
         self.catalog.barrier_as_leader().await?;
         let mut responses = self.ping_for_removal(node).await;
-        let probe = if matches!(op, Op::RemoveNode(_)) && level >= LOG_VOTERS_FEATURE_LEVEL {
+        let probe = if matches!(op, Op::RemoveNode(_)) && Feature::ActualCatalogVoters.is_active(level) {
             self.append_probe(meta, level).await?
         } else {
             None
@@ -130,7 +129,7 @@ impl<'a> RemovalCheck<'a> {
                     op,
                     node,
                     &responses,
-                    (level >= LOG_VOTERS_FEATURE_LEVEL).then(|| voters_to_pb(wanted.epoch, &sets)),
+                    (Feature::ActualCatalogVoters.is_active(level)).then(|| voters_to_pb(wanted.epoch, &sets)),
                 );
                 return Ok(Some(guard));
             }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -29,9 +30,6 @@ use crate::wire::internal as pb;
 use pb::group_command::Op as GroupOp;
 use pb::{CompareStep, MoveStep};
 
-/// First feature level at which applying a log entry is fully deterministic and replicas can report digests of their
-/// shards.
-const MIN_FEATURE_LEVEL: u32 = 2;
 /// Maximum number of shards checked by one Raft log entry. Replicas compute the shard digests while they apply the
 /// entry, which takes about a millisecond per 200,000 stored message IDs.
 const SHARDS_MAX: usize = 16;
@@ -165,7 +163,7 @@ impl ConsistencyChecker {
         let record = self.local.view.group_record(group.id)?;
         if self.local.peers.is_none()
             || record.replicas.len() < 2
-            || self.local.view.feature_level() < MIN_FEATURE_LEVEL
+            || !Feature::ReplicaComparison.is_active(self.local.view.feature_level())
         {
             return None;
         }
@@ -356,7 +354,7 @@ impl ConsistencyChecker {
         group: &Group,
         shard: ShardId,
     ) -> Result<Result<(), MoveBlocker>, ProposeError> {
-        if self.local.view.feature_level() < MIN_FEATURE_LEVEL {
+        if !Feature::ReplicaComparison.is_active(self.local.view.feature_level()) {
             return Ok(Ok(()));
         }
         let Some(record) = self.local.view.group_record(group.id) else {

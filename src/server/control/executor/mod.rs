@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
@@ -44,10 +45,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ACTIONS_PER_ROUND: usize = 64;
 /// Maximum number of stream activations in flight.
 const CONCURRENT_ACTIVATIONS_MAX: usize = 64;
-/// First feature level that has the `DropLostGroup` command.
-const DROP_LOST_GROUP_FEATURE_LEVEL: u32 = 3;
-/// From this feature level, deleting a stream ends the shard moves that have lost one of their two groups.
-const END_LOST_MOVES_FEATURE_LEVEL: u32 = 4;
 
 /// The state of the nodes and shards, as the catalog leader has collected it from ping responses.
 struct Observations {
@@ -245,7 +242,7 @@ impl Executor {
         let moves = self.local.view.moves_of(place.group);
         let own = moves.iter().filter(|on| on.shard == place.shard);
         let mut groups = own.flat_map(|on| [on.moving.from_group, on.moving.to_group]);
-        self.local.view.feature_level() >= END_LOST_MOVES_FEATURE_LEVEL
+        Feature::EndPartlyLostMoves.is_active(self.local.view.feature_level())
             && groups.any(|group| self.is_lost(GroupId::new(group), &observed.unrecoverable))
     }
 
@@ -260,7 +257,7 @@ impl Executor {
     /// own. Without a removal, the group is kept, because its data may become readable again.
     async fn drop_lost_group(&self, observed: &Observations) {
         let (view, unrecoverable) = (&self.local.view, &observed.unrecoverable);
-        if unrecoverable.is_empty() || view.feature_level() < DROP_LOST_GROUP_FEATURE_LEVEL {
+        if unrecoverable.is_empty() || !Feature::DropLostGroup.is_active(view.feature_level()) {
             return;
         }
         let mut lost = view.group_records();
@@ -310,7 +307,7 @@ impl Executor {
             // Shards of a group that lost its quorum to corrupt data are recorded for later cleanup, because that data
             // may become readable again.
             let is_left = |p: &&ShardPlace| !is_gone(p) || self.has_lost_move(p, observed);
-            let may_leave = self.local.view.feature_level() >= 2;
+            let may_leave = Feature::AbandonedShards.is_active(self.local.view.feature_level());
             let gone = || {
                 let mut left = stream.shards.iter().filter(is_left);
                 left.all(|p| {

@@ -19,6 +19,8 @@ mod request;
 pub use self::change::{Announcement, Candidate, Change};
 pub use self::io::{Action, Context, Event, Operation, OperationId, Outcome, Position};
 pub use self::machine::{FAILOVER_TIMEOUT, Machine};
+use mainstem_protocol::feature::Feature;
+
 use crate::machine::meta::accepts_publishes;
 use crate::wire::internal::{CopyRole, CopyState, StreamCopy, WriterEpoch};
 
@@ -96,7 +98,7 @@ pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
 
 /// Clears the fields that some nodes cannot store at this feature level.
 pub(crate) fn at_level(mut copy: StreamCopy, level: u32) -> StreamCopy {
-    if level < 4 {
+    if !Feature::FencingEpoch.is_active(level) {
         for epoch in copy.epoch.iter_mut().chain(&mut copy.granted) {
             epoch.last_forced = 0;
         }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mainstem_protocol::feature::Feature;
 use tokio::time::{Instant, sleep};
 
 use super::{Integrity, Op, batch_id};
 use crate::base::blocking::run_blocking;
 use crate::base::reason::{self, Reason};
 use crate::model::NodeId;
-use crate::raft::{Blocked, DROP_LOST_LEVEL, Group, ResolutionStep};
+use crate::raft::{Blocked, Group, ResolutionStep};
 use crate::storage::BatchId;
 use crate::wire::{internal as pb, v1};
 
@@ -50,7 +51,7 @@ impl Integrity {
     /// Deletes the messages of a batch after every replica has confirmed that it cannot read them. Has no effect if no
     /// replica has such a damaged batch, so the request can be repeated.
     pub async fn accept_loss(&self, request: v1::AcceptLossRequest) -> Result<(), LossError> {
-        if self.local.view.feature_level() < DROP_LOST_LEVEL {
+        if !Feature::AcceptLoss.is_active(self.local.view.feature_level()) {
             return Err(LossError::OldVersion);
         }
         let batch = batch_id(request.shard_id, request.first_sequence);
@@ -125,7 +126,10 @@ impl Integrity {
         };
         if order.blocked_index == 0 {
             let _ = group
-                .execute(DROP_LOST_LEVEL, pb::group_command::Op::DropLostBatch(lost))
+                .execute(
+                    Feature::AcceptLoss.version(),
+                    pb::group_command::Op::DropLostBatch(lost),
+                )
                 .await;
         } else if let Some(at) = group.containment.blocked()
             && (at.index, at.batch) == (order.blocked_index, batch)
@@ -138,7 +142,7 @@ impl Integrity {
 
     /// Polls the replicas of a blocked group, and returns whether the local replica could take a step.
     pub(super) async fn resolve(&self, group: &Group, at: &Blocked) -> bool {
-        if self.local.view.feature_level() < DROP_LOST_LEVEL {
+        if !Feature::AcceptLoss.is_active(self.local.view.feature_level()) {
             return false;
         }
         let Some(step) = self.next_step(group, at).await else {

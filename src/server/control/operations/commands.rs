@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -312,7 +313,7 @@ impl Operations {
     ) -> Result<Settings, OperationError> {
         if update.default_replicas.is_some() {
             self.control.catalog.barrier().await?;
-            let needed = Settings::DEFAULT_REPLICAS_VERSION;
+            let needed = Feature::DefaultReplicas.version();
             let active = self.view().cluster().unwrap_or_default().cluster_version.max(1);
             if active < needed {
                 let rejection = MetaRejection::UpgradeNeeded { needed, active };

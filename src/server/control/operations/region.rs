@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
+use mainstem_protocol::feature::Feature;
 
 use super::{OperationError, Operations};
 use crate::machine::meta::{PolicyError, StreamSelector, changed_policy};
@@ -15,10 +16,6 @@ use crate::wire::v1::RegionStreamState as State;
 use crate::wire::{internal as pb, v1};
 use crate::{AdminError, Origin};
 
-/// The feature level that has region policies.
-const POLICY_LEVEL: u32 = 3;
-/// The feature level that records failovers.
-const FAILOVER_RECORD_LEVEL: u32 = 4;
 /// Maximum number of streams in one `RecordFailover` request.
 const RECORDED_STREAMS_MAX: usize = 256;
 
@@ -44,7 +41,7 @@ impl Operations {
         origin: Origin,
     ) -> Result<pb::ClusterRecord, OperationError> {
         self.control.catch_up().await?;
-        if self.view().feature_level() < POLICY_LEVEL {
+        if !Feature::RegionPolicies.is_active(self.view().feature_level()) {
             let what = "region policies need cluster version 3; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }
@@ -80,7 +77,7 @@ impl Operations {
             request
                 .streams
                 .retain(|stream| self.view().stream(&stream.namespace, &stream.name).is_some());
-            if self.view().feature_level() < FAILOVER_RECORD_LEVEL {
+            if !Feature::FailoverRecords.is_active(self.view().feature_level()) {
                 return Ok(());
             }
         }

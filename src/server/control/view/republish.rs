@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use mainstem_protocol::feature::Feature;
+
 use super::{Inner, StreamView, View};
 use crate::model::ShardId;
-use crate::wire::jetstream::SINCE_VERSION;
 
 impl View {
     pub(super) fn update_has_republishing(&self, inner: &Inner) {
         // Below cluster version 4, the catalog can contain settings whose author's rights were never checked.
         let version = inner.cluster.as_ref().map_or(0, |cluster| cluster.cluster_version);
-        let has_republishing = version >= SINCE_VERSION && !inner.republishing.is_empty();
+        let has_republishing = Feature::Republish.is_active(version) && !inner.republishing.is_empty();
         self.has_republishing.store(has_republishing, Ordering::Release);
     }
 

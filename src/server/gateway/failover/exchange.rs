@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use mainstem_protocol::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::Gateway;
@@ -124,7 +125,7 @@ impl Gateway {
         let query = |cluster: String| async move {
             let copy = self.query_copy(&cluster, own).await;
             let is_older = match &copy {
-                Some(copy) => copy.exists && copy.feature_level < 4,
+                Some(copy) => copy.exists && !Feature::OlderMirrorCheck.is_active(copy.feature_level),
                 None => {
                     self.links.get(&cluster)?.is_older.load(Ordering::Acquire)
                         && self.access.allows(&cluster, v1::RemoteRight::Mirror)

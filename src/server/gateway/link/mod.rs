@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::sync::CancellationToken;
@@ -566,7 +567,10 @@ impl Link {
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
             let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, links.local.control.remotes().pin(pin)).await;
         }
-        self.is_older.store(answer.feature_level < 4, Ordering::Release);
+        self.is_older.store(
+            !Feature::OlderMirrorCheck.is_active(answer.feature_level),
+            Ordering::Release,
+        );
         self.enforces_users.fetch_or(answer.enforces_users, Ordering::AcqRel);
         Ok(Welcome {
             round_trip,

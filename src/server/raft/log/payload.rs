@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
 use super::GroupLog;
 use crate::model::LogIndex;
 use crate::storage::SyncedBody;
 
-/// The feature level from which payload files are written. An entry of this level proves that the cluster's upgrade is
-/// finished, so the node can no longer be rolled back to a release that cannot read them.
-const PAYLOAD_FEATURE_LEVEL: u32 = 3;
 /// An entry can be committed before the local fsync. Applying it waits for that fsync until the oldest unsynced entry
 /// has this age. The limit is short if a client is waiting, so that a leader's slow disk does not delay acks.
 const LEADER_SYNC_TIMEOUT: Duration = Duration::from_millis(50);
@@ -17,7 +16,9 @@ const FOLLOWER_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 impl GroupLog {
     /// Records the feature level of a committed entry.
     pub(crate) fn record_feature_level(&self, level: u32) {
-        if level >= PAYLOAD_FEATURE_LEVEL {
+        // An entry of this level proves that the cluster's upgrade is finished, so the node can no longer be rolled
+        // back to a release that cannot read payload files.
+        if Feature::PayloadFiles.is_active(level) {
             self.db.enable_payload_files();
         }
     }

@@ -12,6 +12,7 @@ use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch;
@@ -28,8 +29,6 @@ use crate::types::{Applied, LogId};
 use crate::wire::internal as pb;
 use pb::group_command::Op;
 
-/// The first feature level that has the command `DropLostBatch`.
-pub const DROP_LOST_LEVEL: u32 = 4;
 /// Interval at which a blocked replica reads the batch again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which requests wait for a blocked replica to be repaired. Later requests fail immediately.
@@ -298,7 +297,7 @@ impl GroupStateMachine {
                     return Ok(true);
                 }
                 let command = pb::GroupCommand {
-                    feature_level: DROP_LOST_LEVEL,
+                    feature_level: Feature::AcceptLoss.version(),
                     op: resolution.batch.map(Op::DropLostBatch),
                 };
                 self.deviate_from_log(previous, |this| {

@@ -1,10 +1,12 @@
 //! The stored format of bundles, and bundles that cannot be applied.
 
+use mainstem_protocol::feature::Feature;
+
 use pb::group_command::Op;
 
 use super::*;
 use crate::base::RetryClass;
-use crate::bundle::{self, BUNDLE_LEVEL, Footprint};
+use crate::bundle::{self, Footprint};
 use crate::machine::{GroupOutcome, ItemOutcome, PublishRejection};
 use crate::wire::v1;
 use crate::{Applied, Group, ProposeError, Urgency};
@@ -20,7 +22,7 @@ const GOLDEN: &str = "\
 async fn golden_bundle_is_encoded_and_applied() {
     let byte = |at: usize| u8::from_str_radix(&GOLDEN[at..at + 2], 16).unwrap();
     let golden: Bytes = (0..GOLDEN.len()).step_by(2).map(byte).collect();
-    let publish = Footprint::of_publish(BUNDLE_LEVEL, SHARD, 1)
+    let publish = Footprint::of_publish(Feature::Bundles.version(), SHARD, 1)
         .unwrap()
         .with_retention(Some(v1::RetentionPolicy::Limits));
     let mut packed = Vec::new();
@@ -94,7 +96,7 @@ async fn publish_round(group: &Group, messages: &[(u64, u64)]) -> Vec<Result<(u6
             ..Default::default()
         };
         let command = pb::GroupCommand {
-            feature_level: BUNDLE_LEVEL,
+            feature_level: Feature::Bundles.version(),
             op: Some(Op::Publish(pb::Publish {
                 shard_id,
                 time_us: 1_000,
@@ -102,7 +104,7 @@ async fn publish_round(group: &Group, messages: &[(u64, u64)]) -> Vec<Result<(u6
                 ..Default::default()
             })),
         };
-        let footprint = Footprint::of_publish(BUNDLE_LEVEL, ShardId::new(shard_id), 1);
+        let footprint = Footprint::of_publish(Feature::Bundles.version(), ShardId::new(shard_id), 1);
         proposals.push(
             group
                 .stage(command.encode_to_vec().into(), footprint, Urgency::Deferred)
@@ -164,7 +166,10 @@ async fn rejected_bundle_has_no_effect_and_is_retried_in_order() {
             ..Default::default()
         });
         group
-            .execute(BUNDLE_LEVEL, Op::CreateShard(pb::CreateShard { shard_id, config }))
+            .execute(
+                Feature::Bundles.version(),
+                Op::CreateShard(pb::CreateShard { shard_id, config }),
+            )
             .await
             .unwrap();
     }

@@ -1,11 +1,13 @@
 //! Rejects edits that a mirror below cluster version 4 cannot apply. Such a mirror would keep or misread its settings,
 //! and could delete messages after a forced promotion.
 
+use mainstem_protocol::feature::Feature;
+
 use super::streams::StreamHandler;
 use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
-use crate::wire::jetstream::{self, SINCE_VERSION};
+use crate::wire::jetstream;
 use crate::wire::v1::StreamSpec;
 use crate::wire::{raised_limits, spec};
 
@@ -15,7 +17,7 @@ fn newer_setting(settings: &StreamSpec) -> Option<String> {
     let mut native = settings.clone();
     let needs_rules = jetstream::settings(settings).is_some_and(|rules| rules != Default::default());
     jetstream::edit(&mut native, |rules| *rules = None);
-    if let Err(error) = raised_limits::check_stream(settings, SINCE_VERSION - 1) {
+    if let Err(error) = raised_limits::check_stream(settings, Feature::RaisedLimits.version() - 1) {
         Some(error.field)
     } else if needs_rules || spec::normalise(&native).is_err() {
         Some("sources, transform or allow_rollup".to_owned())
@@ -36,7 +38,9 @@ impl StreamHandler {
     /// Checks an update against the stream's mirrors. The update itself reports all other errors.
     pub(super) async fn check_older_mirrors(&self, wanted: &StreamSpec, paths: &[String]) -> Result<(), ServiceError> {
         let view = self.broker.view();
-        if view.feature_level() < SINCE_VERSION || view.cluster().is_none_or(|cluster| cluster.remotes.is_empty()) {
+        if !Feature::OlderMirrorCheck.is_active(view.feature_level())
+            || view.cluster().is_none_or(|cluster| cluster.remotes.is_empty())
+        {
             return Ok(());
         }
         self.control.catch_up().await?;

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::access::VIEW_QUOTA_ACTIONS;
 use super::stream_access::is_visible;
 use crate::control::reports::ClusterState;
 use crate::control::view::StreamView;
-use crate::wire::{jetstream, v1};
+use crate::wire::v1;
 use crate::{Permission, RequestContext, Service};
 
 impl Service {
-    /// Returns `true` if streams can have the settings in [`jetstream`].
+    /// Returns `true` if streams can have the settings in [`jetstream`](crate::wire::jetstream).
     pub fn supports_jetstream_rules(&self) -> bool {
-        self.broker.view().feature_level() >= jetstream::SINCE_VERSION
+        Feature::JetStreamRules.is_active(self.broker.view().feature_level())
     }
 
     /// Describes a stream that the caller has looked up. Also returns when its first shard's leader was elected.

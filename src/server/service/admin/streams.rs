@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
+use mainstem_protocol::feature::Feature;
 use prost::{Message, length_delimiter_len};
 
 use super::declare::Declaration;
@@ -429,7 +430,9 @@ impl StreamHandler {
         match found.await.map_err(ServiceError::from) {
             Ok(stream) => set_marker_policy(&mut spec, Some(&stream.spec)),
             Err(error) if error.reason != reason::STREAM_NOT_FOUND => return Err(error),
-            Err(_) if self.broker.view().feature_level() >= 3 => set_marker_policy(&mut spec, None),
+            Err(_) if Feature::MarkerExpiry.is_active(self.broker.view().feature_level()) => {
+                set_marker_policy(&mut spec, None)
+            }
             Err(_) => {}
         }
         Ok(spec)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use mainstem_protocol::feature::Feature;
 
 use super::start::check_start;
 use super::{ResolvedConsumer, query_by_name, shard_report, unexpected};
@@ -338,7 +339,7 @@ impl ConsumerHandler {
         resolved: &mut ResolvedConsumer,
         new: &v1::ConsumerSpec,
     ) -> Result<(), ServiceError> {
-        if self.broker.view().feature_level() < 4 {
+        if !Feature::ConsumerFilterEdits.is_active(self.broker.view().feature_level()) {
             let why = "changing filters or headers_only needs cluster version 4; see `mainstem cluster upgrade`";
             return Err(ServiceError::new(reason::BAD_CONSUMER, why));
         }

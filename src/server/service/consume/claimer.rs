@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use mainstem_protocol::feature::Feature;
 
 pub(super) use self::waiting::claim_wait;
 use crate::ServiceError;
@@ -147,7 +148,8 @@ impl Claimer {
             consumer: consumer.id,
             revision: consumer.revision,
             session,
-            request: (session == 0 && broker.view().feature_level() >= 4).then(|| (rand::random(), 0)),
+            request: (session == 0 && Feature::ConsumerCalls.is_active(broker.view().feature_level()))
+                .then(|| (rand::random(), 0)),
             number: 0,
             has_filters,
             window: if has_filters { WINDOW_MIN } else { 0 },

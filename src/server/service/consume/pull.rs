@@ -8,6 +8,8 @@ mod priority;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
 use super::claimer::{ClaimError, Claimer, claim_wait};
 use super::unary::acks_by_shard;
 use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
@@ -72,7 +74,7 @@ impl DeliveryHandler {
 
     /// Counts a stream's consumers without listing them. Returns `None` if that is not possible.
     pub async fn count_consumers(&self, stream: &StreamView) -> Option<u64> {
-        if self.broker.view().feature_level() < 3 {
+        if !Feature::ConsumerCount.is_active(self.broker.view().feature_level()) {
             return None;
         }
         let shards = self.broker.shards_of(stream, &[0]).ok()?;
@@ -155,7 +157,7 @@ impl BoundConsumer {
             settled.revision = revision;
             if settled.kind() == pb::SettledKind::Dead {
                 settled.set_kind(pb::SettledKind::Done);
-                settled.terminated = self.handler.broker.view().feature_level() >= 4;
+                settled.terminated = Feature::Advisories.is_active(self.handler.broker.view().feature_level());
             }
         }
         let consume = pb::RelayConsume {

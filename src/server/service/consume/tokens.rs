@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::session::resume::{self, History, Token};
@@ -124,7 +125,7 @@ impl DeliveryHandler {
                     .push(ack.by_position(token));
             }
         }
-        let has_calls = self.broker.view().feature_level() >= 4;
+        let has_calls = Feature::ConsumerCalls.is_active(self.broker.view().feature_level());
         let mut by_shard: BTreeMap<u32, Vec<pb::Settled>> = BTreeMap::new();
         for (request, acks) in by_request {
             let call = (has_calls && request != 0).then_some(pb::Call {

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use crate::base::reason;
-use crate::machine::advisories::{ADVISORY_LEVEL, ADVISORY_QUEUE_ID};
+use crate::machine::advisories::ADVISORY_QUEUE_ID;
 use crate::model::ShardId;
 use crate::wire::internal as pb;
 use crate::{Service, ServiceError, StreamView};
@@ -65,7 +66,7 @@ impl Service {
             ..pb::Consume::default()
         });
         // A queued advisory proves that the level is active, even if this node's view is behind.
-        let level = self.broker.view().feature_level().max(ADVISORY_LEVEL);
+        let level = self.broker.view().feature_level().max(Feature::Advisories.version());
         match tokio::time::timeout(COMMIT_TIMEOUT, group.execute(level, op)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(unknown()),

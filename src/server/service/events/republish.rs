@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::{Arc, Weak};
 
+use mainstem_protocol::feature::Feature;
 use parking_lot::RwLock;
 
 use super::record_dropped;
@@ -200,7 +201,7 @@ impl RequestContext {
             return Ok(());
         }
         // A shard's leader with an older release would ignore the setting.
-        if feature_level < 4 {
+        if !Feature::Republish.is_active(feature_level) {
             return Err(invalid("it needs cluster version 4; see `mainstem cluster upgrade`"));
         }
         let namespace = &spec.namespace;

@@ -12,6 +12,7 @@ mod view;
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::{MetaMachine, MetaOutcome, MetaRejection, audit};
@@ -33,17 +34,11 @@ use view::{can_administer, is_valid};
 
 type Outcome = Result<MetaOutcome, MetaRejection>;
 
-/// The cluster version that introduced access control. The catalog of an older node cannot apply its commands.
-pub const ACCESS_VERSION: u32 = 3;
-
-/// The cluster version that introduced passwords.
-pub(super) const PASSWORD_VERSION: u32 = 4;
-
 /// The administrator that a closed cluster is created with, and that receives a recovered key.
 pub const ADMIN_USER: &str = "admin";
 
 /// Validates a command as far as possible without the catalog's state. Returns whether the command requires
-/// [`ACCESS_VERSION`].
+/// [`Feature::AccessControl`].
 pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
     match op {
         Op::CreateUser(user) => validate::new_user(user)?,
@@ -72,9 +67,9 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         Op::InitCluster(init) => {
             if let Some(key) = &init.admin {
                 validate::admin_key(key)?;
-                if init.cluster_version < ACCESS_VERSION {
+                if !Feature::AccessControl.is_active(init.cluster_version) {
                     return Err(MetaRejection::UpgradeNeeded {
-                        needed: ACCESS_VERSION,
+                        needed: Feature::AccessControl.version(),
                         active: init.cluster_version.max(1),
                     });
                 }
@@ -119,7 +114,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
     Ok(true)
 }
 
-/// Returns whether a command requires [`PASSWORD_VERSION`].
+/// Returns whether a command requires [`Feature::Passwords`].
 pub(super) fn adds_password(op: &Op) -> bool {
     let is_password = |added: &v1::Credential| {
         is_password_id(&added.id) && matches!(added.kind, Some(v1::credential::Kind::KeySha256(_)))

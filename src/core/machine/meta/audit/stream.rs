@@ -1,7 +1,9 @@
 //! Creates the audit stream, and protects the system namespace from other commands.
 
+use mainstem_protocol::feature::Feature;
+
 use super::Outcome;
-use crate::machine::meta::{ACCESS_VERSION, spec_of};
+use crate::machine::meta::spec_of;
 use crate::machine::placement::NodeShape;
 use crate::machine::port::ShardSink;
 use crate::machine::{MetaMachine, MetaOutcome, MetaRejection};
@@ -146,7 +148,7 @@ impl MetaMachine {
 
     /// Rejects a command that would create a stream in the system namespace, or cause the audit stream to lose events.
     pub(in crate::machine::meta) fn check_protection(&self, op: &Op) -> Result<(), MetaRejection> {
-        if self.cluster_version() < ACCESS_VERSION {
+        if !Feature::AuditLog.is_active(self.cluster_version()) {
             return Ok(());
         }
         let by_name = |namespace: &str, name: &str| {

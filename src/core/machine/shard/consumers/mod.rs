@@ -9,6 +9,7 @@ pub(crate) mod table;
 use std::ops::Range;
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 
 use super::ShardMachine;
 use super::budget::WorkBudget;
@@ -174,7 +175,7 @@ impl ShardMachine {
         // Consumers also skip scheduled messages, which must not be reported as deleted before delivery. Nothing is
         // counted if the shard may contain any, or if the consumer may be revisiting messages that it has acknowledged.
         let revisits = state.consumer().filter_revision > 0 && self.config.retention() == RetentionPolicy::WorkQueue;
-        if level >= 3 && !has_schedules && !revisits {
+        if Feature::SkippedCount.is_active(level) && !has_schedules && !revisits {
             state.count_skipped(&done);
         }
         self.write_consumer(sink, consume.consumer);
@@ -221,7 +222,11 @@ impl ShardMachine {
     fn resume_interest(&mut self, sink: &mut dyn ShardSink, revision: u64) {
         let epoch_start = self.mirror.epoch_start();
         let is_current = self.config.awaits_consumers && !self.config.follows && revision == self.revision.get();
-        if !is_current || self.retention.is_scanning_inherited(epoch_start, 4) {
+        if !is_current
+            || self
+                .retention
+                .is_scanning_inherited(epoch_start, Feature::SuspendedInterest.version())
+        {
             return;
         }
         self.config.awaits_consumers = false;
@@ -275,7 +280,7 @@ impl ShardMachine {
             return Ok(());
         }
         self.retention.schedule_scan(&self.store);
-        let mut work = self.store.budget(2);
+        let mut work = self.store.budget(Feature::UniformWorkLimit.version());
         self.continue_cleanup(view, sink, &mut work)?;
         self.write(sink);
         Ok(())

@@ -3,6 +3,8 @@
 
 use std::collections::HashSet;
 
+use mainstem_protocol::feature::Feature;
+
 use crate::machine::consumer::{CheckpointPart, ConsumerState};
 use crate::machine::port::ShardSink;
 use crate::machine::shard::ShardMachine;
@@ -69,7 +71,7 @@ impl ShardMachine {
         // At a promotion, local consumers are rewritten too, so that they are exported to the shard's mirrors.
         let affected = self
             .consumers()
-            .filter(|(_, state)| follows || level >= 3 || state.is_standby());
+            .filter(|(_, state)| follows || Feature::StandbyConsumers.is_active(level) || state.is_standby());
         let ids: Vec<u64> = affected.map(|(id, _)| id).collect();
         for id in ids {
             if let Some(state) = self.consumers.get_mut(id) {

@@ -18,6 +18,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 
 use foldhash::quality::RandomState;
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -115,7 +116,7 @@ impl IdWindow {
     /// the sequence of the earlier message.
     pub fn insert(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
         self.insert_fingerprint(Fingerprint::of(id), sequence)?;
-        if level < 3 {
+        if !Feature::IdFingerprints.is_active(level) {
             self.fresh.texts.get_or_insert_default().push(id);
         }
         Ok(())
@@ -137,7 +138,7 @@ impl IdWindow {
     /// purge. From feature level 4, the ID then moves to the new message, and the caller must call
     /// [`write_superseded`](Self::write_superseded) before any block expires.
     pub fn insert_mirrored(&mut self, level: u32, id: &str, sequence: Sequence) {
-        if level >= 4 {
+        if Feature::ReusedIds.is_active(level) {
             self.supersede(Fingerprint::of(id), sequence);
         } else {
             let _ = self.insert(level, id, sequence);

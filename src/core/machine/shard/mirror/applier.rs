@@ -2,6 +2,8 @@
 
 use std::cell::RefCell;
 
+use mainstem_protocol::feature::Feature;
+
 use crate::machine::outcome::MirrorRejection;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::dedup::Deduplication;
@@ -61,7 +63,7 @@ impl MirrorApplier<'_> {
         // Mirrored messages do not update the cache of last messages.
         self.store.forget_last_messages();
         self.dedup.follow_time(sink, self.config, clock, level, mirror);
-        if level >= 4
+        if Feature::MirrorDeduplication.is_active(level)
             && let Some(page) = &mirror.dedup
         {
             self.deleted_ids = DeletedIds::of(page);
@@ -108,11 +110,11 @@ impl MirrorApplier<'_> {
                 .gathered
                 .iter()
                 .for_each(|stamp| self.sources.advance(stamp.source, stamp.upto));
-            if level >= 4 {
+            if Feature::SourceFamilies.is_active(level) {
                 self.sources.follow_families(&mirror.gathered);
             }
         }
-        if level >= 3 {
+        if Feature::MarkerExpiry.is_active(level) {
             self.retention.follow_expired_marker(mirror.expired_marker);
         }
         self.dedup.forget_mirrored(sink, self.config, level);

@@ -6,6 +6,8 @@
 mod applier;
 pub(super) mod state;
 
+use mainstem_protocol::feature::Feature;
+
 use super::ShardMachine;
 use super::epochs::Epochs;
 use crate::machine::outcome::{MirrorOutcome, MirrorRejection};
@@ -44,7 +46,7 @@ impl ShardMachine {
             return Ok(MirrorOutcome::Rejected(rejection));
         }
         self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
-        if level >= 4 {
+        if Feature::WatchResync.is_active(level) {
             self.note_missed_marker(mirror);
         }
         let trimmed = self.at_level(level, |shard| {
@@ -59,7 +61,7 @@ impl ShardMachine {
             };
             applier.apply(view, sink, shard.clock, level, mirror)
         })?;
-        if level >= 4
+        if Feature::WatchResync.is_active(level)
             && !trimmed.more
             && let Some(sent) = mirror.deletions_sent
         {

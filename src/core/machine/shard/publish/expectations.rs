@@ -1,5 +1,7 @@
 //! Checks the expected sequences of a conditional publish.
 
+use mainstem_protocol::feature::Feature;
+
 use super::Entry;
 use super::subjects::Subjects;
 use crate::machine::outcome::PublishRejection;
@@ -24,7 +26,7 @@ impl ShardMachine {
                 return Ok(Some(PublishRejection::LastSequence { actual }));
             }
         }
-        let others = if entry.level >= 2 {
+        let others = if Feature::MultiSubjectConditions.is_active(entry.level) {
             expect.subjects.as_slice()
         } else {
             &[]
@@ -58,7 +60,7 @@ impl ShardMachine {
         subjects: &Subjects,
         budget: &mut usize,
     ) -> Result<Option<Sequence>, ViewError> {
-        let filter = if entry.level >= 3 {
+        let filter = if Feature::WildcardLookups.is_active(entry.level) {
             wildcard_filter(subject)
         } else {
             None

@@ -11,6 +11,8 @@ pub(crate) mod subjects;
 
 use std::cell::RefCell;
 
+use mainstem_protocol::feature::Feature;
+
 use super::ShardMachine;
 use super::schedules::{delivery_number, replaces_existing};
 use crate::base::RetryClass;
@@ -216,13 +218,17 @@ impl ShardMachine {
         item: &pb::PublishItem,
         scratch: &mut Scratch,
     ) -> Result<ItemOutcome, ViewError> {
-        if entry.level >= 2 {
+        if Feature::ProducerEviction.is_active(entry.level) {
             item.closed.iter().for_each(|stamp| self.dedup.close_producer(stamp));
         }
         let changed = self.changed_since(item);
         let Some(stamp) = &item.producer else {
-            let source = if entry.level >= 2 { item.source.as_ref() } else { None };
-            if entry.level >= 4
+            let source = if Feature::Sources.is_active(entry.level) {
+                item.source.as_ref()
+            } else {
+                None
+            };
+            if Feature::SourceFamilies.is_active(entry.level)
                 && changed.is_none()
                 && let Some(family) = item.instructions.as_ref().and_then(|all| all.source_family.as_ref())
             {
@@ -278,7 +284,7 @@ impl ShardMachine {
             },
         };
         if let Some(response) = response {
-            if entry.level >= 4 && item.earlier_settled {
+            if Feature::SettledResponses.is_active(entry.level) && item.earlier_settled {
                 self.dedup.forget_responses(stamp.producer_id);
             }
             self.dedup.record_response(stamp.producer_id, response, digest);
@@ -334,7 +340,7 @@ impl ShardMachine {
                 rejection,
                 PublishRejection::MessageTooLarge { .. } | PublishRejection::TooManyIds { .. }
             );
-            if entry.level >= 2
+            if Feature::StaleLimits.is_active(entry.level)
                 && is_other
                 && (is_limit || (item.divisible && rejection == PublishRejection::LargerThanStream))
             {
@@ -372,7 +378,7 @@ impl ShardMachine {
         fresh_before: usize,
     ) -> Result<ScannedItem, PublishRejection> {
         // Earlier releases cannot decode such a batch, which the transform of a source can produce.
-        if self.store.level() < 4 && crate::model::batch::has_long_subjects(&item.batch) {
+        if !Feature::RaisedLimits.is_active(self.store.level()) && crate::model::batch::has_long_subjects(&item.batch) {
             return Err(PublishRejection::BadBatch);
         }
         let view = BatchView::trusted(item.batch.clone()).map_err(|_| PublishRejection::BadBatch)?;
@@ -474,7 +480,7 @@ impl ShardMachine {
         if fresh > 0 && self.dedup.ids().len() > max as usize {
             return Ok(Some(PublishRejection::IdsFull { max }));
         }
-        if entry.level >= 4
+        if Feature::IdShares.is_active(entry.level)
             && fresh > 0
             && let Some(max) = item.ids_share
             && self.dedup.ids().len() - fresh >= max as usize
@@ -482,7 +488,7 @@ impl ShardMachine {
             return Ok(Some(PublishRejection::IdsFull { max }));
         }
         // The size check looks up the messages that rollups replace, so the limit on their number must come first.
-        let checks_size_last = entry.level >= 4 && self.config.allow_rollup;
+        let checks_size_last = Feature::ReplacementCapacity.is_active(entry.level) && self.config.allow_rollup;
         if !checks_size_last && let Some(rejection) = self.check_size(entry, item, scratch, found)? {
             return Ok(Some(rejection));
         }
@@ -530,7 +536,10 @@ impl ShardMachine {
         }
         let (view, store, config) = (entry.view, &self.store, &self.config);
         let replaces = config.allow_rollup || (config.max_per_subject > 0 && !config.discard_new_per_subject);
-        let fits = if entry.level >= 4 && replaces && max_messages.min(max_bytes) < u64::MAX {
+        let fits = if Feature::ReplacementCapacity.is_active(entry.level)
+            && replaces
+            && max_messages.min(max_bytes) < u64::MAX
+        {
             let shard = capacity::Shard {
                 view,
                 store,
@@ -581,7 +590,11 @@ impl ShardMachine {
             rejected: found.duplicates.iter().map(|duplicate| duplicate.position).collect(),
             batch: found.view.encoded().clone(),
             // Nodes at cluster version 1 cannot decode a batch with a producer number.
-            producer: if entry.level >= 2 { number_of(item) } else { None },
+            producer: if Feature::BatchProvenance.is_active(entry.level) {
+                number_of(item)
+            } else {
+                None
+            },
         };
         let bytes = found.view.message_bytes() - found.duplicate_bytes;
         if let Some(instructions) = &item.instructions {

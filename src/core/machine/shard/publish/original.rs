@@ -1,5 +1,7 @@
 //! Stores sourced batches at their original sequences. The sequences in between become deleted messages.
 
+use mainstem_protocol::feature::Feature;
+
 use super::{Entry, ShardMachine};
 use crate::machine::outcome::PublishRejection;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -11,7 +13,7 @@ use crate::wire::internal::v1 as pb;
 const GAP_MAX: u64 = 50_000;
 
 pub(super) fn position(level: u32, item: &pb::PublishItem) -> Option<&pb::OriginalPosition> {
-    if level < 4 {
+    if !Feature::JetStreamRules.is_active(level) {
         return None;
     }
     item.instructions.as_ref()?.original.as_ref()

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -42,7 +43,7 @@ impl Digest {
     /// Returns the digest of the batch that the producer sent, for a log entry at feature level `level`.
     pub fn of(level: u32, item: &pb::PublishItem) -> Self {
         match item.digest {
-            _ if level < 2 => Self::UNKNOWN,
+            _ if !Feature::BatchDigests.is_active(level) => Self::UNKNOWN,
             Some(digest) => Self(digest),
             None if item.batch.is_empty() => Self::UNKNOWN,
             None => Self(batch_digest(&item.batch)),
@@ -366,7 +367,7 @@ impl Producers {
     /// stored a second time if it arrived after the eviction. The minimum time is longer for a producer with an open
     /// session, because it may still retry the batch.
     fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
-        if limits.level < 2 {
+        if !Feature::ProducerEviction.is_active(limits.level) {
             return false;
         }
         let is_over = |&(time, _): &(TimeUs, u64)| {

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mainstem_protocol::feature::Feature;
+
 use super::Retention;
 use crate::machine::port::{ShardView, ViewError};
 use crate::machine::shard::budget::WorkBudget;
@@ -34,7 +36,7 @@ impl Retention {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => self.bounds.max_per_subject > 0,
             RetentionPolicy::Interest | RetentionPolicy::WorkQueue => !consumers.is_empty(),
         };
-        let is_needed = level >= 3 && self.has_size_limit() && may_have_obsolete;
+        let is_needed = Feature::PromotionCleanup.is_active(level) && self.has_size_limit() && may_have_obsolete;
         if is_needed {
             self.schedule_scan(store);
         }
@@ -48,7 +50,7 @@ impl Retention {
     /// Returns whether a shard with a size limit is scanning messages that all precede its current writer epoch.
     pub fn is_scanning_inherited(&self, epoch_start: Sequence, level: u32) -> bool {
         let is_inherited = self.unchecked.end <= epoch_start.get();
-        level >= 3 && self.is_cleaning_up() && is_inherited && self.has_size_limit()
+        Feature::PromotionCleanup.is_active(level) && self.is_cleaning_up() && is_inherited && self.has_size_limit()
     }
 
     /// Returns the messages in `range` whose subject has at least `max_per_subject` newer messages.

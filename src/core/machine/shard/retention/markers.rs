@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::feature::Feature;
+
 use super::Retention;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::store::{MessageStore, single};
@@ -92,7 +94,7 @@ impl Retention {
         level: u32,
         expired: &ExpiredSubjects,
     ) -> Result<(), ViewError> {
-        if level < 3 {
+        if !Feature::MarkerExpiry.is_active(level) {
             return Ok(());
         }
         let Some(highest) = expired.markers.values().max() else {

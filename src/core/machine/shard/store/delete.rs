@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use mainstem_protocol::feature::Feature;
+
 use super::MessageStore;
 use super::trim::Rule;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -221,7 +223,7 @@ impl MessageStore {
         }
         // The stable sort merges the two ascending parts in linear time.
         holes.sort();
-        if level >= 2 && self.should_erase(base, all, &holes, new) {
+        if Feature::BatchErasure.is_active(level) && self.should_erase(base, all, &holes, new) {
             let level = level.max(self.written.level);
             match place {
                 AffectedBatch::Read(batch) => self.erase(sink, batch, &holes, level)?,

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::feature::Feature;
+
 use super::MessageStore;
 use crate::machine::port::{Location, ShardSink, ShardView, ViewError};
 use crate::machine::shard::lookup::cache::MessageLocation;
@@ -116,7 +118,10 @@ impl MessageStore {
     ) -> Option<Location> {
         // Counter streams are excluded, because the stored size of their messages differs from the size that was sent.
         let is_replaceable = (config.max_per_subject > 0 || config.allow_rollup) && !config.counters;
-        if self.written.level < 3 || !is_replaceable || offsets.len() > POSTING_OFFSETS_MAX {
+        if !Feature::SubjectLocations.is_active(self.written.level)
+            || !is_replaceable
+            || offsets.len() > POSTING_OFFSETS_MAX
+        {
             return None;
         }
         let last = self.locate(base, *offsets.last()?, size)?;

@@ -1,5 +1,7 @@
 //! Deletes the messages of a batch that no replica can read. No batch is read, because its neighbours may be lost too.
 
+use mainstem_protocol::feature::Feature;
+
 use super::MessageStore;
 use crate::machine::outcome::PurgeOutcome;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -19,7 +21,7 @@ impl ShardMachine {
         lost: &pb::DropLostBatch,
     ) -> Result<PurgeOutcome, ViewError> {
         let gone = self.store.drop_lost(view, sink, lost)?;
-        if level >= 4 && !gone.is_empty() {
+        if Feature::WatchResync.is_active(level) && !gone.is_empty() {
             self.resync.get_or_insert_default().losses += 1;
         }
         self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(&gone, rewrite));

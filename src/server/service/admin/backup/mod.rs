@@ -10,6 +10,7 @@ mod restore;
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use self::proposed_tails::ProposedTails;
@@ -25,8 +26,6 @@ use crate::topology::Topology;
 use crate::wire::v1;
 use crate::{NamespaceQuotas, Permission, RequestContext, ServiceError};
 
-/// The feature level that backups and restores need.
-const FEATURE_LEVEL: u32 = 3;
 /// A page of users ends once it has this size.
 const USER_PAGE_BYTES: usize = 2 << 20;
 
@@ -48,7 +47,7 @@ fn bad_request(message: impl Into<String>) -> ServiceError {
 
 impl BackupHandler {
     async fn require_version(&self) -> Result<(), ServiceError> {
-        let is_active = || self.broker.view().feature_level() >= FEATURE_LEVEL;
+        let is_active = || Feature::Backups.is_active(self.broker.view().feature_level());
         if !is_active() {
             self.control.catch_up().await?;
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::piece::{PieceError, Planner, Step, consumers_in};
@@ -100,7 +101,7 @@ fn check_level(step: &Step, level: u32) -> Result<(), ServiceError> {
         Step::Entry(entry) => {
             let is_newer =
                 |one: &pb::MirroredBatch| raised_limits::needs_long_subjects(&one.batch, one.instructions.is_some());
-            if level < raised_limits::LEVEL && entry.batches.iter().any(is_newer) {
+            if !Feature::RaisedLimits.is_active(level) && entry.batches.iter().any(is_newer) {
                 let why = "subjects of more than 255 bytes need cluster version 4; see `mainstem cluster upgrade`";
                 return Err(reject(why.to_owned()));
             }

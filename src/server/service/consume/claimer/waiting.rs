@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
 use super::{ClaimError, Claimer, What, ack_wait};
 use crate::wire::internal as pb;
 use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
@@ -26,7 +28,8 @@ pub(in crate::consume) fn claim_wait(spec: &ConsumerSpec) -> Option<Duration> {
 impl Claimer {
     /// Returns `true` if [`claim_until`](Self::claim_until) is supported.
     pub fn can_withdraw(&self) -> bool {
-        self.request.is_some() || (self.session != 0 && self.broker.view().feature_level() >= 4)
+        self.request.is_some()
+            || (self.session != 0 && Feature::WaitingClaims.is_active(self.broker.view().feature_level()))
     }
 
     /// Like [`claim`](Self::claim), but stops waiting when `interrupt` completes. The leader may have assigned messages

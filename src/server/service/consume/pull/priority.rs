@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
 use super::{ClaimError, ConsumerResponse, POLL_TIMEOUT, Puller, ResolvedConsumer, What};
 use crate::base::reason;
 use crate::broker::Broker;
@@ -34,7 +36,7 @@ async fn request_pin(
 impl DeliveryHandler {
     /// Fails while a leader may be too old for priority groups.
     pub fn require_priority_groups(&self) -> Result<(), ServiceError> {
-        if self.broker.view().feature_level() >= 4 {
+        if Feature::PriorityGroups.is_active(self.broker.view().feature_level()) {
             return Ok(());
         }
         let message = "priority_groups needs cluster version 4; see `mainstem cluster upgrade`";
