@@ -1,11 +1,10 @@
 //! The last successful run of each backup. There are few backups, so they are stored in the cluster record.
 
-use super::{MetaMachine, MetaOutcome, MetaRejection};
-use crate::machine::port::ShardSink;
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::{MetaOutcome, MetaRejection};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::BackupRecord;
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// Maximum number of backup names in the catalog.
 const BACKUPS_MAX: usize = 32;
@@ -50,9 +49,9 @@ pub(super) fn check_record(backup: &BackupRecord) -> Result<(), MetaRejection> {
     Ok(())
 }
 
-impl MetaMachine {
-    pub(super) fn record_backup(&mut self, sink: &mut dyn ShardSink, time_us: u64, backup: &BackupRecord) -> Outcome {
-        let mut cluster = pb::ClusterRecord::clone(self.cluster.as_ref().ok_or(MetaRejection::NotInitialised)?);
+impl ClusterState {
+    pub fn record_backup(&self, time_us: u64, backup: &BackupRecord) -> Applied {
+        let mut cluster = self.edit()?;
         let backup = BackupRecord {
             finished_us: time_us,
             ..backup.clone()
@@ -69,16 +68,16 @@ impl MetaMachine {
             }
             Err(at) => cluster.backups.insert(at, backup),
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 
-    pub(super) fn forget_backup(&mut self, sink: &mut dyn ShardSink, name: &str) -> Outcome {
-        let known = self.cluster.as_ref().ok_or(MetaRejection::NotInitialised)?;
+    pub fn forget_backup(&self, name: &str) -> Applied {
+        let known = self.initialised()?;
         let mut cluster = pb::ClusterRecord::clone(known);
         cluster.backups.retain(|backup| backup.name != name);
         if cluster.backups.len() == known.backups.len() {
-            return Ok(MetaOutcome::ClusterChanged(known.clone()));
+            return Ok(Commit::Done(MetaOutcome::ClusterChanged(known.clone())));
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 }

@@ -5,14 +5,16 @@
 
 use std::sync::Arc;
 
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::moves::moving_shard;
 use super::place::Unavailable;
+use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaOutcome, MetaRejection, id_of, is_live, spec_of};
 use crate::machine::port::ShardSink;
 use crate::model::{Revision, StreamId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{Limits, StreamSpec, StreamState};
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// Returns whether this cluster is the stream's writer. `copy` is `None` for a stream that is not replicated across
 /// clusters.
@@ -50,8 +52,8 @@ fn quarantine_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
     }
 }
 
-impl MetaMachine {
-    fn stream_at_revision(&self, stream_id: &str, base_revision: u64) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
+impl StreamTable {
+    fn at_revision(&self, stream_id: &str, base_revision: u64) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let stream = self.by_id(stream_id)?;
         if stream.revision == base_revision && is_live(&stream) {
             Ok(stream)
@@ -63,10 +65,10 @@ impl MetaMachine {
         }
     }
 
-    pub(super) fn set_copy(&mut self, sink: &mut dyn ShardSink, set: &pb::SetCopy) -> Outcome {
-        let stream = self.stream_at_revision(&set.stream_id, set.base_revision)?;
+    pub fn set_copy(&mut self, sink: &mut dyn ShardSink, cluster: &ClusterState, set: &pb::SetCopy) -> Applied {
+        let stream = self.at_revision(&set.stream_id, set.base_revision)?;
         if stream.copy == set.copy {
-            return Ok(MetaOutcome::StreamUpdated(stream));
+            return Ok(Commit::Done(MetaOutcome::StreamUpdated(stream)));
         }
         let revision = stream.next_revision();
         let is_same = shard_role(stream.copy.as_ref()) == shard_role(set.copy.as_ref());
@@ -75,32 +77,33 @@ impl MetaMachine {
             copy_revision: if is_same { stream.copy_revision } else { revision },
             ..pb::StreamRecord::clone(&stream)
         };
-        self.replace_copy(&mut changed, set.copy.clone());
-        let stream = self.put_stream(sink, changed);
-        self.raise_revision(sink);
-        Ok(MetaOutcome::StreamUpdated(stream))
+        cluster.replace_copy(&mut changed, set.copy.clone());
+        let stream = self.put(sink, changed);
+        Ok(Commit::Revision(MetaOutcome::StreamUpdated(stream)))
     }
+}
 
-    pub(super) fn set_aside(&mut self, sink: &mut dyn ShardSink, time_us: u64, set: &pb::SetAside) -> Outcome {
-        let stream = self.stream_at_revision(&set.stream_id, set.base_revision)?;
+impl MetaMachine {
+    pub(super) fn set_aside(&mut self, sink: &mut dyn ShardSink, time_us: u64, set: &pb::SetAside) -> Applied {
+        let stream = self.streams.at_revision(&set.stream_id, set.base_revision)?;
         let bad = |why: &str| MetaRejection::BadSpec { why: why.to_string() };
         let aside_id = StreamId::parse(&set.aside_id).ok_or_else(|| bad("its id is not 32 hex digits"))?;
-        if self.streams.contains_key(&aside_id) {
+        if self.streams.get(aside_id).is_some() {
             return Err(bad("its id is already in use"));
         }
-        if let Some(shard) = self.moving_shard(&stream) {
+        if let Some(shard) = moving_shard(&stream) {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved to another group"),
             });
         }
         let spec = spec_of(&stream).clone();
-        if self.stream_by_name(&spec.namespace, &set.aside_name).is_some() {
+        if self.streams.named(&spec.namespace, &set.aside_name).is_some() {
             return Err(MetaRejection::NameTaken {
                 name: set.aside_name.clone(),
             });
         }
-        let mut cluster = pb::ClusterRecord::clone(self.cluster.as_ref().ok_or(MetaRejection::NotInitialised)?);
-        let shards = self.place_shards(
+        let mut cluster = self.cluster.edit()?;
+        let shards = self.placer().place_shards(
             sink,
             &mut cluster,
             &spec,
@@ -111,7 +114,7 @@ impl MetaMachine {
         )?;
         let revision = stream.next_revision();
         // Write the quarantined stream first, so that observers never see the old shards without an owner.
-        self.put_stream(
+        self.streams.put(
             sink,
             pb::StreamRecord {
                 stream_id: aside_id.to_string(),
@@ -126,7 +129,7 @@ impl MetaMachine {
                 ..pb::StreamRecord::clone(&stream)
             },
         );
-        let stream = self.put_stream(
+        let stream = self.streams.put(
             sink,
             pb::StreamRecord {
                 stream_id: id_of(&stream).to_string(),
@@ -145,7 +148,6 @@ impl MetaMachine {
                 ..pb::StreamRecord::default()
             },
         );
-        self.put_cluster(sink, cluster);
-        Ok(MetaOutcome::StreamCreated(stream))
+        Ok(Commit::Record(cluster, MetaOutcome::StreamCreated(stream)))
     }
 }

@@ -11,7 +11,10 @@ use std::collections::BTreeMap;
 
 use mainstem_protocol::feature::Feature;
 
-use super::{MetaMachine, MetaRejection, spec_of};
+use super::group_table::GroupTable;
+use super::place::Placer;
+use super::stream_table::StreamTable;
+use super::{MetaRejection, spec_of};
 use crate::machine::placement::{NodeShape, wanted_replicas};
 use crate::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
 use crate::model::{GroupId, NodeId};
@@ -61,18 +64,14 @@ pub(super) fn limit_reached() -> MetaRejection {
     }
 }
 
-impl MetaMachine {
+impl Placer<'_> {
     /// Counts the replicas of dedicated groups per node. Returns `None` if the cluster version does not limit them.
-    pub(super) fn dedicated_load(&self) -> Option<DedicatedLoad> {
-        (Feature::DedicatedGroupLimit.is_active(self.cluster_version())).then(|| self.load_with(None))
+    pub fn dedicated_load(&self) -> Option<DedicatedLoad> {
+        (self.cluster.has(Feature::DedicatedGroupLimit)).then(|| load_with(self.groups, self.streams, None))
     }
 
     /// Rejects a stream update that would exceed the limit on dedicated groups per node.
-    pub(super) fn check_dedicated_groups(
-        &self,
-        stream: &pb::StreamRecord,
-        new: &StreamSpec,
-    ) -> Result<(), MetaRejection> {
+    pub fn check_dedicated_groups(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> Result<(), MetaRejection> {
         let old = spec_of(stream);
         if old.replicas == new.replicas && old.placement == new.placement && old.dedicated == new.dedicated {
             return Ok(());
@@ -80,10 +79,10 @@ impl MetaMachine {
         let Some(before) = self.dedicated_load() else {
             return Ok(());
         };
-        let after = self.load_with(Some((&stream.stream_id, new)));
+        let after = load_with(self.groups, self.streams, Some((&stream.stream_id, new)));
         let overloads_node = (after.per_node.iter())
             .any(|(node, count)| *count > DEDICATED_GROUPS_PER_NODE_MAX && *count > before.count(*node));
-        let eligible = self.present_nodes().filter(|node| {
+        let eligible = self.nodes.present().filter(|node| {
             node.state() == NodeState::Active && NodeShape::of(node).allowed_by(new.placement.as_ref()).is_ok()
         });
         let free: u32 = eligible.map(|node| after.free(NodeId::new(node.node_id))).sum();
@@ -92,30 +91,30 @@ impl MetaMachine {
         }
         Ok(())
     }
+}
 
-    /// Counts the replicas of dedicated groups per node. `update` substitutes a new spec for the stream with the given
-    /// ID.
-    fn load_with(&self, update: Option<(&str, &StreamSpec)>) -> DedicatedLoad {
-        let mut load = DedicatedLoad::default();
-        for stream in self.streams.values() {
-            let updated = update.filter(|(id, _)| *id == stream.stream_id);
-            let spec = updated.map_or_else(|| spec_of(stream), |(_, spec)| spec);
-            for shard in &stream.shards {
-                let group_id = shard.moving.as_ref().map_or(shard.group_id, |moving| moving.to_group);
-                let Some(group) = self.groups.get(&GroupId::new(group_id)) else {
-                    continue;
-                };
-                let fits = wanted_replicas(group) == spec.replicas && group.placement == spec.placement;
-                if group.pooled && fits && !spec.dedicated {
-                    continue;
-                }
-                // A shard that leaves a shared group first gets a dedicated group on the same nodes.
-                for replica in &group.replicas {
-                    load.add(NodeId::new(replica.node_id));
-                }
-                load.unplaced += spec.replicas.saturating_sub(group.replicas.len() as u32);
+/// Counts the replicas of dedicated groups per node. `update` substitutes a new spec for the stream with the given
+/// ID.
+fn load_with(groups: &GroupTable, streams: &StreamTable, update: Option<(&str, &StreamSpec)>) -> DedicatedLoad {
+    let mut load = DedicatedLoad::default();
+    for stream in streams.iter() {
+        let updated = update.filter(|(id, _)| *id == stream.stream_id);
+        let spec = updated.map_or_else(|| spec_of(stream), |(_, spec)| spec);
+        for shard in &stream.shards {
+            let group_id = shard.moving.as_ref().map_or(shard.group_id, |moving| moving.to_group);
+            let Some(group) = groups.get(GroupId::new(group_id)) else {
+                continue;
+            };
+            let fits = wanted_replicas(group) == spec.replicas && group.placement == spec.placement;
+            if group.pooled && fits && !spec.dedicated {
+                continue;
             }
+            // A shard that leaves a shared group first gets a dedicated group on the same nodes.
+            for replica in &group.replicas {
+                load.add(NodeId::new(replica.node_id));
+            }
+            load.unplaced += spec.replicas.saturating_sub(group.replicas.len() as u32);
         }
-        load
     }
+    load
 }

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use mainstem_protocol::feature::Feature;
 use prost::Message;
 
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
 use super::listing::Listing;
-use super::{MetaMachine, MetaOutcome, MetaRejection};
+use super::{MetaMachine, MetaRejection};
 use crate::machine::LoadError;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::wire::internal::v1::directory_record::Record;
@@ -125,6 +127,39 @@ impl StoredDirectory {
             sink.drop_meta(MetaKind::Directory, cluster.as_bytes());
         }
     }
+
+    /// Applies a command, which will be stored as the catalog's `revision`.
+    fn update(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        update: &pb::UpdateDirectory,
+        revision: u64,
+    ) -> Result<(), MetaRejection> {
+        match &update.change {
+            Some(Change::Store(store)) => {
+                let known = self.clusters.get(&store.cluster);
+                if known.map_or(0, |names| names.link.revision) != store.base_revision {
+                    let why = "another node has updated the directory".to_owned();
+                    return Err(MetaRejection::BadSettings { why });
+                }
+                self.store(sink, store, revision);
+            }
+            Some(Change::Claim(_)) if self.claims.len() >= CLAIMS_MAX => {
+                let why = format!("{CLAIMS_MAX} streams are already being declared; try again");
+                return Err(MetaRejection::BadSettings { why });
+            }
+            Some(Change::Claim(claim)) => self.put(sink, &claim_key(claim.token), "", Record::Claim(claim.clone())),
+            Some(Change::Release(release)) => {
+                for token in &release.tokens {
+                    if self.claims.remove(token).is_some() {
+                        sink.drop_meta(MetaKind::Directory, claim_key(*token).as_bytes());
+                    }
+                }
+            }
+            None => {}
+        }
+        Ok(())
+    }
 }
 
 impl pb::ClusterRecord {
@@ -135,57 +170,23 @@ impl pb::ClusterRecord {
     }
 }
 
-impl MetaMachine {
-    pub fn directory(&self) -> &Arc<StoredDirectory> {
-        &self.directory
-    }
-
+impl ClusterState {
     /// Returns `StreamRecord.shared_with` for a stream that takes its name now.
-    pub(super) fn shared_with(&self, copy: Option<&pb::StreamCopy>) -> Vec<String> {
-        match &self.cluster {
+    pub fn shared_with(&self, copy: Option<&pb::StreamCopy>) -> Vec<String> {
+        match self.get() {
             Some(cluster) if copy.is_none_or(|copy| copy.role() != pb::CopyRole::Mirror) => cluster.sharing_names(),
             Some(_) | None => Vec::new(),
         }
     }
+}
 
-    pub(super) fn update_directory(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        update: &pb::UpdateDirectory,
-    ) -> Result<MetaOutcome, MetaRejection> {
-        let (needed, active) = (Feature::Directory.version(), self.cluster_version());
-        if active < needed {
-            return Err(MetaRejection::UpgradeNeeded { needed, active });
-        }
-        let revision = self.revision().get() + 1;
-        let directory = Arc::make_mut(&mut self.directory);
-        match &update.change {
-            Some(Change::Store(store)) => {
-                let known = directory.clusters.get(&store.cluster);
-                if known.map_or(0, |names| names.link.revision) != store.base_revision {
-                    let why = "another node has updated the directory".to_owned();
-                    return Err(MetaRejection::BadSettings { why });
-                }
-                directory.store(sink, store, revision);
-            }
-            Some(Change::Claim(_)) if directory.claims.len() >= CLAIMS_MAX => {
-                let why = format!("{CLAIMS_MAX} streams are already being declared; try again");
-                return Err(MetaRejection::BadSettings { why });
-            }
-            Some(Change::Claim(claim)) => {
-                directory.put(sink, &claim_key(claim.token), "", Record::Claim(claim.clone()))
-            }
-            Some(Change::Release(release)) => {
-                for token in &release.tokens {
-                    if directory.claims.remove(token).is_some() {
-                        sink.drop_meta(MetaKind::Directory, claim_key(*token).as_bytes());
-                    }
-                }
-            }
-            None => {}
-        }
+impl MetaMachine {
+    pub(super) fn update_directory(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateDirectory) -> Applied {
+        self.cluster.require(Feature::Directory)?;
+        let revision = self.cluster.revision().get() + 1;
+        Arc::make_mut(&mut self.directory).update(sink, update, revision)?;
         self.raise_revision(sink);
         // Unlike `ClusterChanged`, this outcome does not make every node reload all streams.
-        Ok(self.access_outcome(pb::AccessChange::default()))
+        Ok(Commit::Done(self.access.outcome(pb::AccessChange::default())))
     }
 }

@@ -6,14 +6,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{MetaMachine, MetaOutcome, MetaRejection};
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::group_table::GroupTable;
+use super::node_table::NodeTable;
+use super::rescue::may_be_voter;
+use super::stream_table::StreamTable;
+use super::{MetaOutcome, MetaRejection};
 use crate::machine::placement::voters_of;
 use crate::machine::port::ShardSink;
 use crate::model::limits::REPLICAS_MAX;
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, ChangeReason, NodeState, ReplicaRole};
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 fn bad_change(why: impl Into<String>) -> MetaRejection {
     MetaRejection::BadChange { why: why.into() }
@@ -32,29 +36,19 @@ fn format_replicas(ids: &BTreeSet<u64>) -> String {
     ids.join(" ")
 }
 
-impl MetaMachine {
-    pub(super) fn known_group(&self, group_id: u64) -> Result<pb::GroupRecord, MetaRejection> {
-        match self.groups.get(&GroupId::new(group_id)) {
-            Some(group) => Ok(pb::GroupRecord::clone(group)),
-            None => Err(MetaRejection::GroupNotFound { group_id }),
-        }
+impl GroupTable {
+    fn changed(&mut self, sink: &mut dyn ShardSink, group: pb::GroupRecord) -> Commit {
+        Commit::Revision(MetaOutcome::GroupChanged(self.put(sink, group)))
     }
 
-    fn changed_group(&mut self, sink: &mut dyn ShardSink, group: pb::GroupRecord) -> MetaOutcome {
-        let id = GroupId::new(group.group_id);
-        self.put_group(sink, group);
-        self.raise_revision(sink);
-        MetaOutcome::GroupChanged(self.groups[&id].clone())
-    }
-
-    pub(super) fn group_formed(&mut self, sink: &mut dyn ShardSink, formed: &pb::GroupFormed) -> Outcome {
-        let mut group = self.known_group(formed.group_id)?;
+    pub fn formed(&mut self, sink: &mut dyn ShardSink, formed: &pb::GroupFormed) -> Applied {
+        let mut group = self.edit(formed.group_id)?;
         let membership = formed
             .membership
             .as_ref()
             .ok_or_else(|| bad_change("the report contains no membership"))?;
         if group.formed {
-            return Ok(MetaOutcome::GroupChanged(Arc::new(group)));
+            return Ok(Commit::Done(MetaOutcome::GroupChanged(Arc::new(group))));
         }
         let (found, expected) = (set(&membership.voters), voters(&group));
         if found != expected || expected.is_empty() {
@@ -66,20 +60,20 @@ impl MetaMachine {
         }
         group.formed = true;
         group.membership_index = membership.index;
-        Ok(self.changed_group(sink, group))
+        Ok(self.changed(sink, group))
     }
 
-    pub(super) fn plan_replica_change(
+    pub fn plan_change(
         &mut self,
         sink: &mut dyn ShardSink,
+        cluster: &ClusterState,
+        nodes: &NodeTable,
+        streams: &StreamTable,
         time_us: u64,
         plan: &pb::PlanReplicaChange,
-    ) -> Outcome {
-        let mut group = self.known_group(plan.group_id)?;
-        let Some(cluster) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
-        let mut cluster = pb::ClusterRecord::clone(cluster);
+    ) -> Applied {
+        let mut group = self.edit(plan.group_id)?;
+        let mut cluster = cluster.edit()?;
         let id = plan.group_id;
         if group.epoch != plan.base_epoch {
             return Err(stale(&group));
@@ -97,7 +91,7 @@ impl MetaMachine {
                 what: format!("group {id} is not formed yet"),
             });
         }
-        if let Some(shard) = self.moves.shard_in(GroupId::new(id)) {
+        if let Some(shard) = streams.moves().shard_in(GroupId::new(id)) {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved from or to group {id}"),
             });
@@ -117,7 +111,7 @@ impl MetaMachine {
             )));
         }
         for node in &add {
-            self.check_replica_target(&group, *node, &remove, plan.reason())?;
+            nodes.check_replica_target(&group, *node, &remove, plan.reason())?;
         }
         let mut added = Vec::new();
         for node_id in add {
@@ -141,55 +135,14 @@ impl MetaMachine {
             remove: remove.into_iter().collect(),
             started_us: time_us,
         });
-        let id = GroupId::new(group.group_id);
-        self.put_group(sink, group);
-        self.put_cluster(sink, cluster);
-        Ok(MetaOutcome::GroupChanged(self.groups[&id].clone()))
+        Ok(Commit::Record(
+            cluster,
+            MetaOutcome::GroupChanged(self.put(sink, group)),
+        ))
     }
 
-    /// Checks that a node can take a new replica of the group.
-    fn check_replica_target(
-        &self,
-        group: &pb::GroupRecord,
-        node_id: u64,
-        remove: &BTreeSet<u64>,
-        reason: ChangeReason,
-    ) -> Result<(), MetaRejection> {
-        let id = group.group_id;
-        match self.nodes.get(&NodeId::new(node_id)) {
-            None => return Err(MetaRejection::NodeNotFound { node_id }),
-            Some(node) if node.state() != NodeState::Active => {
-                return Err(bad_change(format!("node {} is not active", node.name)));
-            }
-            Some(_) => {}
-        }
-        let holder = group.replicas.iter().find(|replica| replica.node_id == node_id);
-        if let Some(replica) = holder {
-            // A damaged replica never runs again, so its replacement may be on the same node, next to the quarantined
-            // data.
-            let succeeds = reason == ChangeReason::Heal && remove.contains(&replica.replica_id);
-            if !succeeds {
-                return Err(bad_change(format!(
-                    "node #{node_id} already holds r{} of group {id}",
-                    replica.replica_id
-                )));
-            }
-        }
-        // Wait until the node has removed its former replica of this group. The new replica would otherwise use the
-        // same storage keys as the old replica's data.
-        if let Some(replica) = group.removed.iter().find(|replica| replica.node_id == node_id) {
-            return Err(MetaRejection::InFlight {
-                what: format!(
-                    "node #{node_id} has not yet quarantined its former replica r{} of group {id}",
-                    replica.replica_id
-                ),
-            });
-        }
-        Ok(())
-    }
-
-    pub(super) fn replica_caught_up(&mut self, sink: &mut dyn ShardSink, report: &pb::ReplicaCaughtUp) -> Outcome {
-        let mut group = self.known_group(report.group_id)?;
+    pub fn replica_caught_up(&mut self, sink: &mut dyn ShardSink, report: &pb::ReplicaCaughtUp) -> Applied {
+        let mut group = self.edit(report.group_id)?;
         let change = match &group.change {
             Some(change) if change.epoch == report.epoch => change.clone(),
             Some(_) | None => return Err(stale(&group)),
@@ -200,7 +153,7 @@ impl MetaMachine {
             .find(|replica| replica.replica_id == report.replica_id && change.add.contains(&replica.replica_id))
             .ok_or_else(|| bad_change(format!("r{} is not part of the change", report.replica_id)))?;
         if replica.caught_up {
-            return Ok(MetaOutcome::GroupChanged(Arc::new(group)));
+            return Ok(Commit::Done(MetaOutcome::GroupChanged(Arc::new(group))));
         }
         replica.caught_up = true;
         let ready = group
@@ -209,16 +162,17 @@ impl MetaMachine {
             .filter(|replica| change.add.contains(&replica.replica_id))
             .all(|replica| replica.caught_up);
         group.change = Some(pb::ReplicaChange { ready, ..change });
-        Ok(self.changed_group(sink, group))
+        Ok(self.changed(sink, group))
     }
 
-    pub(super) fn change_committed(
+    pub fn change_committed(
         &mut self,
         sink: &mut dyn ShardSink,
+        nodes: &NodeTable,
         time_us: u64,
         report: &pb::ChangeCommitted,
-    ) -> Outcome {
-        let mut group = self.known_group(report.group_id)?;
+    ) -> Applied {
+        let mut group = self.edit(report.group_id)?;
         let change = match group.change.take() {
             Some(change) if change.epoch == report.epoch => change,
             Some(_) | None => return Err(stale(&group)),
@@ -249,13 +203,20 @@ impl MetaMachine {
             }
         }
         group.membership_index = membership.index;
-        self.retire_replicas(&mut group, &change.remove, time_us);
+        retire_replicas(nodes, &mut group, &change.remove, time_us);
         group.epoch += 1;
-        Ok(self.changed_group(sink, group))
+        Ok(self.changed(sink, group))
     }
 
-    pub(super) fn abort_change(&mut self, sink: &mut dyn ShardSink, time_us: u64, abort: &pb::AbortChange) -> Outcome {
-        let mut group = self.known_group(abort.group_id)?;
+    pub fn abort_change(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        cluster: &ClusterState,
+        nodes: &NodeTable,
+        time_us: u64,
+        abort: &pb::AbortChange,
+    ) -> Applied {
+        let mut group = self.edit(abort.group_id)?;
         let change = match group.change.take() {
             Some(change) if change.epoch == abort.epoch => change,
             Some(_) | None => return Err(stale(&group)),
@@ -282,7 +243,7 @@ impl MetaMachine {
         } else if group
             .replicas
             .iter()
-            .any(|it| change.add.contains(&it.replica_id) && self.may_be_voter(it))
+            .any(|it| change.add.contains(&it.replica_id) && may_be_voter(cluster, nodes, it))
         {
             let what = format!(
                 "group {} may have completed its membership change before the rescue: start or remove the new \
@@ -291,29 +252,13 @@ impl MetaMachine {
             );
             return Err(MetaRejection::InFlight { what });
         }
-        self.retire_replicas(&mut group, &change.add, time_us);
+        retire_replicas(nodes, &mut group, &change.add, time_us);
         group.epoch += 1;
-        Ok(self.changed_group(sink, group))
+        Ok(self.changed(sink, group))
     }
 
-    /// Removes replicas from the group and tracks them until their nodes confirm the removal.
-    fn retire_replicas(&self, group: &mut pb::GroupRecord, ids: &[u64], time_us: u64) {
-        let (gone, kept) = std::mem::take(&mut group.replicas)
-            .into_iter()
-            .partition(|replica: &pb::ReplicaRecord| ids.contains(&replica.replica_id));
-        group.replicas = kept;
-        for mut replica in gone {
-            let node = self.nodes.get(&NodeId::new(replica.node_id));
-            // Do not wait for a node that was removed from the cluster, because it will never confirm.
-            if node.is_some_and(|node| node.state() != NodeState::Removed) {
-                replica.removed_us = time_us;
-                group.removed.push(replica);
-            }
-        }
-    }
-
-    pub(super) fn replica_gone(&mut self, sink: &mut dyn ShardSink, gone: &pb::ReplicaGone) -> Outcome {
-        let mut group = self.known_group(gone.group_id)?;
+    pub fn replica_gone(&mut self, sink: &mut dyn ShardSink, gone: &pb::ReplicaGone) -> Applied {
+        let mut group = self.edit(gone.group_id)?;
         if group
             .replicas
             .iter()
@@ -324,9 +269,67 @@ impl MetaMachine {
         let before = group.removed.len();
         group.removed.retain(|replica| replica.replica_id != gone.replica_id);
         if group.removed.len() == before {
-            return Ok(MetaOutcome::GroupChanged(Arc::new(group)));
+            return Ok(Commit::Done(MetaOutcome::GroupChanged(Arc::new(group))));
         }
-        Ok(self.changed_group(sink, group))
+        Ok(self.changed(sink, group))
+    }
+}
+
+impl NodeTable {
+    /// Checks that a node can take a new replica of the group.
+    fn check_replica_target(
+        &self,
+        group: &pb::GroupRecord,
+        node_id: u64,
+        remove: &BTreeSet<u64>,
+        reason: ChangeReason,
+    ) -> Result<(), MetaRejection> {
+        let id = group.group_id;
+        match self.get(NodeId::new(node_id)) {
+            None => return Err(MetaRejection::NodeNotFound { node_id }),
+            Some(node) if node.state() != NodeState::Active => {
+                return Err(bad_change(format!("node {} is not active", node.name)));
+            }
+            Some(_) => {}
+        }
+        let holder = group.replicas.iter().find(|replica| replica.node_id == node_id);
+        if let Some(replica) = holder {
+            // A damaged replica never runs again, so its replacement may be on the same node, next to the quarantined
+            // data.
+            let succeeds = reason == ChangeReason::Heal && remove.contains(&replica.replica_id);
+            if !succeeds {
+                return Err(bad_change(format!(
+                    "node #{node_id} already holds r{} of group {id}",
+                    replica.replica_id
+                )));
+            }
+        }
+        // Wait until the node has removed its former replica of this group. The new replica would otherwise use the
+        // same storage keys as the old replica's data.
+        if let Some(replica) = group.removed.iter().find(|replica| replica.node_id == node_id) {
+            return Err(MetaRejection::InFlight {
+                what: format!(
+                    "node #{node_id} has not yet quarantined its former replica r{} of group {id}",
+                    replica.replica_id
+                ),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Removes replicas from the group and tracks them until their nodes confirm the removal.
+fn retire_replicas(nodes: &NodeTable, group: &mut pb::GroupRecord, ids: &[u64], time_us: u64) {
+    let (gone, kept) = std::mem::take(&mut group.replicas)
+        .into_iter()
+        .partition(|replica: &pb::ReplicaRecord| ids.contains(&replica.replica_id));
+    group.replicas = kept;
+    for mut replica in gone {
+        // Do not wait for a node that was removed from the cluster, because it will never confirm.
+        if !nodes.is_on_removed_node(&replica) {
+            replica.removed_us = time_us;
+            group.removed.push(replica);
+        }
     }
 }
 

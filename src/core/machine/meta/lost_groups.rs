@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
 
-use super::place::{new_replicas, node_shapes};
-use super::{MetaMachine, MetaOutcome, MetaRejection};
+use super::MetaRejection;
+use super::commit::{Applied, Commit};
+use super::place::{Placer, new_replicas, node_shapes};
 use crate::machine::placement::{NodeShape, Request, is_lost, place, wanted_replicas};
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
@@ -19,19 +20,9 @@ fn sets_pool_size(group: &pb::GroupRecord) -> bool {
     wanted_replicas(group) == 1 && group.placement.is_none()
 }
 
-impl MetaMachine {
-    /// Returns whether a group has permanently lost its quorum because the nodes of too many voters were removed.
-    pub(super) fn is_lost(&self, group: &pb::GroupRecord) -> bool {
-        is_lost(group, |replica| self.is_on_removed_node(replica))
-    }
-
-    fn is_on_removed_node(&self, replica: &pb::ReplicaRecord) -> bool {
-        let node = self.nodes.get(&NodeId::new(replica.node_id));
-        node.is_none_or(|node| node.state() == NodeState::Removed)
-    }
-
+impl Placer<'_> {
     fn is_unused_pool_group(&self, group: &pb::GroupRecord) -> bool {
-        group.pooled && group.shards == 0 && self.moves.shard_in(GroupId::new(group.group_id)).is_none()
+        group.pooled && group.shards == 0 && self.streams.moves().shard_in(GroupId::new(group.group_id)).is_none()
     }
 
     /// Deletes the unused groups that have lost their quorum to node removals alone. A group that sets the pool size
@@ -39,7 +30,7 @@ impl MetaMachine {
     ///
     /// If `among` is given, only the groups of those shards are considered. The caller must write the modified
     /// `cluster`.
-    pub(super) fn replace_lost_pool(
+    pub fn replace_lost_pool(
         &mut self,
         sink: &mut dyn ShardSink,
         cluster: &mut pb::ClusterRecord,
@@ -48,14 +39,14 @@ impl MetaMachine {
     ) {
         let lost: Vec<Arc<pb::GroupRecord>> = self
             .groups
-            .values()
-            .filter(|group| self.is_unused_pool_group(group) && self.is_lost(group))
+            .iter()
+            .filter(|group| self.is_unused_pool_group(group) && self.nodes.has_lost(group))
             .filter(|group| among.is_none_or(|among| among.iter().any(|p| p.group_id == group.group_id)))
             .cloned()
             .collect();
         for group in lost {
             let node = self.replacement_node(&group, unreachable);
-            let needs_replacement = if Feature::StablePoolSize.is_active(self.cluster_version()) {
+            let needs_replacement = if self.cluster.has(Feature::StablePoolSize) {
                 sets_pool_size(&group)
             } else {
                 wanted_replicas(&group) == 1
@@ -68,9 +59,12 @@ impl MetaMachine {
 
     /// Deletes the unused groups that need more nodes than remain after the current drains, such as the former group of
     /// a stream with five replicas. Their replicas could never leave the drained nodes.
-    pub(super) fn drop_unplaceable_groups(&mut self, sink: &mut dyn ShardSink) {
+    ///
+    /// Returns the cluster record to store, if any group was deleted.
+    pub fn drop_unplaceable_groups(&mut self, sink: &mut dyn ShardSink) -> Option<pb::ClusterRecord> {
         let remaining: Vec<NodeShape> = self
-            .present_nodes()
+            .nodes
+            .present()
             .filter(|node| node.state() == NodeState::Active || node.leaders_only)
             .map(|node| NodeShape::of(node))
             .collect();
@@ -82,29 +76,25 @@ impl MetaMachine {
         };
         let unplaceable: Vec<Arc<pb::GroupRecord>> = self
             .groups
-            .values()
+            .iter()
             .filter(|group| self.is_unused_pool_group(group) && !sets_pool_size(group) && !fits(group))
             .cloned()
             .collect();
-        if !unplaceable.is_empty()
-            && let Some(mut cluster) = self.cluster.as_deref().cloned()
-        {
-            for group in unplaceable {
-                self.replace_pool_group(sink, &mut cluster, &group, None);
-            }
-            self.put_cluster(sink, cluster);
+        if unplaceable.is_empty() {
+            return None;
         }
+        let mut cluster = self.cluster.edit().ok()?;
+        for group in unplaceable {
+            self.replace_pool_group(sink, &mut cluster, &group, None);
+        }
+        Some(cluster)
     }
 
     /// Deletes an unused group that has lost its quorum partly to unrecoverable replicas, which the catalog does not
     /// record.
-    pub(super) fn drop_lost_group(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        lost: &pb::DropLostGroup,
-    ) -> Result<MetaOutcome, MetaRejection> {
-        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRejection::NotInitialised)?;
-        let group = self.known_group(lost.group_id)?;
+    pub fn drop_lost_group(&mut self, sink: &mut dyn ShardSink, lost: &pb::DropLostGroup) -> Applied {
+        let mut cluster = self.cluster.edit()?;
+        let group = self.groups.edit(lost.group_id)?;
         let rejected = |why: &str| MetaRejection::BadChange {
             why: format!("group {} {why}", group.group_id),
         };
@@ -112,17 +102,17 @@ impl MetaMachine {
             return Err(rejected("is in use"));
         }
         let is_gone = |replica: &pb::ReplicaRecord| {
-            lost.unrecoverable_replicas.contains(&replica.replica_id) || self.is_on_removed_node(replica)
+            lost.unrecoverable_replicas.contains(&replica.replica_id) || self.nodes.is_on_removed_node(replica)
         };
         if !is_lost(&group, is_gone) {
             return Err(rejected("has not lost its quorum"));
         }
         let node = self.replacement_node(&group, &lost.unreachable_nodes);
-        if node.is_none() && sets_pool_size(&group) && Feature::StablePoolSize.is_active(self.cluster_version()) {
+        if node.is_none() && sets_pool_size(&group) && self.cluster.has(Feature::StablePoolSize) {
             return Err(rejected("has no node for its replacement"));
         }
         self.replace_pool_group(sink, &mut cluster, &group, node);
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 
     /// Chooses the node for a group's replacement. Returns `None` if it needs no replacement or no node is eligible.
@@ -146,7 +136,7 @@ impl MetaMachine {
         group: &pb::GroupRecord,
         node: Option<NodeId>,
     ) {
-        self.drop_group(sink, GroupId::new(group.group_id));
+        self.groups.delete(sink, GroupId::new(group.group_id));
         cluster.pool_groups.retain(|id| *id != group.group_id);
         let Some(node) = node else { return };
         let successor = pb::GroupRecord {
@@ -159,6 +149,6 @@ impl MetaMachine {
         };
         cluster.next_group_id += 1;
         cluster.pool_groups.push(successor.group_id);
-        self.put_group(sink, successor);
+        self.groups.put(sink, successor);
     }
 }

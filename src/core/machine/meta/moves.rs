@@ -9,14 +9,17 @@ use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
 
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::group_table::GroupTable;
+use super::node_table::NodeTable;
 use super::place::new_replicas;
+use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, MoveStep};
 use crate::wire::v1::StreamState;
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 fn bad_change(why: impl Into<String>) -> MetaRejection {
     MetaRejection::BadChange { why: why.into() }
@@ -75,13 +78,32 @@ impl MoveIndex {
     }
 }
 
+/// Applies the steps of shard moves, which change a stream and two groups.
+pub(super) struct ShardMover<'a> {
+    cluster: &'a ClusterState,
+    nodes: &'a NodeTable,
+    groups: &'a mut GroupTable,
+    streams: &'a mut StreamTable,
+}
+
 impl MetaMachine {
+    pub(super) fn mover(&mut self) -> ShardMover<'_> {
+        ShardMover {
+            cluster: &self.cluster,
+            nodes: &self.nodes,
+            groups: &mut self.groups,
+            streams: &mut self.streams,
+        }
+    }
+}
+
+impl StreamTable {
     fn shard_of(&self, stream_id: &str, shard_id: u64) -> Result<(pb::StreamRecord, usize), MetaRejection> {
         let not_found = || MetaRejection::NotFound {
             name: format!("{stream_id} (shard {shard_id})"),
         };
         let id = StreamId::parse(stream_id).ok_or_else(not_found)?;
-        let stream = pb::StreamRecord::clone(self.streams.get(&id).ok_or_else(not_found)?);
+        let stream = pb::StreamRecord::clone(self.get(id).ok_or_else(not_found)?);
         let at = stream.shards.iter().position(|place| place.shard_id == shard_id);
         Ok((stream, at.ok_or_else(not_found)?))
     }
@@ -114,20 +136,14 @@ impl MetaMachine {
         moving: Option<pb::ShardMove>,
     ) -> Arc<pb::StreamRecord> {
         stream.shards[at].moving = moving;
-        self.put_stream(sink, stream)
+        self.put(sink, stream)
     }
+}
 
-    pub(super) fn plan_shard_move(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        plan: &pb::PlanShardMove,
-    ) -> Outcome {
-        let (stream, at) = self.shard_of(&plan.stream_id, plan.shard_id)?;
-        let Some(cluster) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
-        let mut cluster = pb::ClusterRecord::clone(cluster);
+impl ShardMover<'_> {
+    pub fn plan(&mut self, sink: &mut dyn ShardSink, time_us: u64, plan: &pb::PlanShardMove) -> Applied {
+        let (stream, at) = self.streams.shard_of(&plan.stream_id, plan.shard_id)?;
+        let mut cluster = self.cluster.edit()?;
         if stream.state() != StreamState::Active {
             return Err(bad_change(format!("stream {} is not active", stream.stream_id)));
         }
@@ -136,9 +152,9 @@ impl MetaMachine {
                 what: format!("shard {} is already being moved", plan.shard_id),
             });
         }
-        let from = self.known_group(stream.shards[at].group_id)?;
-        self.check_stable(&from)?;
-        self.check_not_target(&from)?;
+        let from = self.groups.edit(stream.shards[at].group_id)?;
+        check_stable(&from)?;
+        check_not_target(self.streams, &from)?;
         let to = cluster.next_group_id;
         cluster.next_group_id += 1;
         let spec = super::spec_of(&stream);
@@ -150,7 +166,7 @@ impl MetaMachine {
             placement: spec.placement.clone(),
             ..pb::GroupRecord::default()
         };
-        self.put_group(sink, group);
+        self.groups.put(sink, group);
         let move_id = cluster.next_move_id.max(1);
         cluster.next_move_id = move_id + 1;
         let moving = pb::ShardMove {
@@ -162,43 +178,14 @@ impl MetaMachine {
             started_us: time_us,
             ..pb::ShardMove::default()
         };
-        let stream = self.put_move(sink, stream, at, Some(moving));
-        self.put_cluster(sink, cluster);
-        Ok(MetaOutcome::ShardMoving(stream))
+        let stream = self.streams.put_move(sink, stream, at, Some(moving));
+        Ok(Commit::Record(cluster, MetaOutcome::ShardMoving(stream)))
     }
 
-    /// Checks that a group is formed and has no membership change in progress. The membership must not change while a
-    /// shard moves.
-    fn check_stable(&self, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
-        if group.change.is_some() || !group.formed {
-            return Err(MetaRejection::InFlight {
-                what: format!(
-                    "group {} is not formed, or has a membership change in progress",
-                    group.group_id
-                ),
-            });
-        }
-        Ok(())
-    }
-
-    /// Checks that `group` is not the target of a move.
-    ///
-    /// A group is never a source and a target at the same time. A source group may be unable to send snapshots while a
-    /// shard is leaving it. A target group must remain able to send them, so that two groups cannot block each other.
-    fn check_not_target(&self, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
-        match self.moves.incoming(GroupId::new(group.group_id)) {
-            None => Ok(()),
-            Some(moving) => Err(MetaRejection::InFlight {
-                what: format!(
-                    "a shard is being moved from group {} to group {}",
-                    moving.from_group, moving.to_group
-                ),
-            }),
-        }
-    }
-
-    pub(super) fn shard_sealed(&mut self, sink: &mut dyn ShardSink, sealed: &pb::ShardSealed) -> Outcome {
-        let (stream, at, mut moving) = self.moving(&sealed.stream_id, sealed.shard_id, sealed.move_id)?;
+    pub fn sealed(&mut self, sink: &mut dyn ShardSink, sealed: &pb::ShardSealed) -> Applied {
+        let (stream, at, mut moving) = self
+            .streams
+            .moving(&sealed.stream_id, sealed.shard_id, sealed.move_id)?;
         let seal = sealed
             .seal
             .as_ref()
@@ -209,7 +196,7 @@ impl MetaMachine {
                 return Err(bad_change(format!("the move of shard {} was aborted", sealed.shard_id)));
             }
             MoveStep::Sealed | MoveStep::Adopted if moving.seal.as_ref() == Some(seal) => {
-                return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
+                return Ok(Commit::Done(MetaOutcome::ShardMoving(Arc::new(stream))));
             }
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
                 return Err(bad_change(format!(
@@ -220,21 +207,22 @@ impl MetaMachine {
         }
         moving.step = MoveStep::Sealed as i32;
         moving.seal = Some(*seal);
-        self.raise_log_floor(sink, moving.from_group, seal.index)?;
-        let stream = self.put_move(sink, stream, at, Some(moving));
-        self.raise_revision(sink);
-        Ok(MetaOutcome::ShardMoving(stream))
+        self.groups.raise_log_floor(sink, moving.from_group, seal.index)?;
+        let stream = self.streams.put_move(sink, stream, at, Some(moving));
+        Ok(Commit::Revision(MetaOutcome::ShardMoving(stream)))
     }
 
-    pub(super) fn shard_adopted(&mut self, sink: &mut dyn ShardSink, adopted: &pb::ShardAdopted) -> Outcome {
-        let (mut stream, at, mut moving) = self.moving(&adopted.stream_id, adopted.shard_id, adopted.move_id)?;
+    pub fn adopted(&mut self, sink: &mut dyn ShardSink, adopted: &pb::ShardAdopted) -> Applied {
+        let (mut stream, at, mut moving) =
+            self.streams
+                .moving(&adopted.stream_id, adopted.shard_id, adopted.move_id)?;
         match moving.step() {
             MoveStep::Sealed => {}
             MoveStep::Adopted => {
                 // Another leader has repeated the adoption. The repeat has no effect, but its log entry must not be
                 // replayed by a new replica either, so `log_floor` must cover it.
-                self.raise_log_floor(sink, moving.to_group, adopted.index)?;
-                return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
+                self.groups.raise_log_floor(sink, moving.to_group, adopted.index)?;
+                return Ok(Commit::Done(MetaOutcome::ShardMoving(Arc::new(stream))));
             }
             MoveStep::Planned | MoveStep::GivenUp | MoveStep::Unspecified => {
                 return Err(bad_change(format!(
@@ -243,73 +231,69 @@ impl MetaMachine {
                 )));
             }
         }
-        let mut from = self.known_group(moving.from_group)?;
+        let mut from = self.groups.edit(moving.from_group)?;
         from.shards = from.shards.saturating_sub(1);
-        self.put_group(sink, from);
-        let mut to = self.known_group(moving.to_group)?;
+        self.groups.put(sink, from);
+        let mut to = self.groups.edit(moving.to_group)?;
         to.shards += 1;
-        self.put_group(sink, to);
-        self.raise_log_floor(sink, moving.to_group, adopted.index)?;
+        self.groups.put(sink, to);
+        self.groups.raise_log_floor(sink, moving.to_group, adopted.index)?;
         moving.step = MoveStep::Adopted as i32;
         moving.adopt_index = adopted.index;
         stream.shards[at].group_id = moving.to_group;
-        let stream = self.put_move(sink, stream, at, Some(moving));
-        self.raise_revision(sink);
-        Ok(MetaOutcome::ShardMoving(stream))
+        let stream = self.streams.put_move(sink, stream, at, Some(moving));
+        Ok(Commit::Revision(MetaOutcome::ShardMoving(stream)))
     }
 
-    pub(super) fn shard_move_done(&mut self, sink: &mut dyn ShardSink, done: &pb::ShardMoveDone) -> Outcome {
-        let (stream, at, moving) = self.moving(&done.stream_id, done.shard_id, done.move_id)?;
+    pub fn done(&mut self, sink: &mut dyn ShardSink, done: &pb::ShardMoveDone) -> Applied {
+        let (stream, at, moving) = self.streams.moving(&done.stream_id, done.shard_id, done.move_id)?;
         if moving.step() != MoveStep::Adopted {
             return Err(bad_change(format!("shard {} is not adopted yet", done.shard_id)));
         }
-        let stream = self.put_move(sink, stream, at, None);
+        let stream = self.streams.put_move(sink, stream, at, None);
         let from = GroupId::new(moving.from_group);
-        self.drop_if_empty(sink, from);
-        self.raise_revision(sink);
-        Ok(MetaOutcome::ShardMoved {
+        self.groups.delete_if_empty(sink, self.streams, from);
+        Ok(Commit::Revision(MetaOutcome::ShardMoved {
             stream,
             from,
             to: GroupId::new(moving.to_group),
-        })
+        }))
     }
 
     /// Records the decision to abort a shard move. From now on, the catalog rejects any report that the source group
     /// has frozen the shard for this move.
-    pub(super) fn give_up_shard_move(&mut self, sink: &mut dyn ShardSink, abort: &pb::GiveUpShardMove) -> Outcome {
-        let (stream, at, mut moving) = self.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
+    pub fn give_up(&mut self, sink: &mut dyn ShardSink, abort: &pb::GiveUpShardMove) -> Applied {
+        let (stream, at, mut moving) = self.streams.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
         match moving.step() {
             MoveStep::Planned => {}
-            MoveStep::GivenUp => return Ok(MetaOutcome::ShardMoving(Arc::new(stream))),
+            MoveStep::GivenUp => return Ok(Commit::Done(MetaOutcome::ShardMoving(Arc::new(stream)))),
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
                 return Err(already_sealed(abort.shard_id, &moving));
             }
         }
         moving.step = MoveStep::GivenUp as i32;
-        let stream = self.put_move(sink, stream, at, Some(moving));
-        self.raise_revision(sink);
-        Ok(MetaOutcome::ShardMoving(stream))
+        let stream = self.streams.put_move(sink, stream, at, Some(moving));
+        Ok(Commit::Revision(MetaOutcome::ShardMoving(stream)))
     }
 
     /// Removes an aborted shard move from the catalog. The proposing node guarantees that the source group has not
     /// frozen the shard and never will for this move.
-    pub(super) fn abort_shard_move(&mut self, sink: &mut dyn ShardSink, abort: &pb::AbortShardMove) -> Outcome {
-        let (stream, at, moving) = self.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
+    pub fn abort(&mut self, sink: &mut dyn ShardSink, abort: &pb::AbortShardMove) -> Applied {
+        let (stream, at, moving) = self.streams.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
         match moving.step() {
             MoveStep::Planned | MoveStep::GivenUp => {}
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
                 return Err(already_sealed(abort.shard_id, &moving));
             }
         }
-        let stream = self.put_move(sink, stream, at, None);
+        let stream = self.streams.put_move(sink, stream, at, None);
         let to = GroupId::new(moving.to_group);
-        self.drop_if_empty(sink, to);
-        self.raise_revision(sink);
-        Ok(MetaOutcome::ShardMoved {
+        self.groups.delete_if_empty(sink, self.streams, to);
+        Ok(Commit::Revision(MetaOutcome::ShardMoved {
             stream,
             from: to,
             to: GroupId::new(moving.from_group),
-        })
+        }))
     }
 
     /// Ends the shard moves of a removed stream if their Raft groups have permanently lost their quorum and cannot
@@ -317,22 +301,22 @@ impl MetaMachine {
     ///
     /// The catalog does not record unrecoverable replicas. From cluster version 4, the proposer therefore lists a shard
     /// in `left_shards` if either group of its move is lost.
-    pub(super) fn end_lost_moves(
+    pub fn end_lost_moves(
         &mut self,
         sink: &mut dyn ShardSink,
         mut stream: Arc<pb::StreamRecord>,
         left_shards: &[u64],
     ) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let is_lost = |group| {
-            let group = self.groups.get(&GroupId::new(group));
-            group.is_none_or(|group| self.is_lost(group))
+            let group = self.groups.get(GroupId::new(group));
+            group.is_none_or(|group| self.nodes.has_lost(group))
         };
         let may_end = |shard: &ShardId, moving: &pb::ShardMove| {
             (is_lost(moving.from_group) && is_lost(moving.to_group))
-                || (Feature::EndPartlyLostMoves.is_active(self.cluster_version()) && left_shards.contains(&shard.get()))
+                || (self.cluster.has(Feature::EndPartlyLostMoves) && left_shards.contains(&shard.get()))
         };
-        if let Some((shard, _)) = moves(&stream)
-            .find(|(shard, moving)| !Feature::EndLostMoves.is_active(self.cluster_version()) || !may_end(shard, moving))
+        if let Some((shard, _)) =
+            moves(&stream).find(|(shard, moving)| !self.cluster.has(Feature::EndLostMoves) || !may_end(shard, moving))
         {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved to another group"),
@@ -342,33 +326,65 @@ impl MetaMachine {
             let Some(moving) = stream.shards[at].moving else {
                 continue;
             };
-            stream = self.put_move(sink, pb::StreamRecord::clone(&stream), at, None);
+            stream = self.streams.put_move(sink, pb::StreamRecord::clone(&stream), at, None);
             for group in [moving.from_group, moving.to_group] {
-                self.drop_if_empty(sink, GroupId::new(group));
+                self.groups.delete_if_empty(sink, self.streams, GroupId::new(group));
             }
         }
         Ok(stream)
     }
+}
 
+impl GroupTable {
     /// Removes a dedicated group that has no shards and no move in progress.
-    fn drop_if_empty(&mut self, sink: &mut dyn ShardSink, id: GroupId) {
+    fn delete_if_empty(&mut self, sink: &mut dyn ShardSink, streams: &StreamTable, id: GroupId) {
         let empty = |group: &pb::GroupRecord| group.shards == 0 && !group.pooled;
-        if self.groups.get(&id).is_some_and(|group| empty(group)) && self.moves.shard_in(id).is_none() {
-            self.drop_group(sink, id);
+        if self.get(id).is_some_and(|group| empty(group)) && streams.moves().shard_in(id).is_none() {
+            self.delete(sink, id);
         }
     }
 
     fn raise_log_floor(&mut self, sink: &mut dyn ShardSink, group: u64, index: u64) -> Result<(), MetaRejection> {
-        let mut group = self.known_group(group)?;
+        let mut group = self.edit(group)?;
         group.log_floor = group.log_floor.max(index);
-        self.put_group(sink, group);
+        self.put(sink, group);
         Ok(())
     }
+}
 
-    /// Returns a shard of `stream` that is being moved, if any.
-    pub(super) fn moving_shard(&self, stream: &pb::StreamRecord) -> Option<ShardId> {
-        moves(stream).next().map(|(shard, _)| shard)
+/// Checks that a group is formed and has no membership change in progress. The membership must not change while a
+/// shard moves.
+fn check_stable(group: &pb::GroupRecord) -> Result<(), MetaRejection> {
+    if group.change.is_some() || !group.formed {
+        return Err(MetaRejection::InFlight {
+            what: format!(
+                "group {} is not formed, or has a membership change in progress",
+                group.group_id
+            ),
+        });
     }
+    Ok(())
+}
+
+/// Checks that `group` is not the target of a move.
+///
+/// A group is never a source and a target at the same time. A source group may be unable to send snapshots while a
+/// shard is leaving it. A target group must remain able to send them, so that two groups cannot block each other.
+fn check_not_target(streams: &StreamTable, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
+    match streams.moves().incoming(GroupId::new(group.group_id)) {
+        None => Ok(()),
+        Some(moving) => Err(MetaRejection::InFlight {
+            what: format!(
+                "a shard is being moved from group {} to group {}",
+                moving.from_group, moving.to_group
+            ),
+        }),
+    }
+}
+
+/// Returns a shard of `stream` that is being moved, if any.
+pub(super) fn moving_shard(stream: &pb::StreamRecord) -> Option<ShardId> {
+    moves(stream).next().map(|(shard, _)| shard)
 }
 
 fn moves(stream: &pb::StreamRecord) -> impl Iterator<Item = (ShardId, &pb::ShardMove)> {

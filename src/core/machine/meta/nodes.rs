@@ -1,66 +1,36 @@
-//! Registration, draining and removal of nodes, and cluster-wide settings.
+//! Registration, draining and removal of nodes, and the cluster version that they support.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
 
+use super::cluster::{ClusterState, version};
+use super::commit::{Applied, Commit};
+use super::group_table::GroupTable;
+use super::node_table::NodeTable;
 use super::{FIRST_META_REPLICA, MetaMachine, MetaOutcome, MetaRejection};
-use crate::machine::placement::Settings;
-use crate::machine::port::{MetaKind, ShardSink};
-use crate::model::limits::{META_VOTERS_MAX, NODES_MAX, NODES_REMEMBERED_MAX, PLACEMENT_TAGS_MAX, REPLICAS_MAX};
-use crate::model::{GroupId, NodeId};
+use crate::machine::port::ShardSink;
+use crate::model::NodeId;
+use crate::model::limits::{NODES_MAX, NODES_REMEMBERED_MAX, PLACEMENT_TAGS_MAX};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::spec;
 
-type Outcome = Result<MetaOutcome, MetaRejection>;
-
-/// Bounds of `replace_after`. The minimum leaves time for a restart. A node that will be offline for longer than the
-/// maximum of 30 days can be put into maintenance.
-const REPLACE_AFTER_MIN_US: u64 = 1_000_000;
-const REPLACE_AFTER_MAX_US: u64 = 30 * 24 * 3_600 * 1_000_000;
-/// Upper bound for the number of replicas that may move to or from one node concurrently.
-const MOVES_PER_NODE_MAX: u32 = 64;
-
-/// Converts a stored cluster version to the effective version. Records written before cluster versions existed store 0,
-/// which means version 1.
-fn version(recorded: u32) -> u32 {
-    recorded.max(1)
-}
-
-impl MetaMachine {
-    /// Returns the active cluster version.
-    pub fn cluster_version(&self) -> u32 {
-        version(self.cluster.as_ref().map_or(0, |cluster| cluster.cluster_version))
-    }
-
-    /// Returns the nodes that have not been removed.
-    pub fn present_nodes(&self) -> impl Iterator<Item = &Arc<pb::NodeRecord>> {
-        self.nodes.values().filter(|node| node.state() != NodeState::Removed)
-    }
-
-    /// Returns a node, even if it is removed.
-    pub fn node(&self, id: NodeId) -> Option<&Arc<pb::NodeRecord>> {
-        self.nodes.get(&id)
-    }
-
-    pub(super) fn put_node(&mut self, sink: &mut dyn ShardSink, node: pb::NodeRecord) -> Arc<pb::NodeRecord> {
-        use prost::Message;
-        sink.put_meta(MetaKind::Node, &node.node_id.to_be_bytes(), &node.encode_to_vec());
-        let node = Arc::new(node);
-        self.nodes.insert(NodeId::new(node.node_id), node.clone());
-        node
-    }
-
-    pub(super) fn register_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, node: &pb::RegisterNode) -> Outcome {
+impl NodeTable {
+    pub fn register(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        cluster: &ClusterState,
+        groups: &mut GroupTable,
+        time_us: u64,
+        node: &pb::RegisterNode,
+    ) -> Applied {
         // Fields that the node leaves empty keep their values.
-        let known = self
-            .nodes
-            .get(&NodeId::new(node.node_id))
-            .map(|known| (**known).clone());
+        let known = self.get(NodeId::new(node.node_id)).map(|known| (**known).clone());
         let known = known.unwrap_or_default();
-        self.join_node(
+        self.join(
             sink,
+            cluster,
+            groups,
             time_us,
             &pb::JoinNode {
                 node_id: node.node_id,
@@ -79,10 +49,17 @@ impl MetaMachine {
         )
     }
 
-    pub(super) fn join_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, join: &pb::JoinNode) -> Outcome {
-        self.check_join(join)?;
+    pub fn join(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        cluster: &ClusterState,
+        groups: &mut GroupTable,
+        time_us: u64,
+        join: &pb::JoinNode,
+    ) -> Applied {
+        self.check_join(cluster, join)?;
         let id = NodeId::new(join.node_id);
-        let known = self.nodes.get(&id);
+        let known = self.get(id);
         let or = |given: &String, known: Option<&String>| {
             if given.is_empty() {
                 known.cloned().unwrap_or_default()
@@ -114,44 +91,46 @@ impl MetaMachine {
         };
         if let Some(known) = known
             && **known == record
-            && (self.cluster.is_none() || record.meta_replica_id != 0)
+            && (cluster.get().is_none() || record.meta_replica_id != 0)
         {
-            return Ok(MetaOutcome::NodeRegistered {
+            return Ok(Commit::Done(MetaOutcome::NodeRegistered {
                 node: known.clone(),
                 changed: false,
-            });
+            }));
         }
-        let Some(cluster) = &self.cluster else {
-            let node = self.put_node(sink, record);
-            return Ok(MetaOutcome::NodeRegistered { node, changed: true });
+        let Some(cluster) = cluster.get() else {
+            let node = self.put(sink, record);
+            return Ok(Commit::Done(MetaOutcome::NodeRegistered { node, changed: true }));
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
         // Existing nodes that have no catalog replica get one before the new node does, so that they receive the lower
         // replica IDs.
-        if !self.nodes.contains_key(&id) {
+        if self.get(id).is_none() {
             self.give_meta_replicas(sink, &mut cluster);
         }
         give_meta_replica(&mut cluster, &mut record);
-        let node = self.put_node(sink, record);
-        self.give_pool_to(sink, &mut cluster, id);
-        self.put_cluster(sink, cluster);
-        Ok(MetaOutcome::NodeRegistered { node, changed: true })
+        let node = self.put(sink, record);
+        groups.give_pool_to(sink, &mut cluster, id);
+        Ok(Commit::Record(
+            cluster,
+            MetaOutcome::NodeRegistered { node, changed: true },
+        ))
     }
 
     /// Assigns a catalog replica to every node that has none.
-    pub(super) fn give_meta_replicas(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) {
+    pub fn give_meta_replicas(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) {
         let missing: Vec<pb::NodeRecord> = self
-            .present_nodes()
+            .present()
             .filter(|node| node.meta_replica_id == 0)
             .map(|node| pb::NodeRecord::clone(node))
             .collect();
         for mut node in missing {
             give_meta_replica(cluster, &mut node);
-            self.put_node(sink, node);
+            self.put(sink, node);
         }
     }
 
-    fn check_join(&self, join: &pb::JoinNode) -> Result<(), MetaRejection> {
+    fn check_join(&self, cluster: &ClusterState, join: &pb::JoinNode) -> Result<(), MetaRejection> {
         let bad = |why: String| MetaRejection::BadNode { why };
         if join.node_id == 0 {
             return Err(bad("its id is 0".into()));
@@ -170,7 +149,7 @@ impl MetaMachine {
         for (field, label) in labels.chain(zone) {
             spec::check_label(field, label).map_err(|error| bad(error.to_string()))?;
         }
-        let now = self.cluster_version();
+        let now = cluster.version();
         // A node that reports no version predates cluster versions.
         if version(join.cluster_version_max) < now {
             return Err(MetaRejection::NodeTooOld {
@@ -179,7 +158,7 @@ impl MetaMachine {
                 now,
             });
         }
-        let known = self.nodes.get(&NodeId::new(join.node_id));
+        let known = self.get(NodeId::new(join.node_id));
         if let Some(known) = known {
             if known.state() == NodeState::Removed {
                 return Err(MetaRejection::NodeRemoved {
@@ -202,14 +181,14 @@ impl MetaMachine {
                 });
             }
         }
-        let mut others = self.nodes.values().filter(|node| node.node_id != join.node_id);
+        let mut others = self.iter().filter(|node| node.node_id != join.node_id);
         if let Some(same) = others.find(|node| !join.store_id.is_empty() && node.store_id == join.store_id) {
             return Err(MetaRejection::StoreTaken {
                 store_id: join.store_id.clone(),
                 node_id: same.node_id,
             });
         }
-        let mut others = self.present_nodes().filter(|node| node.node_id != join.node_id);
+        let mut others = self.present().filter(|node| node.node_id != join.node_id);
         if let Some(other) = others.find(|node| node.name == join.name) {
             return Err(MetaRejection::NodeNameTaken {
                 name: join.name.clone(),
@@ -217,112 +196,19 @@ impl MetaMachine {
             });
         }
         let too_many = |what, max: usize| MetaRejection::TooMany { what, max: max as u64 };
-        if known.is_none() && self.present_nodes().count() >= NODES_MAX {
+        if known.is_none() && self.present().count() >= NODES_MAX {
             return Err(too_many("nodes", NODES_MAX));
         }
-        if known.is_none() && self.nodes.len() >= NODES_REMEMBERED_MAX {
+        if known.is_none() && self.iter().len() >= NODES_REMEMBERED_MAX {
             return Err(too_many("nodes, removed ones counted,", NODES_REMEMBERED_MAX));
         }
         Ok(())
     }
 
-    pub(super) fn present_node(&self, node_id: u64) -> Result<pb::NodeRecord, MetaRejection> {
-        match self.nodes.get(&NodeId::new(node_id)) {
-            None => Err(MetaRejection::NodeNotFound { node_id }),
-            Some(node) if node.state() == NodeState::Removed => Err(MetaRejection::NodeRemoved {
-                name: node.name.clone(),
-                node_id,
-            }),
-            Some(node) => Ok(pb::NodeRecord::clone(node)),
-        }
-    }
-
-    pub(super) fn drain_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, drain: &pb::DrainNode) -> Outcome {
-        let outcome = self.set_node_state(sink, time_us, drain.node_id, NodeState::Draining, drain.leaders_only)?;
-        if !drain.leaders_only && Feature::DropUnplaceableGroups.is_active(self.cluster_version()) {
-            self.drop_unplaceable_groups(sink);
-        }
-        Ok(outcome)
-    }
-
-    pub(super) fn undrain_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, node_id: u64) -> Outcome {
-        self.set_node_state(sink, time_us, node_id, NodeState::Active, false)
-    }
-
-    /// Switches a node between active, draining, and maintenance (`leaders_only`).
-    fn set_node_state(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        node_id: u64,
-        state: NodeState,
-        leaders_only: bool,
-    ) -> Outcome {
-        let mut node = self.present_node(node_id)?;
-        if self.cluster.is_none() {
-            return Err(MetaRejection::NotInitialised);
-        }
-        if node.state() == state && node.leaders_only == leaders_only {
-            return Ok(MetaOutcome::NodeChanged(Arc::new(node)));
-        }
-        if leaders_only {
-            self.check_maintenance(&node)?;
-        }
-        node.state = state as i32;
-        node.leaders_only = leaders_only;
-        node.state_since_us = time_us;
-        let node = self.put_node(sink, node);
-        self.raise_revision(sink);
-        Ok(MetaOutcome::NodeChanged(node))
-    }
-
-    pub(super) fn remove_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, remove: &pb::RemoveNode) -> Outcome {
-        let Some(cluster) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
-        let mut cluster = pb::ClusterRecord::clone(cluster);
-        let mut node = match self.present_node(remove.node_id) {
-            Ok(node) => node,
-            // The removal is a retry, and the node is already removed.
-            Err(MetaRejection::NodeRemoved { .. }) => {
-                let node = self.nodes[&NodeId::new(remove.node_id)].clone();
-                return Ok(MetaOutcome::NodeChanged(node));
-            }
-            Err(other) => return Err(other),
-        };
-        self.check_meta_replica_removal(&cluster, &node, &remove.unreachable_nodes, remove.meta_voters.as_ref())?;
-        self.check_replica_removal(&node, remove)?;
-        if let Some(meta) = &mut cluster.meta {
-            meta.voters.retain(|id| *id != node.meta_replica_id);
-            meta.learners.retain(|id| *id != node.meta_replica_id);
-            meta.epoch += 1;
-        }
-        node.state = NodeState::Removed as i32;
-        node.leaders_only = false;
-        node.state_since_us = time_us;
-        node.meta_replica_id = 0;
-        let node = self.put_node(sink, node);
-        // Stop waiting for this node to confirm the removal of its former replicas, because it never will.
-        let waiting: Vec<GroupId> = self
-            .groups
-            .iter()
-            .filter(|(_, group)| group.removed.iter().any(|replica| replica.node_id == node.node_id))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in waiting {
-            let mut group = pb::GroupRecord::clone(&self.groups[&id]);
-            group.removed.retain(|replica| replica.node_id != node.node_id);
-            self.put_group(sink, group);
-        }
-        self.replace_lost_pool(sink, &mut cluster, &remove.unreachable_nodes, None);
-        self.put_cluster(sink, cluster);
-        Ok(MetaOutcome::NodeChanged(node))
-    }
-
     /// Checks that every node supports a cluster version.
-    pub(super) fn check_version_supported(&self, asked: u32) -> Result<(), MetaRejection> {
+    pub fn check_version_supported(&self, asked: u32) -> Result<(), MetaRejection> {
         let old: Vec<&str> = self
-            .present_nodes()
+            .present()
             .filter(|node| version(node.cluster_version_max) < asked)
             .map(|node| node.name.as_str())
             .collect();
@@ -335,125 +221,14 @@ impl MetaMachine {
         Ok(())
     }
 
-    pub(super) fn set_cluster_version(&mut self, sink: &mut dyn ShardSink, set: &pb::SetClusterVersion) -> Outcome {
-        let now = self.cluster_version();
-        let Some(cluster) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
-        if set.version < now {
-            return Err(MetaRejection::VersionDown {
-                asked: set.version,
-                now,
-            });
-        }
-        self.check_version_supported(set.version)?;
-        if set.version == now {
-            return Ok(MetaOutcome::ClusterChanged(cluster.clone()));
-        }
-        let mut cluster = pb::ClusterRecord::clone(cluster);
-        if !Feature::RevisionChecks.is_active(now) && Feature::RevisionChecks.is_active(set.version) {
-            self.close_removed(sink);
-        }
-        if !Feature::Republish.is_active(now) && Feature::Republish.is_active(set.version) {
-            self.remove_unchecked_republish(sink);
-        }
-        cluster.cluster_version = set.version;
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
-    }
-
-    pub(super) fn update_settings(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateSettings) -> Outcome {
-        let Some(known) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
-        let bad = |why: String| Err(MetaRejection::BadSettings { why });
-        let mut cluster = pb::ClusterRecord::clone(known);
-        let settings = cluster.settings.get_or_insert_default();
-        if let Some(voters) = update.meta_voters_max {
-            if voters % 2 == 0 || voters > META_VOTERS_MAX {
-                return bad(format!(
-                    "meta_voters_max is {voters}; 1, 3 or {META_VOTERS_MAX} is allowed"
-                ));
-            }
-            settings.meta_voters_max = voters;
-        }
-        if let Some(us) = update.replace_after_us {
-            if !(REPLACE_AFTER_MIN_US..=REPLACE_AFTER_MAX_US).contains(&us) {
-                let time = humantime::format_duration(Duration::from_micros(us));
-                return bad(format!("replace_after is {time}; 1s to 30days is allowed"));
-            }
-            settings.replace_after_us = us;
-        }
-        if let Some(moves) = update.moves_per_node_max {
-            if moves == 0 || moves > MOVES_PER_NODE_MAX {
-                return bad(format!(
-                    "moves_per_node_max is {moves}; 1-{MOVES_PER_NODE_MAX} is allowed"
-                ));
-            }
-            settings.moves_per_node_max = moves;
-        }
-        // At an earlier version, some replicas may not know the field, so all of them must ignore it.
-        if let Some(replicas) = update.default_replicas
-            && Feature::DefaultReplicas.is_active(self.cluster_version())
-        {
-            if !(1..=REPLICAS_MAX).contains(&replicas) {
-                return bad(format!("default_replicas is {replicas}; 1-{REPLICAS_MAX} is allowed"));
-            }
-            settings.default_replicas = replicas;
-        }
-        if known.settings.unwrap_or_default() == *settings {
-            return Ok(MetaOutcome::ClusterChanged(known.clone()));
-        }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
-    }
-
-    pub(super) fn set_meta_voters(&mut self, sink: &mut dyn ShardSink, set: &pb::SetMetaVoters) -> Outcome {
-        let Some(cluster) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
-        let mut cluster = pb::ClusterRecord::clone(cluster);
-        let meta = cluster.meta.get_or_insert_default();
-        if meta.epoch != set.base_epoch {
-            return Err(MetaRejection::StaleEpoch {
-                what: "the catalog's membership".into(),
-                actual: meta.epoch,
-            });
-        }
-        let bad = |why: String| Err(MetaRejection::BadChange { why });
-        let mut voters = set.voters.clone();
-        voters.sort_unstable();
-        voters.dedup();
-        if voters.is_empty() || voters.len() > META_VOTERS_MAX as usize {
-            return bad(format!(
-                "the catalog would have {} voters; 1-{META_VOTERS_MAX} are allowed",
-                voters.len()
-            ));
-        }
-        let mut all: Vec<u64> = meta.voters.iter().chain(&meta.learners).copied().collect();
-        all.sort_unstable();
-        if let Some(unknown) = voters.iter().find(|id| !all.contains(id)) {
-            return bad(format!("r{unknown} is not a replica of the catalog"));
-        }
-        let learners = all.into_iter().filter(|id| !voters.contains(id)).collect();
-        if meta.voters != voters {
-            meta.voters = voters;
-            meta.learners = learners;
-            meta.epoch += 1;
-            self.put_cluster(sink, cluster);
-        }
-        let cluster = self.cluster.clone().expect("the cluster record was checked above");
-        Ok(MetaOutcome::ClusterChanged(cluster))
-    }
-
-    pub(super) fn replace_meta_replica(
+    pub fn replace_meta_replica(
         &mut self,
         sink: &mut dyn ShardSink,
+        cluster: &ClusterState,
         replace: &pb::ReplaceMetaReplica,
-    ) -> Outcome {
-        let Some(cluster) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
-        let mut cluster = pb::ClusterRecord::clone(cluster);
-        let mut node = self.present_node(replace.node_id)?;
+    ) -> Applied {
+        let mut cluster = cluster.edit()?;
+        let mut node = self.edit(replace.node_id)?;
         if node.meta_replica_id != replace.replica_id {
             return Err(MetaRejection::StaleEpoch {
                 what: format!("the catalog replica of node {}", node.name),
@@ -473,9 +248,102 @@ impl MetaMachine {
         }
         node.meta_replica_id = 0;
         give_meta_replica(&mut cluster, &mut node);
-        let node = self.put_node(sink, node);
-        self.put_cluster(sink, cluster);
-        Ok(MetaOutcome::NodeChanged(node))
+        let node = self.put(sink, node);
+        Ok(Commit::Record(cluster, MetaOutcome::NodeChanged(node)))
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn drain_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, drain: &pb::DrainNode) -> Applied {
+        let drained = self.set_node_state(sink, time_us, drain.node_id, NodeState::Draining, drain.leaders_only)?;
+        let outcome = self.commit(sink, drained);
+        if !drain.leaders_only
+            && self.cluster.has(Feature::DropUnplaceableGroups)
+            && let Some(cluster) = self.placer().drop_unplaceable_groups(sink)
+        {
+            return Ok(Commit::Record(cluster, outcome));
+        }
+        Ok(Commit::Done(outcome))
+    }
+
+    /// Switches a node between active, draining, and maintenance (`leaders_only`).
+    pub(super) fn set_node_state(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        node_id: u64,
+        state: NodeState,
+        leaders_only: bool,
+    ) -> Applied {
+        let mut node = self.nodes.edit(node_id)?;
+        self.cluster.initialised()?;
+        if node.state() == state && node.leaders_only == leaders_only {
+            return Ok(Commit::Done(MetaOutcome::NodeChanged(Arc::new(node))));
+        }
+        if leaders_only {
+            self.quorum().check_maintenance(&node)?;
+        }
+        node.state = state as i32;
+        node.leaders_only = leaders_only;
+        node.state_since_us = time_us;
+        let node = self.nodes.put(sink, node);
+        Ok(Commit::Revision(MetaOutcome::NodeChanged(node)))
+    }
+
+    pub(super) fn remove_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, remove: &pb::RemoveNode) -> Applied {
+        let mut cluster = self.cluster.edit()?;
+        // The removal is a retry if the node is already removed.
+        if let Some(node) = self.nodes.get(NodeId::new(remove.node_id))
+            && node.state() == NodeState::Removed
+        {
+            return Ok(Commit::Done(MetaOutcome::NodeChanged(node.clone())));
+        }
+        let mut node = self.nodes.edit(remove.node_id)?;
+        self.nodes.check_meta_replica_removal(
+            &cluster,
+            &node,
+            &remove.unreachable_nodes,
+            remove.meta_voters.as_ref(),
+        )?;
+        self.quorum().check_replica_removal(&node, remove)?;
+        if let Some(meta) = &mut cluster.meta {
+            meta.voters.retain(|id| *id != node.meta_replica_id);
+            meta.learners.retain(|id| *id != node.meta_replica_id);
+            meta.epoch += 1;
+        }
+        node.state = NodeState::Removed as i32;
+        node.leaders_only = false;
+        node.state_since_us = time_us;
+        node.meta_replica_id = 0;
+        let node = self.nodes.put(sink, node);
+        self.groups.forget_node(sink, node.node_id);
+        self.placer()
+            .replace_lost_pool(sink, &mut cluster, &remove.unreachable_nodes, None);
+        Ok(Commit::Record(cluster, MetaOutcome::NodeChanged(node)))
+    }
+
+    pub(super) fn set_cluster_version(&mut self, sink: &mut dyn ShardSink, set: &pb::SetClusterVersion) -> Applied {
+        let now = self.cluster.version();
+        let cluster = self.cluster.initialised()?;
+        if set.version < now {
+            return Err(MetaRejection::VersionDown {
+                asked: set.version,
+                now,
+            });
+        }
+        self.nodes.check_version_supported(set.version)?;
+        if set.version == now {
+            return Ok(Commit::Done(MetaOutcome::ClusterChanged(cluster.clone())));
+        }
+        let mut cluster = pb::ClusterRecord::clone(cluster);
+        if !Feature::RevisionChecks.is_active(now) && Feature::RevisionChecks.is_active(set.version) {
+            self.streams.close_removed(sink);
+        }
+        if !Feature::Republish.is_active(now) && Feature::Republish.is_active(set.version) {
+            self.streams.remove_unchecked_republish(sink);
+        }
+        cluster.cluster_version = set.version;
+        Ok(Commit::Cluster(cluster))
     }
 }
 

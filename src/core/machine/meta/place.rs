@@ -5,7 +5,11 @@ use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
 
+use super::cluster::ClusterState;
 use super::dedicated::{DedicatedLoad, limit_reached};
+use super::group_table::GroupTable;
+use super::node_table::NodeTable;
+use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaRejection};
 use crate::machine::placement::{
     NodeShape, Nodes, Request, may_have_changed, place, voters_after, voters_of, wanted_replicas,
@@ -24,35 +28,95 @@ pub(super) struct Unavailable<'a> {
     pub replicas: &'a [u64],
 }
 
+/// Creates and deletes the groups that hold the streams' shards.
+pub(super) struct Placer<'a> {
+    pub cluster: &'a ClusterState,
+    pub nodes: &'a NodeTable,
+    pub groups: &'a mut GroupTable,
+    pub streams: &'a StreamTable,
+}
+
 impl MetaMachine {
+    pub(super) fn placer(&mut self) -> Placer<'_> {
+        Placer {
+            cluster: &self.cluster,
+            nodes: &self.nodes,
+            groups: &mut self.groups,
+            streams: &self.streams,
+        }
+    }
+}
+
+impl GroupTable {
     /// Places a replica on `node`, the cluster's first node, for each shared Raft group that has no replica yet.
-    pub(super) fn give_pool_to(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, node: NodeId) {
+    pub fn give_pool_to(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, node: NodeId) {
         let unplaced: Vec<pb::GroupRecord> = self
-            .groups
-            .values()
+            .iter()
             .filter(|group| group.pooled && group.replicas.is_empty())
             .map(|group| pb::GroupRecord::clone(group))
             .collect();
         for mut group in unplaced {
             group.replicas = new_replicas(cluster, &[node]);
-            self.put_group(sink, group);
+            self.put(sink, group);
         }
     }
 
+    /// Decrements the shard counts of the Raft groups that held a permanently deleted stream, and removes its dedicated
+    /// groups.
+    pub fn release_shards(&mut self, sink: &mut dyn ShardSink, placements: &[pb::ShardPlacement]) {
+        let mut counts: BTreeMap<GroupId, u32> = BTreeMap::new();
+        for placement in placements {
+            *counts.entry(GroupId::new(placement.group_id)).or_default() += 1;
+        }
+        for (id, count) in counts {
+            let Some(group) = self.get(id) else { continue };
+            let mut group = pb::GroupRecord::clone(group);
+            group.shards = group.shards.saturating_sub(count);
+            if group.shards == 0 && !group.pooled {
+                self.delete(sink, id);
+            } else {
+                self.put(sink, group);
+            }
+        }
+    }
+
+    /// Updates the desired replica count and placement of the stream's dedicated groups. Shared groups are left
+    /// unchanged, because the planner moves the stream's shards out of them instead.
+    pub fn retarget(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord, spec: &StreamSpec) {
+        for place in &stream.shards {
+            let group_id = place.moving.as_ref().map_or(place.group_id, |moving| moving.to_group);
+            let Some(group) = self.get(GroupId::new(group_id)) else {
+                continue;
+            };
+            let differs = wanted_replicas(group) != spec.replicas || group.placement != spec.placement;
+            if group.pooled || !differs {
+                continue;
+            }
+            let group = pb::GroupRecord {
+                replica_count: spec.replicas,
+                placement: spec.placement.clone(),
+                ..pb::GroupRecord::clone(group)
+            };
+            self.put(sink, group);
+        }
+    }
+}
+
+impl Placer<'_> {
     /// Assigns the shards of a new stream to groups and updates the groups' shard counts.
     ///
     /// Each shard goes to the least loaded shared group with the same replica count and placement, or to a new group if
     /// the stream is dedicated. The caller must write the modified `cluster`.
-    pub(super) fn place_shards(
+    pub fn place_shards(
         &mut self,
         sink: &mut dyn ShardSink,
         cluster: &mut pb::ClusterRecord,
         spec: &StreamSpec,
         absent: Unavailable<'_>,
     ) -> Result<Vec<pb::ShardPlacement>, MetaRejection> {
-        self.check_nodes(spec, absent.nodes, true)?;
+        self.nodes.check_enough(spec, absent.nodes, true)?;
         let mut builder = GroupBuilder {
-            machine: self,
+            placer: self,
             spec,
             absent,
             nodes: None,
@@ -67,7 +131,7 @@ impl MetaMachine {
             let group_id = if spec.dedicated {
                 let group = builder.create_group(cluster, false);
                 let is_incomplete = group.replicas.len() < spec.replicas as usize;
-                let exceeds_limit = |load: &DedicatedLoad| is_incomplete || !load.fits(self.present_nodes().count());
+                let exceeds_limit = |load: &DedicatedLoad| is_incomplete || !load.fits(self.nodes.present().count());
                 if builder.dedicated.as_ref().is_some_and(exceeds_limit) {
                     return Err(limit_reached());
                 }
@@ -93,15 +157,17 @@ impl MetaMachine {
             cluster.next_shard_id += 1;
         }
         for (id, group) in chosen {
-            if self.groups.get(&id).is_none_or(|known| **known != group) {
-                self.put_group(sink, group);
+            if self.groups.get(id).is_none_or(|known| **known != group) {
+                self.groups.put(sink, group);
             }
         }
         Ok(placements)
     }
+}
 
+impl NodeTable {
     /// Checks that there are enough live nodes for a stream's replicas.
-    pub(super) fn check_nodes(
+    pub fn check_enough(
         &self,
         spec: &StreamSpec,
         unreachable: &[u64],
@@ -112,41 +178,22 @@ impl MetaMachine {
             let takes = node.state() == NodeState::Active || (or_in_maintenance && node.leaders_only);
             takes && NodeShape::of(node).allowed_by(spec.placement.as_ref()).is_ok()
         };
-        let usable = self.present_nodes().filter(live).filter(allowed).count() as u32;
+        let usable = self.present().filter(live).filter(allowed).count() as u32;
         if spec.replicas > usable {
             return Err(MetaRejection::NotEnoughNodes {
                 wanted: spec.replicas,
-                nodes: self.present_nodes().count() as u32,
-                live: self.present_nodes().filter(live).count() as u32,
+                nodes: self.present().count() as u32,
+                live: self.present().filter(live).count() as u32,
                 usable,
             });
         }
         Ok(())
     }
-
-    /// Decrements the shard counts of the Raft groups that held a permanently deleted stream, and removes its dedicated
-    /// groups.
-    pub(super) fn release_shards(&mut self, sink: &mut dyn ShardSink, placements: &[pb::ShardPlacement]) {
-        let mut counts: BTreeMap<GroupId, u32> = BTreeMap::new();
-        for placement in placements {
-            *counts.entry(GroupId::new(placement.group_id)).or_default() += 1;
-        }
-        for (id, count) in counts {
-            let Some(group) = self.groups.get(&id) else { continue };
-            let mut group = pb::GroupRecord::clone(group);
-            group.shards = group.shards.saturating_sub(count);
-            if group.shards == 0 && !group.pooled {
-                self.drop_group(sink, id);
-            } else {
-                self.put_group(sink, group);
-            }
-        }
-    }
 }
 
 /// Creates groups for one stream.
 struct GroupBuilder<'a> {
-    machine: &'a MetaMachine,
+    placer: &'a Placer<'a>,
     spec: &'a StreamSpec,
     absent: Unavailable<'a>,
     /// The nodes with their replica counts, including the groups created so far. Computed only when a group must be
@@ -168,7 +215,7 @@ impl GroupBuilder<'_> {
             group.pooled && wanted_replicas(group) == self.spec.replicas && group.placement == self.spec.placement
         };
         let plain = |group: &pb::GroupRecord| group.pooled && wanted_replicas(group) == 1 && group.placement.is_none();
-        let groups = || self.machine.groups.values();
+        let groups = || self.placer.groups.iter();
         let target = groups().filter(|group| plain(group)).count().max(1);
         let mut size = groups().filter(|group| alike(group)).count();
         // A group that has lost its quorum gets no new shards.
@@ -189,12 +236,11 @@ impl GroupBuilder<'_> {
 
     fn has_quorum(&self, group: &pb::GroupRecord) -> bool {
         let is_live = |replica: &&pb::ReplicaRecord| {
-            let node = self.machine.nodes.get(&NodeId::new(replica.node_id));
             !self.absent.nodes.contains(&replica.node_id)
                 && !self.absent.replicas.contains(&replica.replica_id)
-                && node.is_some_and(|node| node.state() != NodeState::Removed)
+                && !self.placer.nodes.is_on_removed_node(replica)
         };
-        let is_changing = Feature::PendingVoters.is_active(self.machine.cluster_version()) && may_have_changed(group);
+        let is_changing = self.placer.cluster.has(Feature::PendingVoters) && may_have_changed(group);
         voters_of(group).filter(is_live).count() > voters_of(group).count() / 2
             && (!is_changing || voters_after(group).filter(is_live).count() > voters_after(group).count() / 2)
     }
@@ -203,7 +249,7 @@ impl GroupBuilder<'_> {
     fn create_group(&mut self, cluster: &mut pb::ClusterRecord, pooled: bool) -> pb::GroupRecord {
         let nodes = self
             .nodes
-            .get_or_insert_with(|| node_shapes(self.machine, self.absent.nodes));
+            .get_or_insert_with(|| node_shapes(self.placer, self.absent.nodes));
         let full = self.dedicated.iter().flat_map(DedicatedLoad::full_nodes);
         let request = Request {
             replicas: self.spec.replicas,
@@ -236,16 +282,17 @@ impl GroupBuilder<'_> {
     }
 }
 
-pub(super) fn node_shapes(machine: &MetaMachine, unreachable: &[u64]) -> Nodes {
-    let mut nodes: Nodes = machine
-        .present_nodes()
+pub(super) fn node_shapes(placer: &Placer<'_>, unreachable: &[u64]) -> Nodes {
+    let mut nodes: Nodes = placer
+        .nodes
+        .present()
         .map(|record| {
             let mut node = NodeShape::of(record);
             node.live = !unreachable.contains(&record.node_id);
             (node.id, node)
         })
         .collect();
-    for replica in machine.groups.values().flat_map(|group| &group.replicas) {
+    for replica in placer.groups.iter().flat_map(|group| &group.replicas) {
         if let Some(node) = nodes.get_mut(&NodeId::new(replica.node_id)) {
             node.replicas += 1;
         }

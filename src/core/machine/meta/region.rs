@@ -5,8 +5,9 @@ use std::fmt;
 
 use mainstem_protocol::kv::BucketName;
 
-use super::{MetaMachine, MetaOutcome, MetaRejection, spec_of};
-use crate::machine::port::ShardSink;
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::{MetaOutcome, MetaRejection, spec_of};
 use crate::model::access::{NameError, NamePattern, SYSTEM_NAMESPACE};
 use crate::model::limits::REPLICAS_MAX;
 use crate::wire::internal::v1::{self as pb, update_region_policy::Change};
@@ -244,13 +245,9 @@ pub(super) fn apply_policy_change(cluster: &mut pb::ClusterRecord, change: &Chan
     Ok(())
 }
 
-impl MetaMachine {
-    pub(super) fn update_region_policy(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        update: &pb::UpdateRegionPolicy,
-    ) -> Result<MetaOutcome, MetaRejection> {
-        let known = self.cluster.clone().ok_or(MetaRejection::NotInitialised)?;
+impl ClusterState {
+    pub fn update_region_policy(&self, update: &pb::UpdateRegionPolicy) -> Applied {
+        let known = self.initialised()?.clone();
         let Some(change) = &update.change else {
             let why = "the command contains no change".into();
             return Err(MetaRejection::BadSettings { why });
@@ -258,17 +255,16 @@ impl MetaMachine {
         let mut cluster = pb::ClusterRecord::clone(&known);
         apply_policy_change(&mut cluster, change)?;
         if cluster == *known {
-            return Ok(MetaOutcome::ClusterChanged(known));
+            return Ok(Commit::Done(MetaOutcome::ClusterChanged(known)));
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 
     /// Records that an operator has removed a mirror or a fenced copy, so that a policy does not create it again.
-    pub(super) fn remember_removed_mirror(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord) {
+    /// Returns the cluster record to store, if it has changed.
+    pub fn remember_removed_mirror(&self, stream: &pb::StreamRecord) -> Option<pb::ClusterRecord> {
         let follows = |copy: &&pb::StreamCopy| matches!(copy.role(), pb::CopyRole::Mirror | pb::CopyRole::Fenced);
-        let (Some(known), Some(copy)) = (&self.cluster, stream.copy.as_ref().filter(follows)) else {
-            return;
-        };
+        let (known, copy) = (self.get()?, stream.copy.as_ref().filter(follows)?);
         let spec = spec_of(stream);
         let is_affected = |record: &pb::RegionPolicyRecord| {
             let selects = |policy: &v1::RegionPolicy| StreamSelector::of(policy).matches(&spec.namespace, &spec.name);
@@ -279,13 +275,13 @@ impl MetaMachine {
             Some(at) => &mut cluster.region_policies[at].removed_mirrors,
             // A failover also creates mirrors outside the policy.
             None if known.link(&copy.cluster).is_some() => &mut cluster.link_mut(&copy.cluster).removed_mirrors,
-            None => return,
+            None => return None,
         };
         if removed.contains(&stream.stream_id) {
-            return;
+            return None;
         }
         removed.drain(..removed.len().saturating_sub(REMOVED_MIRRORS_MAX - 1));
         removed.push(stream.stream_id.clone());
-        self.put_cluster(sink, cluster);
+        Some(cluster)
     }
 }

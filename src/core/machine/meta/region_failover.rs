@@ -3,7 +3,9 @@
 //! A stream joins a failover when `region failover` names it, or when it is created while the failover is in effect. It
 //! leaves when the original region becomes its writer. A failover is in effect while it holds at least one stream.
 
-use super::{MetaMachine, PolicyError, StreamSelector, is_live};
+use super::cluster::ClusterState;
+use super::stream_table::StreamTable;
+use super::{PolicyError, StreamSelector, is_live};
 use crate::machine::port::ShardSink;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1;
@@ -39,21 +41,22 @@ impl pb::RemoteProtection {
     }
 }
 
-impl MetaMachine {
+impl ClusterState {
     /// Applies `RecordFailover`. The caller stores `cluster`.
-    pub(super) fn record_failover(
-        &mut self,
+    pub fn record_failover(
+        &self,
         sink: &mut dyn ShardSink,
+        streams: &mut StreamTable,
         cluster: &mut pb::ClusterRecord,
         request: &v1::RecordFailoverRequest,
     ) -> Result<(), PolicyError> {
         let id = if request.failback {
             0
         } else {
-            self.extend_failover(cluster, request)?
+            streams.extend_failover(cluster, request)?
         };
         for name in &request.streams {
-            let Some(known) = self.stream_by_name(&name.namespace, &name.name) else {
+            let Some(known) = streams.named(&name.namespace, &name.name) else {
                 continue;
             };
             let mut stream = pb::StreamRecord::clone(known);
@@ -66,11 +69,38 @@ impl MetaMachine {
             } else {
                 stream.failover_id = id;
             }
-            self.put_stream(sink, stream);
+            streams.put(sink, stream);
         }
         Ok(())
     }
 
+    /// Changes a stream's copy. A stream that returns to its original region belongs there from now on.
+    pub fn replace_copy(&self, stream: &mut pb::StreamRecord, copy: Option<pb::StreamCopy>) {
+        let mut links = self.get().into_iter().flat_map(|cluster| &cluster.links);
+        let was_held = links.any(|link| link.holds(stream.failover_id, stream.copy.as_ref()));
+        stream.copy = copy;
+        if was_held {
+            self.leave_failover(stream);
+        }
+    }
+
+    /// Removes a stream from its failover if the original region is its writer.
+    fn leave_failover(&self, stream: &mut pb::StreamRecord) {
+        let mut links = self.get().into_iter().flat_map(|cluster| &cluster.links);
+        if let Some(link) = links.find(|link| link.is_failover(stream.failover_id))
+            && follows(stream.copy.as_ref(), &link.cluster)
+        {
+            stream.failover_id = 0;
+            stream
+                .copy
+                .get_or_insert_default()
+                .first_origin
+                .clone_from(&link.cluster);
+        }
+    }
+}
+
+impl StreamTable {
     /// Starts a failover or adds a selection to the current one, and returns the failover's ID.
     fn extend_failover(
         &self,
@@ -103,14 +133,14 @@ impl MetaMachine {
 
     fn drop_finished_failovers(&self, cluster: &mut pb::ClusterRecord) {
         for link in &mut cluster.links {
-            let mut live = self.streams.values().filter(|stream| is_live(stream));
+            let mut live = self.iter().filter(|stream| is_live(stream));
             link.failover
                 .take_if(|failover| !live.any(|stream| stream.failover_id == failover.id));
         }
     }
 
     /// Returns the ID of the latest failover that a new stream joins, or 0. The caller stores `cluster`.
-    pub(super) fn failover_of_new_stream(&self, cluster: &mut pb::ClusterRecord, create: &pb::CreateStream) -> u64 {
+    pub fn failover_of_new_stream(&self, cluster: &mut pb::ClusterRecord, create: &pb::CreateStream) -> u64 {
         let is_mirror = create
             .copy
             .as_ref()
@@ -122,36 +152,11 @@ impl MetaMachine {
         let selects = |scope: &v1::RegionPolicy| StreamSelector::of(scope).matches(&spec.namespace, &spec.name);
         let joined = cluster.links.iter().filter_map(|link| {
             let failover = link.failover.as_ref()?;
-            let mut live = self.streams.values().filter(|stream| is_live(stream));
+            let mut live = self.iter().filter(|stream| is_live(stream));
             let joins = failover.scopes.iter().any(selects)
                 && live.any(|stream| link.holds(stream.failover_id, stream.copy.as_ref()));
             joins.then_some(failover.id)
         });
         joined.max().unwrap_or(0)
-    }
-
-    /// Changes a stream's copy. A stream that returns to its original region belongs there from now on.
-    pub(super) fn replace_copy(&self, stream: &mut pb::StreamRecord, copy: Option<pb::StreamCopy>) {
-        let mut links = self.cluster.iter().flat_map(|cluster| &cluster.links);
-        let was_held = links.any(|link| link.holds(stream.failover_id, stream.copy.as_ref()));
-        stream.copy = copy;
-        if was_held {
-            self.leave_failover(stream);
-        }
-    }
-
-    /// Removes a stream from its failover if the original region is its writer.
-    fn leave_failover(&self, stream: &mut pb::StreamRecord) {
-        let mut links = self.cluster.iter().flat_map(|cluster| &cluster.links);
-        if let Some(link) = links.find(|link| link.is_failover(stream.failover_id))
-            && follows(stream.copy.as_ref(), &link.cluster)
-        {
-            stream.failover_id = 0;
-            stream
-                .copy
-                .get_or_insert_default()
-                .first_origin
-                .clone_from(&link.cluster);
-        }
     }
 }

@@ -1,14 +1,15 @@
 //! Links to other clusters. There are few links, so they are stored in the cluster record.
 
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
 use super::region::apply_policy_change;
-use super::{MetaMachine, MetaOutcome, MetaRejection, PolicyError};
+use super::stream_table::StreamTable;
+use super::{MetaOutcome, MetaRejection, PolicyError};
 use crate::machine::port::ShardSink;
 use crate::model::limits::{REMOTE_ADDRESSES_MAX, REMOTES_MAX};
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec::{SpecError, check_label};
 use crate::wire::v1::{ProtectRegionRequest, Remote, RemoteRight};
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// Maximum length of an address: the longest host name (255 bytes), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 261;
@@ -98,9 +99,9 @@ impl pb::ClusterRecord {
     }
 }
 
-impl MetaMachine {
-    pub(super) fn update_link(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateLink) -> Outcome {
-        let known = self.cluster.clone().ok_or(MetaRejection::NotInitialised)?;
+impl ClusterState {
+    pub fn update_link(&self, sink: &mut dyn ShardSink, streams: &mut StreamTable, update: &pb::UpdateLink) -> Applied {
+        let known = self.initialised()?.clone();
         if !known.remotes.iter().any(|remote| remote.name == update.cluster) {
             return Err(PolicyError::NoLink(update.cluster.clone()).into());
         }
@@ -114,17 +115,15 @@ impl MetaMachine {
             link.failover = None;
         }
         if let Some(request) = &update.record_failover {
-            self.record_failover(sink, &mut cluster, request)?;
+            self.record_failover(sink, streams, &mut cluster, request)?;
         } else if cluster == *known {
-            return Ok(MetaOutcome::ClusterChanged(known));
+            return Ok(Commit::Done(MetaOutcome::ClusterChanged(known)));
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 
-    pub(super) fn set_remote(&mut self, sink: &mut dyn ShardSink, set: &pb::SetRemote) -> Outcome {
-        let Some(known) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
+    pub fn set_remote(&self, set: &pb::SetRemote) -> Applied {
+        let known = self.initialised()?;
         let mut remote = set.remote.clone().unwrap_or_default();
         normalise_remote(&mut remote, &known.cluster_name)
             .map_err(|error| MetaRejection::BadSettings { why: error.to_string() })?;
@@ -132,13 +131,13 @@ impl MetaMachine {
         let at = cluster.remotes.binary_search_by(|other| other.name.cmp(&remote.name));
         if set.configured {
             if known.configured_remotes.contains(&remote.name) {
-                return Ok(MetaOutcome::ClusterChanged(known.clone()));
+                return Ok(Commit::Done(MetaOutcome::ClusterChanged(known.clone())));
             }
             let too_many = cluster.configured_remotes.len().saturating_sub(CONFIGURED_MAX - 1);
             cluster.configured_remotes.drain(..too_many);
             cluster.configured_remotes.push(remote.name.clone());
             if at.is_ok() {
-                return Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)));
+                return Ok(Commit::Cluster(cluster));
             }
         }
         remote.cluster_id = match at {
@@ -152,7 +151,9 @@ impl MetaMachine {
             cluster.link_mut(&remote.name).protection = None;
         }
         match at {
-            Ok(at) if cluster.remotes[at] == remote => return Ok(MetaOutcome::ClusterChanged(known.clone())),
+            Ok(at) if cluster.remotes[at] == remote => {
+                return Ok(Commit::Done(MetaOutcome::ClusterChanged(known.clone())));
+            }
             Ok(at) => cluster.remotes[at] = remote,
             Err(_) if cluster.remotes.len() >= REMOTES_MAX => {
                 return Err(MetaRejection::BadSettings {
@@ -174,13 +175,11 @@ impl MetaMachine {
                 }
             }
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 
-    pub(super) fn remove_remote(&mut self, sink: &mut dyn ShardSink, name: &str) -> Outcome {
-        let Some(known) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
+    pub fn remove_remote(&self, name: &str) -> Applied {
+        let known = self.initialised()?;
         let mut cluster = pb::ClusterRecord::clone(known);
         cluster.remotes.retain(|remote| remote.name != name);
         cluster.reached_remotes.retain(|reached| reached.name != name);
@@ -188,24 +187,22 @@ impl MetaMachine {
         cluster.links.retain(|link| link.cluster != name);
         // There is no such link, for example because the request was repeated.
         if cluster.remotes.len() == known.remotes.len() {
-            return Ok(MetaOutcome::ClusterChanged(known.clone()));
+            return Ok(Commit::Done(MetaOutcome::ClusterChanged(known.clone())));
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 
     /// Records the ID and addresses of the cluster that responded on a link.
     ///
     /// Once recorded, the ID does not change. A node that has reached a different cluster on that link detects the
     /// mismatch at its next handshake.
-    pub(super) fn pin_remote(&mut self, sink: &mut dyn ShardSink, pin: &pb::PinRemote) -> Outcome {
-        let Some(known) = &self.cluster else {
-            return Err(MetaRejection::NotInitialised);
-        };
+    pub fn pin_remote(&self, pin: &pb::PinRemote) -> Applied {
+        let known = self.initialised()?;
         let mut cluster = pb::ClusterRecord::clone(known);
         let remote = cluster.remotes.iter_mut().find(|remote| remote.name == pin.name);
         let is_meant = |id: &str| !pin.cluster_id.is_empty() && (id.is_empty() || id == pin.cluster_id);
         let Some(remote) = remote.filter(|remote| is_meant(&remote.cluster_id)) else {
-            return Ok(MetaOutcome::ClusterChanged(known.clone()));
+            return Ok(Commit::Done(MetaOutcome::ClusterChanged(known.clone())));
         };
         remote.cluster_id.clone_from(&pin.cluster_id);
         let addresses = addresses_to_keep(&pin.addresses);
@@ -216,6 +213,6 @@ impl MetaMachine {
                 ..pin.clone()
             });
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 }

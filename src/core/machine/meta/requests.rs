@@ -6,7 +6,9 @@ use std::sync::Arc;
 use mainstem_protocol::feature::Feature;
 use prost::Message;
 
-use super::{MetaMachine, MetaOutcome, MetaRejection};
+use super::cluster::ClusterState;
+use super::stream_table::StreamTable;
+use super::{MetaOutcome, MetaRejection};
 use crate::machine::LoadError;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::{REQUEST_MEMORY_US, REQUESTS_BYTES_MAX, REQUESTS_MAX};
@@ -15,15 +17,13 @@ use crate::wire::internal::v1 as pb;
 /// Maximum number of expired responses that one log entry deletes.
 const DROPPED_MAX: usize = 1_000;
 
-impl MetaMachine {
-    /// Returns the maximum number of stored responses. It grows with the number of streams, so that creating many
-    /// streams does not block other requests.
-    pub(super) fn request_limit(&self) -> usize {
-        if Feature::RequestLimitPerStream.is_active(self.cluster_version()) {
-            REQUESTS_MAX + self.streams.len()
-        } else {
-            REQUESTS_MAX
-        }
+/// Returns the maximum number of stored responses. It grows with the number of streams, so that creating many
+/// streams does not block other requests.
+pub(super) fn limit(cluster: &ClusterState, streams: &StreamTable) -> usize {
+    if cluster.has(Feature::RequestLimitPerStream) {
+        REQUESTS_MAX + streams.count()
+    } else {
+        REQUESTS_MAX
     }
 }
 

@@ -9,9 +9,13 @@ use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
 
-use super::{MetaMachine, MetaOutcome, MetaRejection, is_live};
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::node_table::NodeTable;
+use super::stream_table::StreamTable;
+use super::{MetaMachine, is_live};
 use crate::machine::port::ShardSink;
-use crate::model::{GroupId, NodeId};
+use crate::model::GroupId;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::StreamState;
 
@@ -67,15 +71,6 @@ impl pb::StreamRecord {
 }
 
 impl MetaMachine {
-    /// Returns whether log entries that were lost in a rescue may have promoted `learner` to voter. If so, the
-    /// learner's node could come back online with the only copy of the group's data.
-    pub(super) fn may_be_voter(&self, learner: &pb::ReplicaRecord) -> bool {
-        let last = self.cluster.as_ref().and_then(|cluster| cluster.skipped.last());
-        let node = self.nodes.get(&NodeId::new(learner.node_id));
-        last.is_some_and(|ids| learner.replica_id < ids.replica_id)
-            && node.is_some_and(|node| node.state() != pb::NodeState::Removed)
-    }
-
     /// Deletes the most recently created streams from the catalog if they never became active. Returns the first group,
     /// replica and shard IDs that the catalog does not know after that deletion.
     ///
@@ -91,7 +86,7 @@ impl MetaMachine {
             replica_id: cluster.next_replica_id,
             shard_id: cluster.next_shard_id,
         };
-        let mut streams: Vec<_> = self.streams.values().cloned().collect();
+        let mut streams: Vec<_> = self.streams.iter().cloned().collect();
         streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
         let has_tombstones = Feature::Tombstones.is_active(cluster.cluster_version);
         let is_new = |stream: &&Arc<pb::StreamRecord>| {
@@ -106,20 +101,19 @@ impl MetaMachine {
             stream.state() == StreamState::Creating && (stream.revision == 1 || replaces)
         };
         let unconfirmed: Vec<_> = streams.iter().rev().take_while(is_new).collect();
-        let before: Vec<GroupId> = self.groups.keys().copied().collect();
+        let before: Vec<GroupId> = self.groups.ids().collect();
         for stream in &unconfirmed {
-            // The name of a removed stream may belong to another stream.
-            if is_live(stream) {
-                self.names.remove(stream);
-            }
-            self.drop_stream(sink, stream);
+            self.streams.delete(sink, stream);
+            self.groups.release_shards(sink, &stream.shards);
             self.requests.forget_stream(sink, &stream.stream_id);
             first.shard_id = stream.shards.first().map_or(first.shard_id, |place| place.shard_id);
         }
         // Remove the groups that were created for the deleted streams.
         for id in before.iter().copied().rev() {
             let is_used = |group: &Arc<pb::GroupRecord>| group.formed || group.shards > 0;
-            if unconfirmed.is_empty() || self.groups.get(&id).is_some_and(is_used) || self.moves.shard_in(id).is_some()
+            if unconfirmed.is_empty()
+                || self.groups.get(id).is_some_and(is_used)
+                || self.streams.moves().shard_in(id).is_some()
             {
                 break;
             }
@@ -127,20 +121,38 @@ impl MetaMachine {
             if has_tombstones && last.is_some_and(|ids| id.get() < ids.group_id + SKIPPED) {
                 break;
             }
-            self.drop_group(sink, id);
+            self.groups.delete(sink, id);
             cluster.pool_groups.retain(|pooled| *pooled != id.get());
         }
         // These groups get no tombstones, because the data under their IDs may belong to other streams.
-        self.dropped_groups.clear();
-        let gone = before.iter().find(|id| !self.groups.contains_key(id));
+        self.groups.take_deleted();
+        let gone = before.iter().find(|id| self.groups.get(**id).is_none());
         first.group_id = gone.map_or(first.group_id, |id| id.get());
         first
     }
 
+    pub(super) fn rescued(&mut self, sink: &mut dyn ShardSink, time_us: u64, by: &pb::Rescued) -> Applied {
+        let mut cluster = self.cluster.edit()?;
+        self.nodes.keep_rescuer(sink, &mut cluster, by);
+        let skipped = self.forget_unconfirmed(sink, &mut cluster);
+        cluster.skipped.push(skipped);
+        cluster.next_group_id += SKIPPED;
+        cluster.next_replica_id += SKIPPED;
+        cluster.next_shard_id += SKIPPED;
+        cluster.next_move_id += SKIPPED;
+        if self.access.view().is_audited() {
+            Arc::make_mut(&mut self.audit).skip_ids(sink, SKIPPED);
+        }
+        self.streams.skip_revisions(sink, time_us);
+        Ok(Commit::Cluster(cluster))
+    }
+}
+
+impl NodeTable {
     /// Records that the rescued replica, which is now the only voter, is its node's catalog replica. The catalog may
     /// currently list an earlier or later replica for that node.
     fn keep_rescuer(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, by: &pb::Rescued) {
-        let node = self.present_node(by.node_id).ok();
+        let node = self.edit(by.node_id).ok();
         let node = node.filter(|node| node.meta_replica_id != by.replica_id);
         let (Some(mut node), Some(meta)) = (node, &mut cluster.meta) else {
             return;
@@ -151,25 +163,14 @@ impl MetaMachine {
         meta.voters.push(by.replica_id);
         meta.voters.sort_unstable();
         meta.epoch += 1;
-        self.put_node(sink, node);
+        self.put(sink, node);
     }
+}
 
-    pub(super) fn rescued(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        by: &pb::Rescued,
-    ) -> Result<MetaOutcome, MetaRejection> {
-        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRejection::NotInitialised)?;
-        self.keep_rescuer(sink, &mut cluster, by);
-        let skipped = self.forget_unconfirmed(sink, &mut cluster);
-        cluster.skipped.push(skipped);
-        cluster.next_group_id += SKIPPED;
-        cluster.next_replica_id += SKIPPED;
-        cluster.next_shard_id += SKIPPED;
-        cluster.next_move_id += SKIPPED;
-        self.skip_audit_ids(sink, SKIPPED);
-        let streams = self.streams.values().map(|stream| pb::StreamRecord::clone(stream));
+impl StreamTable {
+    /// Skips the streams' next revisions, and extends the grace period of removed streams.
+    fn skip_revisions(&mut self, sink: &mut dyn ShardSink, time_us: u64) {
+        let streams = self.iter().map(|stream| pb::StreamRecord::clone(stream));
         for mut stream in streams.collect::<Vec<_>>() {
             // Skip only future revisions, and leave the current one unchanged. Raising it would push the catalog's
             // older settings to the shards, and those settings may retain fewer messages.
@@ -180,8 +181,15 @@ impl MetaMachine {
             if !is_live(&stream) && !stream.doomed {
                 stream.removed_until_us = stream.removed_until_us.max(time_us.saturating_add(GRACE_US));
             }
-            self.put_stream(sink, stream);
+            self.put(sink, stream);
         }
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
+}
+
+/// Returns whether log entries that were lost in a rescue may have promoted `learner` to voter. If so, the
+/// learner's node could come back online with the only copy of the group's data.
+pub(super) fn may_be_voter(cluster: &ClusterState, nodes: &NodeTable, learner: &pb::ReplicaRecord) -> bool {
+    let last = cluster.get().and_then(|cluster| cluster.skipped.last());
+
+    last.is_some_and(|ids| learner.replica_id < ids.replica_id) && !nodes.is_on_removed_node(learner)
 }

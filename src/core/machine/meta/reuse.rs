@@ -8,13 +8,16 @@ use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
 
-use super::{MetaMachine, MetaOutcome, MetaRejection, filters_of, is_live, spec_of};
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::group_table::GroupTable;
+use super::node_table::NodeTable;
+use super::stream_table::StreamTable;
+use super::{MetaOutcome, MetaRejection, filters_of, is_live, spec_of};
 use crate::machine::port::ShardSink;
 use crate::model::{Filter, GroupId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{StreamSpec, StreamState};
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// Returns the shards that have not yet applied the stream's last removal, restore, or update that dropped subjects.
 /// These lagging shards may still accept publishes from nodes with a stale view of the catalog.
@@ -90,15 +93,15 @@ pub fn activation_waits_for<'a>(
     reuse_waits_for(&stream.stream_id, spec, updating, can_apply)
 }
 
-impl MetaMachine {
+impl StreamTable {
     /// Raises the revision of streams that were removed at cluster version 1, so that their shards are notified of the
     /// removal.
-    pub(super) fn close_removed(&mut self, sink: &mut dyn ShardSink) {
+    pub fn close_removed(&mut self, sink: &mut dyn ShardSink) {
         let is_removed = |stream: &&Arc<pb::StreamRecord>| stream.state() == StreamState::Removed && !stream.doomed;
-        let removed: Vec<_> = self.streams.values().filter(is_removed).cloned().collect();
+        let removed: Vec<_> = self.iter().filter(is_removed).cloned().collect();
         for stream in removed {
             let revision = stream.next_revision();
-            self.put_stream(
+            self.put(
                 sink,
                 pb::StreamRecord {
                     revision,
@@ -109,63 +112,44 @@ impl MetaMachine {
         }
     }
 
-    fn updating(&self) -> impl Iterator<Item = &Arc<pb::StreamRecord>> {
-        self.updating.iter().filter_map(|id| self.streams.get(id))
-    }
-
-    pub(super) fn can_apply(&self, group: GroupId) -> bool {
-        self.group(group).is_none_or(|group| !self.is_lost(group))
-    }
-
-    pub(super) fn check_activation(&self, stream: &pb::StreamRecord) -> Result<(), MetaRejection> {
-        if !Feature::RevisionChecks.is_active(self.cluster_version()) {
+    pub fn check_activation(
+        &self,
+        cluster: &ClusterState,
+        nodes: &NodeTable,
+        groups: &GroupTable,
+        stream: &pb::StreamRecord,
+    ) -> Result<(), MetaRejection> {
+        if !cluster.has(Feature::RevisionChecks) {
             return Ok(());
         }
-        let wait = activation_waits_for(stream, self.updating(), |group| self.can_apply(group));
+        let wait = activation_waits_for(stream, self.updating(), |group| groups.can_apply(nodes, group));
         wait.map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
     }
 
     /// Checks that the subjects that `new` adds to a stream have been released by every shard of their previous owner.
-    pub(super) fn check_added(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> Result<(), MetaRejection> {
+    pub fn check_added(
+        &self,
+        cluster: &ClusterState,
+        nodes: &NodeTable,
+        groups: &GroupTable,
+        stream: &pb::StreamRecord,
+        new: &StreamSpec,
+    ) -> Result<(), MetaRejection> {
         let added = without(&new.subjects, &spec_of(stream).subjects);
-        if added.is_empty() || !Feature::RevisionChecks.is_active(self.cluster_version()) {
+        if added.is_empty() || !cluster.has(Feature::RevisionChecks) {
             return Ok(());
         }
         let spec = StreamSpec {
             subjects: added,
             ..new.clone()
         };
-        let wait = reuse_waits_for(&stream.stream_id, &spec, self.updating(), |group| self.can_apply(group));
+        let wait = reuse_waits_for(&stream.stream_id, &spec, self.updating(), |group| {
+            groups.can_apply(nodes, group)
+        });
         wait.map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
     }
 
-    /// Returns the oldest stream revision for which shards will accept publishes, after an update that removes the
-    /// stream, restores it or drops subjects.
-    ///
-    /// The value is unchanged for a stream that was never active, because no node can be publishing to it.
-    pub(super) fn next_publish_revision(&self, stream: &pb::StreamRecord) -> u64 {
-        let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
-        if was_active && Feature::RevisionChecks.is_active(self.cluster_version()) {
-            stream.next_revision()
-        } else {
-            stream.publish_revision
-        }
-    }
-
-    /// Returns the stream's `publish_revision` and `former_subjects` after an update to `new`. They change only if the
-    /// update drops subjects, which other streams must then wait to reuse.
-    pub(super) fn lose_subjects(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> (u64, Vec<String>) {
-        let mut former = stream.former_subjects.clone();
-        let lost = without(&spec_of(stream).subjects, &new.subjects);
-        let revision = self.next_publish_revision(stream);
-        if lost.is_empty() || revision == stream.publish_revision {
-            return (stream.publish_revision, former);
-        }
-        former.extend(without(&lost, &stream.former_subjects));
-        (revision, former)
-    }
-
-    pub(super) fn shards_updated(&mut self, sink: &mut dyn ShardSink, updated: &pb::ShardsUpdated) -> Outcome {
+    pub fn shards_updated(&mut self, sink: &mut dyn ShardSink, updated: &pb::ShardsUpdated) -> Applied {
         let known = self.by_id(&updated.stream_id)?;
         let mut stream = pb::StreamRecord::clone(&known);
         for place in &mut stream.shards {
@@ -177,12 +161,37 @@ impl MetaMachine {
             stream.former_subjects.clear();
         }
         if stream == *known {
-            return Ok(MetaOutcome::StreamUpdated(known));
+            return Ok(Commit::Done(MetaOutcome::StreamUpdated(known)));
         }
-        let stream = self.put_stream(sink, stream);
-        self.raise_revision(sink);
-        Ok(MetaOutcome::StreamUpdated(stream))
+        let stream = self.put(sink, stream);
+        Ok(Commit::Revision(MetaOutcome::StreamUpdated(stream)))
     }
+}
+
+/// Returns the oldest stream revision for which shards will accept publishes, after an update that removes the
+/// stream, restores it or drops subjects.
+///
+/// The value is unchanged for a stream that was never active, because no node can be publishing to it.
+pub(super) fn next_publish_revision(cluster: &ClusterState, stream: &pb::StreamRecord) -> u64 {
+    let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
+    if was_active && cluster.has(Feature::RevisionChecks) {
+        stream.next_revision()
+    } else {
+        stream.publish_revision
+    }
+}
+
+/// Returns the stream's `publish_revision` and `former_subjects` after an update to `new`. They change only if the
+/// update drops subjects, which other streams must then wait to reuse.
+pub(super) fn lose_subjects(cluster: &ClusterState, stream: &pb::StreamRecord, new: &StreamSpec) -> (u64, Vec<String>) {
+    let mut former = stream.former_subjects.clone();
+    let lost = without(&spec_of(stream).subjects, &new.subjects);
+    let revision = next_publish_revision(cluster, stream);
+    if lost.is_empty() || revision == stream.publish_revision {
+        return (stream.publish_revision, former);
+    }
+    former.extend(without(&lost, &stream.former_subjects));
+    (revision, former)
 }
 
 fn without(filters: &[String], others: &[String]) -> Vec<String> {

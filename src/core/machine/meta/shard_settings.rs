@@ -6,7 +6,7 @@
 
 use mainstem_protocol::feature::Feature;
 
-use super::MetaMachine;
+use super::cluster::ClusterState;
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec;
 use crate::wire::v1::{DiscardPolicy, StreamSpec};
@@ -37,25 +37,26 @@ pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::Sha
     stream.shards.iter().filter(is_behind)
 }
 
-impl MetaMachine {
-    /// Returns the stream revision that all shards must apply before an update from `old` to `new` completes.
-    ///
-    /// The revision advances with the first update after a rescue, and with every change of the shards' settings. Below
-    /// cluster version 4, only a change to looser settings counts.
-    pub(super) fn next_loosened_revision(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
-        let config = |spec| spec::shard_config(spec, &stream.stream_id, stream.epoch, 0);
-        let is_awaited = if Feature::AwaitAllSettings.is_active(self.cluster_version()) {
-            config(old) != config(new)
-        } else {
-            is_looser(old, new)
-        };
-        if Feature::AwaitLooserSettings.is_active(self.cluster_version())
-            && (is_awaited || stream.rescued_revision != 0)
-        {
-            stream.next_revision()
-        } else {
-            stream.loosened_revision
-        }
+/// Returns the stream revision that all shards must apply before an update from `old` to `new` completes.
+///
+/// The revision advances with the first update after a rescue, and with every change of the shards' settings. Below
+/// cluster version 4, only a change to looser settings counts.
+pub(super) fn next_loosened_revision(
+    cluster: &ClusterState,
+    stream: &pb::StreamRecord,
+    old: &StreamSpec,
+    new: &StreamSpec,
+) -> u64 {
+    let config = |spec| spec::shard_config(spec, &stream.stream_id, stream.epoch, 0);
+    let is_awaited = if cluster.has(Feature::AwaitAllSettings) {
+        config(old) != config(new)
+    } else {
+        is_looser(old, new)
+    };
+    if cluster.has(Feature::AwaitLooserSettings) && (is_awaited || stream.rescued_revision != 0) {
+        stream.next_revision()
+    } else {
+        stream.loosened_revision
     }
 }
 

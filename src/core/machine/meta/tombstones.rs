@@ -9,8 +9,11 @@ use std::ops::Range;
 
 use mainstem_protocol::feature::Feature;
 
-use super::{MetaMachine, MetaOutcome, MetaRejection, spec_of};
-use crate::machine::port::{MetaKind, ShardSink};
+use super::cluster::ClusterState;
+use super::commit::{Applied, Commit};
+use super::group_table::GroupTable;
+use super::stream_table::StreamTable;
+use super::{MetaRejection, spec_of};
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId};
 use crate::wire::internal::v1 as pb;
 
@@ -70,17 +73,10 @@ impl pb::GroupRecord {
     }
 }
 
-impl MetaMachine {
-    /// Deletes a group's record. Its tombstone is written with the cluster record, at the end of the change.
-    pub(super) fn drop_group(&mut self, sink: &mut dyn ShardSink, id: GroupId) {
-        self.groups.remove(&id);
-        sink.drop_meta(MetaKind::Group, &id.get().to_be_bytes());
-        self.dropped_groups.push(id);
-    }
-
+impl GroupTable {
     /// Adds the tombstones of the current change to the cluster record that is about to be written.
-    pub(super) fn add_tombstones(&mut self, cluster: &mut pb::ClusterRecord) {
-        let dropped = std::mem::take(&mut self.dropped_groups);
+    pub fn add_tombstones(&mut self, cluster: &mut pb::ClusterRecord) {
+        let dropped = self.take_deleted();
         if !Feature::Tombstones.is_active(cluster.cluster_version) {
             return;
         }
@@ -93,7 +89,7 @@ impl MetaMachine {
     /// Returns tombstones for the groups that were deleted before cluster version 3: all assigned IDs that are neither
     /// listed nor skipped by a rescue.
     fn initial_tombstones(&self, cluster: &pb::ClusterRecord) -> pb::Tombstones {
-        let listed = self.groups.keys().map(|id| id.get()..id.get() + 1);
+        let listed = self.ids().map(|id| id.get()..id.get() + 1);
         let mut kept: Vec<Range<u64>> = listed.chain(cluster.skipped_group_ids()).collect();
         kept.push(cluster.next_group_id..u64::MAX);
         kept.sort_by_key(|range| range.start);
@@ -113,33 +109,37 @@ impl MetaMachine {
             shards: Vec::new(),
         }
     }
+}
 
+impl ClusterState {
     /// Records that the copies of a quarantined shard must be deleted.
-    pub(super) fn drop_quarantined(
-        &mut self,
-        sink: &mut dyn ShardSink,
+    pub fn drop_quarantined(
+        &self,
+        groups: &mut GroupTable,
+        streams: &StreamTable,
         tombstone: &pb::ShardTombstone,
-    ) -> Result<MetaOutcome, MetaRejection> {
-        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRejection::NotInitialised)?;
+    ) -> Applied {
+        let mut cluster = self.edit()?;
         let (shard, group) = (tombstone.shard_id, GroupId::new(tombstone.group_id));
         let rejected = |why: String| Err(MetaRejection::BadChange { why });
         // An unassigned ID could later be given to a new stream or group.
         if shard >= cluster.next_shard_id || group.get() >= cluster.next_group_id || group <= GroupId::META {
             return rejected(format!("shard {shard} is not quarantined in {group}"));
         }
-        let mut streams = self.streams.values();
-        let owner = streams.find(|stream| stream.shards.iter().any(|place| place.shard_id == shard));
-        if let Some(stream) = owner.filter(|_| self.groups.contains_key(&group)) {
+        let owner = streams
+            .iter()
+            .find(|stream| stream.shards.iter().any(|place| place.shard_id == shard));
+        if let Some(stream) = owner.filter(|_| groups.get(group).is_some()) {
             return rejected(format!(
                 "shard {shard} belongs to stream {:?}; to delete its messages, remove the stream",
                 spec_of(stream).name
             ));
         }
-        self.add_tombstones(&mut cluster);
+        groups.add_tombstones(&mut cluster);
         let dropped = &mut cluster.tombstones.get_or_insert_default().shards;
         dropped.retain(|known| known != tombstone);
         dropped.push(*tombstone);
         keep_last(dropped, DROPPED_SHARDS_MAX);
-        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+        Ok(Commit::Cluster(cluster))
     }
 }

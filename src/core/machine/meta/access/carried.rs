@@ -8,13 +8,15 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::Outcome;
+use super::AccessRules;
 use super::link_scope::LinkScope;
 use super::validate::{bad_grant, bad_user};
 use super::view::{AccessView, UserView, certificate_name, parse_grants};
+use crate::machine::meta::cluster::ClusterState;
+use crate::machine::meta::commit::{Applied, Commit};
 use crate::machine::meta::shared_map::SharedMap;
 use crate::machine::port::{MetaKind, ShardSink};
-use crate::machine::{LoadError, MetaMachine, MetaRejection};
+use crate::machine::{LoadError, MetaRejection};
 use crate::model::access::password::is_password_id;
 use crate::model::access::split_user_name;
 use crate::model::limits::USERS_MAX;
@@ -189,10 +191,10 @@ impl AccessView {
     }
 }
 
-impl MetaMachine {
+impl AccessRules {
     /// Derives the limits of carried users from the cluster record. Returns whether they have changed.
-    pub(in crate::machine::meta) fn derive_link_scopes(&mut self) -> bool {
-        let Some(record) = &self.cluster else {
+    pub fn derive_link_scopes(&mut self, cluster: &ClusterState) -> bool {
+        let Some(record) = cluster.get() else {
             return false;
         };
         let sharing = record
@@ -202,28 +204,25 @@ impl MetaMachine {
         let links: BTreeMap<_, _> = sharing
             .map(|remote| (remote.name.clone(), Arc::new(LinkScope::new(record, remote))))
             .collect();
-        let has_changed = links != self.access.copies.links;
+        let has_changed = links != self.view.copies.links;
         if has_changed {
-            Arc::make_mut(&mut self.access).copies.links = links;
+            Arc::make_mut(&mut self.view).copies.links = links;
         }
         has_changed
     }
 
-    pub(in crate::machine::meta) fn carry_users(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        carry: &pb::CarryUsers,
-    ) -> Outcome {
+    pub fn carry_users(&mut self, sink: &mut dyn ShardSink, cluster: &ClusterState, carry: &pb::CarryUsers) -> Applied {
+        let revision = cluster.revision().get() + 1;
         let cluster = &carry.cluster;
-        let link = self.access.sharing_link(cluster);
+        let link = self.view.sharing_link(cluster);
         let (is_shared, cluster_id) = (link.is_some(), link.map_or("", |link| link.cluster_id.as_str()));
         // A delayed command of a former leader must not bring back a revoked key.
-        if carry.base_revision != self.access.carried_revision(cluster) || carry.cluster_id != cluster_id {
+        if carry.base_revision != self.view.carried_revision(cluster) || carry.cluster_id != cluster_id {
             let why = format!("the link to cluster {cluster:?} or its users have changed");
             return Err(MetaRejection::BadChange { why });
         }
-        let is_new = |user: &&v1::User| self.access.copies.users.get(user.name.as_str()).is_none();
-        if self.access.copies_after(cluster, "").count() + carry.stored.iter().filter(is_new).count() > COPIES_MAX {
+        let is_new = |user: &&v1::User| self.view.copies.users.get(user.name.as_str()).is_none();
+        if self.view.copies_after(cluster, "").count() + carry.stored.iter().filter(is_new).count() > COPIES_MAX {
             return Err(MetaRejection::TooMany {
                 what: "users of one linked cluster",
                 max: COPIES_MAX as u64,
@@ -235,34 +234,29 @@ impl MetaMachine {
                 cluster_id: carry.cluster_id.clone(),
             };
             let bytes = stored.encode_to_vec();
-            Arc::make_mut(&mut self.access)
-                .copies
-                .insert(stored)
-                .map_err(bad_grant)?;
+            Arc::make_mut(&mut self.view).copies.insert(stored).map_err(bad_grant)?;
             sink.put_meta(MetaKind::Access, user.name.as_bytes(), &bytes);
         }
         for name in &carry.deleted {
             self.drop_copy(sink, name);
         }
-        let revision = self.revision().get() + 1;
-        let access = Arc::make_mut(&mut self.access);
+        let access = Arc::make_mut(&mut self.view);
         if is_shared || access.copies_after(cluster, "").next().is_some() {
             access.record.carried_revisions.insert(cluster.clone(), revision);
         } else {
             access.record.carried_revisions.remove(cluster);
         }
-        self.commit_access(sink);
-        Ok(self.access_outcome(pb::AccessChange::default()))
+        Ok(Commit::Access(pb::AccessChange::default()))
     }
 
     fn drop_copy(&mut self, sink: &mut dyn ShardSink, name: &str) {
-        Arc::make_mut(&mut self.access).copies.remove(name);
+        Arc::make_mut(&mut self.view).copies.remove(name);
         sink.drop_meta(MetaKind::Access, name.as_bytes());
     }
 
     /// Deletes a carried user whose home has been rebuilt. Returns false if the user is not carried.
-    pub(super) fn delete_orphan(&mut self, sink: &mut dyn ShardSink, name: &str) -> Result<bool, MetaRejection> {
-        let (Some((_, home)), Some(copy)) = (self.access.carried(name), self.access.copies.users.get(name)) else {
+    pub fn delete_orphan(&mut self, sink: &mut dyn ShardSink, name: &str) -> Result<bool, MetaRejection> {
+        let (Some((_, home)), Some(copy)) = (self.view.carried(name), self.view.copies.users.get(name)) else {
             return Ok(false);
         };
         if *copy.cluster_id == *home.cluster_id {

@@ -15,9 +15,12 @@ use std::sync::Arc;
 use mainstem_protocol::feature::Feature;
 use prost::Message;
 
-use super::{MetaMachine, MetaOutcome, MetaRejection, audit};
+use super::commit::{Applied, Commit};
+use super::stream_table::StreamTable;
+use super::{MetaOutcome, MetaRejection, audit};
 use crate::machine::LoadError;
 use crate::machine::port::{MetaKind, ShardSink};
+use crate::model::Revision;
 use crate::model::access::password::is_password_id;
 use crate::model::limits::NAMESPACE_QUOTAS_MAX;
 use crate::wire::access::{Grant, GrantSet, RevokeError};
@@ -31,8 +34,6 @@ pub use validate::{CARRY_USERS_MAX, check_carried_user};
 pub(super) use view::certificate_name;
 pub use view::{AccessView, RoleView, UserView};
 use view::{can_administer, is_valid};
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// The administrator that a closed cluster is created with, and that receives a recovered key.
 pub const ADMIN_USER: &str = "admin";
@@ -172,108 +173,93 @@ fn changed_grants<'a>(
     Ok(grants.to_proto())
 }
 
-impl AccessView {
-    pub(super) fn load_record(&mut self, key: &[u8], bytes: &[u8]) -> Result<(), LoadError> {
-        if !key.is_empty() {
-            return self.load_copy(bytes);
-        }
-        self.record = pb::AccessRecord::decode(bytes).map_err(|error| LoadError::new("the access mode", error))?;
-        Ok(())
-    }
-
-    pub(super) fn load_user(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
-        let user = v1::User::decode(bytes).map_err(|error| LoadError::new("a user", error))?;
-        self.insert_user(user).map_err(|error| LoadError::new("a user", error))
-    }
-
-    pub(super) fn load_role(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
-        let role = v1::Role::decode(bytes).map_err(|error| LoadError::new("a role", error))?;
-        self.insert_role(role).map_err(|error| LoadError::new("a role", error))
-    }
-
-    pub(super) fn load_quota(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
-        let quota = v1::NamespaceQuota::decode(bytes).map_err(|error| LoadError::new("a quota", error))?;
-        self.quotas.insert(quota.namespace.as_str().into(), Arc::new(quota));
-        Ok(())
-    }
+/// The catalog's current access rules. A change copies only the entries that earlier snapshots still share.
+#[derive(Debug, Default)]
+pub(super) struct AccessRules {
+    view: Arc<AccessView>,
 }
 
-impl MetaMachine {
-    /// Returns a snapshot of the access rules.
-    pub fn access(&self) -> &Arc<AccessView> {
-        &self.access
+impl AccessRules {
+    pub fn view(&self) -> &Arc<AccessView> {
+        &self.view
     }
 
-    /// Increments the catalog's revision and stores it as the revision of the access rules. This is the last step of
-    /// every change to the rules.
-    fn commit_access(&mut self, sink: &mut dyn ShardSink) {
-        self.raise_revision(sink);
-        self.store_access_revision(sink);
+    pub fn load_record(&mut self, key: &[u8], bytes: &[u8]) -> Result<(), LoadError> {
+        if !key.is_empty() {
+            return Arc::make_mut(&mut self.view).load_copy(bytes);
+        }
+        Arc::make_mut(&mut self.view).record =
+            pb::AccessRecord::decode(bytes).map_err(|error| LoadError::new("the access mode", error))?;
+        Ok(())
     }
 
-    pub(super) fn store_access_revision(&mut self, sink: &mut dyn ShardSink) {
-        let revision = self.revision().get();
-        let record = &mut Arc::make_mut(&mut self.access).record;
-        record.revision = revision;
+    pub fn load_user(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        let user = v1::User::decode(bytes).map_err(|error| LoadError::new("a user", error))?;
+        Arc::make_mut(&mut self.view)
+            .insert_user(user)
+            .map_err(|error| LoadError::new("a user", error))
+    }
+
+    pub fn load_role(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        let role = v1::Role::decode(bytes).map_err(|error| LoadError::new("a role", error))?;
+        Arc::make_mut(&mut self.view)
+            .insert_role(role)
+            .map_err(|error| LoadError::new("a role", error))
+    }
+
+    pub fn load_quota(&mut self, bytes: &[u8]) -> Result<(), LoadError> {
+        let quota = v1::NamespaceQuota::decode(bytes).map_err(|error| LoadError::new("a quota", error))?;
+        Arc::make_mut(&mut self.view)
+            .quotas
+            .insert(quota.namespace.as_str().into(), Arc::new(quota));
+        Ok(())
+    }
+
+    pub fn store_revision(&mut self, sink: &mut dyn ShardSink, revision: Revision) {
+        let record = &mut Arc::make_mut(&mut self.view).record;
+        record.revision = revision.get();
         sink.put_meta(MetaKind::Access, b"", &record.encode_to_vec());
     }
 
-    pub(super) fn access_outcome(&self, change: pb::AccessChange) -> MetaOutcome {
+    pub fn outcome(&self, change: pb::AccessChange) -> MetaOutcome {
         MetaOutcome::AccessChanged(Arc::new(pb::AccessChange {
-            revision: self.access.revision(),
+            revision: self.view.revision(),
             ..change
         }))
     }
 
-    /// Closes a cluster in the log entry that initialises it, so that no node ever sees it open.
-    pub(super) fn close_new_cluster(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        key: &v1::Credential,
-    ) -> Outcome {
-        let admin = self.admin_with_key(time_us, key)?;
-        self.put_user(sink, admin)?;
-        self.set_access_mode(sink, time_us, None, AccessMode::Closed.into())
-    }
-
-    pub(super) fn set_access_mode(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        by: Option<&pb::Actor>,
-        mode: i32,
-    ) -> Outcome {
-        let (previous, mode) = (self.access.mode(), validate::mode(mode)?);
-        if mode != previous {
-            if mode == AccessMode::Closed {
-                self.check_may_close(time_us, by)?;
-            }
-            let record = &mut Arc::make_mut(&mut self.access).record;
-            record.set_mode(mode);
-            record.mode_since_us = time_us;
-            // The initial mode is open, so the first change is the one that leaves it.
-            record.audited = true;
-            self.commit_access(sink);
-        }
-        Ok(self.access_outcome(pb::AccessChange {
+    pub fn set_mode(&mut self, time_us: u64, by: Option<&pb::Actor>, mode: i32) -> Applied {
+        let (previous, mode) = (self.view.mode(), validate::mode(mode)?);
+        let change = pb::AccessChange {
             previous_mode: previous.into(),
             ..pb::AccessChange::default()
-        }))
+        };
+        if mode == previous {
+            return Ok(Commit::Done(self.outcome(change)));
+        }
+        if mode == AccessMode::Closed {
+            self.check_may_close(time_us, by)?;
+        }
+        let record = &mut Arc::make_mut(&mut self.view).record;
+        record.set_mode(mode);
+        record.mode_since_us = time_us;
+        // The initial mode is open, so the first change is the one that leaves it.
+        record.audited = true;
+        Ok(Commit::Access(change))
     }
 
     /// Checks that the caller could open the cluster again. The credential may have been revoked since the proposing
     /// node authenticated it.
     fn check_may_close(&self, time_us: u64, by: Option<&pb::Actor>) -> Result<(), MetaRejection> {
         let reject = |why: &str| Err(MetaRejection::LastAdministrator { why: why.to_owned() });
-        if self.access.administrators(time_us).next().is_none() {
+        if self.view.administrators(time_us).next().is_none() {
             return reject(
                 "the cluster cannot be closed, because it has no enabled administrator with a valid credential; run \
                  `mainstem user create NAME --role admin`",
             );
         }
         let is_administrator = |by: &pb::Actor| {
-            self.access
+            self.view
                 .credential(&by.credential_id)
                 .is_some_and(|(user, credential)| {
                     user.name() == by.user && can_administer(&user.record, time_us) && is_valid(credential, time_us)
@@ -288,23 +274,23 @@ impl MetaMachine {
         Ok(())
     }
 
-    pub(super) fn set_namespace_quota(&mut self, sink: &mut dyn ShardSink, requested: &v1::NamespaceQuota) -> Outcome {
+    pub fn set_namespace_quota(&mut self, sink: &mut dyn ShardSink, requested: &v1::NamespaceQuota) -> Applied {
         let namespace = validate::quota_namespace(requested)?;
         let quota = (requested.streams > 0 || requested.bytes > 0).then(|| v1::NamespaceQuota {
             namespace: namespace.clone(),
             ..requested.clone()
         });
-        let current = self.access.quota(&namespace);
+        let current = self.view.quota(&namespace);
         if current == quota.as_ref() {
-            return Ok(self.access_outcome(pb::AccessChange::default()));
+            return Ok(Commit::Done(self.outcome(pb::AccessChange::default())));
         }
-        if current.is_none() && self.access.quotas.len() >= NAMESPACE_QUOTAS_MAX {
+        if current.is_none() && self.view.quotas.len() >= NAMESPACE_QUOTAS_MAX {
             return Err(MetaRejection::TooMany {
                 what: "namespace quotas",
                 max: NAMESPACE_QUOTAS_MAX as u64,
             });
         }
-        let quotas = &mut Arc::make_mut(&mut self.access).quotas;
+        let quotas = &mut Arc::make_mut(&mut self.view).quotas;
         match quota {
             Some(quota) => {
                 sink.put_meta(MetaKind::NamespaceQuota, namespace.as_bytes(), &quota.encode_to_vec());
@@ -315,14 +301,13 @@ impl MetaMachine {
                 quotas.remove(namespace.as_str());
             }
         }
-        self.commit_access(sink);
-        Ok(self.access_outcome(pb::AccessChange::default()))
+        Ok(Commit::Access(pb::AccessChange::default()))
     }
 
     /// Checks that a namespace's quota allows one more stream. Removed streams do not count.
-    pub(super) fn check_stream_quota(&self, namespace: &str) -> Result<(), MetaRejection> {
-        let max = self.access.quota(namespace).map_or(0, |quota| quota.streams);
-        if max > 0 && self.names.count(namespace) >= max as usize {
+    pub fn check_stream_quota(&self, streams: &StreamTable, namespace: &str) -> Result<(), MetaRejection> {
+        let max = self.view.quota(namespace).map_or(0, |quota| quota.streams);
+        if max > 0 && streams.count_in(namespace) >= max as usize {
             return Err(MetaRejection::StreamQuota {
                 namespace: namespace.to_owned(),
                 max,

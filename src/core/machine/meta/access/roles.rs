@@ -6,10 +6,11 @@ use prost::Message;
 
 use super::validate::bad_grant;
 use super::view::RoleView;
-use super::{Outcome, changed_grants};
+use super::{AccessRules, changed_grants};
 use crate::base::abbreviate_list;
+use crate::machine::MetaRejection;
+use crate::machine::meta::commit::{Applied, Commit};
 use crate::machine::port::{MetaKind, ShardSink};
-use crate::machine::{MetaMachine, MetaRejection};
 use crate::model::limits::ROLES_MAX;
 use crate::wire::access::{GrantSet, built_in_roles};
 use crate::wire::internal::v1 as pb;
@@ -18,8 +19,8 @@ use crate::wire::v1;
 /// Maximum number of users that an error message lists.
 const LISTED_USERS_MAX: usize = 5;
 
-impl MetaMachine {
-    pub(in crate::machine::meta) fn create_role(&mut self, sink: &mut dyn ShardSink, requested: &v1::Role) -> Outcome {
+impl AccessRules {
+    pub fn create_role(&mut self, sink: &mut dyn ShardSink, requested: &v1::Role) -> Applied {
         let grants = GrantSet::parse(&requested.grants).map_err(bad_grant)?;
         grants.check_limits().map_err(bad_grant)?;
         let role = v1::Role {
@@ -27,17 +28,17 @@ impl MetaMachine {
             grants: grants.to_proto(),
             built_in: false,
         };
-        if let Some(current) = self.access.role(&role.name) {
+        if let Some(current) = self.view.role(&role.name) {
             if current.record != role {
                 return Err(MetaRejection::RoleDiffers { name: role.name });
             }
-            return Ok(self.access_outcome(pb::AccessChange {
+            return Ok(Commit::Done(self.outcome(pb::AccessChange {
                 existed: true,
                 role: Some(role),
                 ..pb::AccessChange::default()
-            }));
+            })));
         }
-        if self.access.role_count() >= ROLES_MAX + built_in_roles().len() {
+        if self.view.role_count() >= ROLES_MAX + built_in_roles().len() {
             return Err(MetaRejection::TooMany {
                 what: "roles",
                 max: ROLES_MAX as u64,
@@ -46,11 +47,7 @@ impl MetaMachine {
         self.put_role(sink, role)
     }
 
-    pub(in crate::machine::meta) fn update_role(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        update: &v1::UpdateRoleRequest,
-    ) -> Outcome {
+    pub fn update_role(&mut self, sink: &mut dyn ShardSink, update: &v1::UpdateRoleRequest) -> Applied {
         let mut role = self.find_role(&update.name)?.record.clone();
         role.grants = changed_grants(
             &format!("role {:?}", role.name),
@@ -61,9 +58,9 @@ impl MetaMachine {
         self.put_role(sink, role)
     }
 
-    pub(in crate::machine::meta) fn delete_role(&mut self, sink: &mut dyn ShardSink, name: &str) -> Outcome {
+    pub fn delete_role(&mut self, sink: &mut dyn ShardSink, name: &str) -> Applied {
         self.find_role(name)?;
-        let users: Vec<&str> = self.access.members(name).map(|user| user.name()).collect();
+        let users: Vec<&str> = self.view.members(name).map(|user| user.name()).collect();
         if !users.is_empty() {
             return Err(MetaRejection::RoleInUse {
                 name: name.to_owned(),
@@ -71,31 +68,27 @@ impl MetaMachine {
             });
         }
         sink.drop_meta(MetaKind::Role, name.as_bytes());
-        Arc::make_mut(&mut self.access).remove_role(name);
-        self.commit_access(sink);
-        Ok(self.access_outcome(pb::AccessChange::default()))
+        Arc::make_mut(&mut self.view).remove_role(name);
+        Ok(Commit::Access(pb::AccessChange::default()))
     }
 
     fn find_role(&self, name: &str) -> Result<&Arc<RoleView>, MetaRejection> {
-        let role = self.access.role(name);
+        let role = self.view.role(name);
         role.ok_or_else(|| MetaRejection::RoleNotFound { name: name.to_owned() })
     }
 
     /// Stores a role, unless it is unchanged.
-    fn put_role(&mut self, sink: &mut dyn ShardSink, role: v1::Role) -> Outcome {
-        if self
-            .access
-            .role(&role.name)
-            .is_none_or(|current| current.record != role)
-        {
-            let access = Arc::make_mut(&mut self.access);
-            access.insert_role(role.clone()).map_err(bad_grant)?;
-            sink.put_meta(MetaKind::Role, role.name.as_bytes(), &role.encode_to_vec());
-            self.commit_access(sink);
-        }
-        Ok(self.access_outcome(pb::AccessChange {
-            role: Some(role),
+    fn put_role(&mut self, sink: &mut dyn ShardSink, role: v1::Role) -> Applied {
+        let change = pb::AccessChange {
+            role: Some(role.clone()),
             ..pb::AccessChange::default()
-        }))
+        };
+        if self.view.role(&role.name).is_some_and(|current| current.record == role) {
+            return Ok(Commit::Done(self.outcome(change)));
+        }
+        let (name, bytes) = (role.name.clone(), role.encode_to_vec());
+        Arc::make_mut(&mut self.view).insert_role(role).map_err(bad_grant)?;
+        sink.put_meta(MetaKind::Role, name.as_bytes(), &bytes);
+        Ok(Commit::Access(change))
     }
 }

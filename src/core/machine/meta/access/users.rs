@@ -8,7 +8,8 @@ use sha2::{Digest, Sha256};
 
 use super::validate::{bad_grant, bad_user, too_many_credentials, too_many_roles};
 use super::view::{UserView, can_administer, certificate_name, has_admin_role, is_valid};
-use super::{ADMIN_USER, Outcome, changed_grants};
+use super::{ADMIN_USER, AccessRules, changed_grants};
+use crate::machine::meta::commit::{Applied, Commit};
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::machine::{MetaMachine, MetaRejection};
 use crate::model::access::ROLE_ADMIN;
@@ -62,13 +63,8 @@ fn difference(current: &v1::User, requested: &v1::User) -> Option<String> {
     (!differing.is_empty()).then(|| differing.join(", "))
 }
 
-impl MetaMachine {
-    pub(in crate::machine::meta) fn create_user(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        requested: &v1::User,
-    ) -> Outcome {
+impl AccessRules {
+    pub fn create_user(&mut self, sink: &mut dyn ShardSink, time_us: u64, requested: &v1::User) -> Applied {
         let grants = GrantSet::parse(&requested.grants).map_err(bad_grant)?;
         grants.check_limits().map_err(bad_grant)?;
         let mut user = v1::User {
@@ -82,20 +78,20 @@ impl MetaMachine {
         };
         self.add_roles(&mut user, &requested.roles)?;
         self.add_credentials(&mut user, &requested.credentials, time_us)?;
-        if let Some(current) = self.access.user(&user.name) {
+        if let Some(current) = self.view.user(&user.name) {
             return match difference(&current.record, &user) {
-                None => Ok(self.access_outcome(pb::AccessChange {
+                None => Ok(Commit::Done(self.outcome(pb::AccessChange {
                     existed: true,
                     user: Some(redacted(&current.record)),
                     ..pb::AccessChange::default()
-                })),
+                }))),
                 Some(difference) => Err(MetaRejection::UserDiffers {
                     name: user.name,
                     difference,
                 }),
             };
         }
-        if self.access.user_count() >= USERS_MAX {
+        if self.view.user_count() >= USERS_MAX {
             return Err(MetaRejection::TooMany {
                 what: "users",
                 max: USERS_MAX as u64,
@@ -104,36 +100,28 @@ impl MetaMachine {
         self.put_user(sink, user)
     }
 
-    /// Applies the removals of an update, and then its additions.
-    pub(in crate::machine::meta) fn update_user(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        update: &v1::UpdateUserRequest,
-    ) -> Outcome {
-        if self.access.carried(&update.name).is_some() {
-            return self.update_carried_user(sink, time_us, update);
-        }
+    fn update_local_user(&mut self, sink: &mut dyn ShardSink, time_us: u64, update: &v1::UpdateUserRequest) -> Applied {
         let current = self.find_user(&update.name)?;
         let user = self.updated_user(&current, time_us, update)?;
         self.put_user(sink, user)
     }
 
-    /// Blocks the credentials that an update removes, and stores its other changes in a local record of the same name.
+    /// Validates an update of a carried user, and stores it in a local record of the same name. The credentials that it
+    /// removes are left to [`revoke_carried`](Self::revoke_carried).
     fn update_carried_user(
         &mut self,
         sink: &mut dyn ShardSink,
         time_us: u64,
         update: &v1::UpdateUserRequest,
-    ) -> Outcome {
+    ) -> Applied {
         let (name, mut update) = (&update.name, update.clone());
         let revoked = std::mem::take(&mut update.remove_credentials);
-        let held = self.access.effective_user(name).unwrap_or_default().credentials;
+        let held = self.view.effective_user(name).unwrap_or_default().credentials;
         if let Some(id) = revoked.iter().find(|id| held.iter().all(|held| held.id != **id)) {
             let (user, id) = (name.clone(), id.clone());
             return Err(MetaRejection::CredentialNotFound { user, id });
         }
-        let current = self.access.user(name).cloned().unwrap_or_else(|| {
+        let current = self.view.user(name).cloned().unwrap_or_else(|| {
             let record = v1::User {
                 name: name.clone(),
                 created_us: time_us,
@@ -152,25 +140,34 @@ impl MetaMachine {
             }
             error
         })?;
-        if user != current.record {
-            self.put_user(sink, user)?;
+        if user == current.record {
+            return Ok(Commit::Done(self.outcome(pb::AccessChange::default())));
         }
-        if !revoked.is_empty() {
-            revoked.iter().for_each(|id| Arc::make_mut(&mut self.access).block(id));
-            self.commit_access(sink);
+        self.put_user(sink, user)
+    }
+
+    /// Blocks the credentials that an update removes from a carried user, and reports the resulting user.
+    fn revoke_carried(&mut self, update: &v1::UpdateUserRequest) -> Commit {
+        for id in &update.remove_credentials {
+            Arc::make_mut(&mut self.view).block(id);
         }
-        Ok(self.access_outcome(pb::AccessChange {
-            user: self.access.effective_user(name).as_ref().map(redacted),
+        let change = pb::AccessChange {
+            user: self.view.effective_user(&update.name).as_ref().map(redacted),
             ..pb::AccessChange::default()
-        }))
+        };
+        if update.remove_credentials.is_empty() {
+            Commit::Done(self.outcome(change))
+        } else {
+            Commit::Access(change)
+        }
     }
 
     /// Keeps the credentials that a local user loses from working as those of a carried user.
     fn block_removed_credentials(&mut self, name: &str, kept: &[v1::Credential]) {
-        let current = self.access.user(name).cloned();
+        let current = self.view.user(name).cloned();
         for held in current.iter().flat_map(|user| &user.record.credentials) {
             if kept.iter().all(|kept| kept.id != held.id) {
-                Arc::make_mut(&mut self.access).block(&held.id);
+                Arc::make_mut(&mut self.view).block(&held.id);
             }
         }
     }
@@ -198,7 +195,7 @@ impl MetaMachine {
         }
         user.credentials
             .retain(|held| !update.remove_credentials.contains(&held.id));
-        let roles = user.roles.iter().filter_map(|role| self.access.role(role));
+        let roles = user.roles.iter().filter_map(|role| self.view.role(role));
         user.grants = changed_grants(
             &format!("user {name:?}"),
             &user.grants,
@@ -218,50 +215,34 @@ impl MetaMachine {
         Ok(user)
     }
 
-    pub(in crate::machine::meta) fn delete_user(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        name: &str,
-    ) -> Outcome {
-        if !self.delete_orphan(sink, name)? || self.access.user(name).is_some() {
+    pub fn delete_user(&mut self, sink: &mut dyn ShardSink, time_us: u64, name: &str) -> Applied {
+        if !self.delete_orphan(sink, name)? || self.view.user(name).is_some() {
             let user = self.find_user(name)?;
             self.check_other_administrator(&user, time_us)?;
             self.block_removed_credentials(name, &[]);
             sink.drop_meta(MetaKind::User, name.as_bytes());
-            Arc::make_mut(&mut self.access).remove_user(name);
+            Arc::make_mut(&mut self.view).remove_user(name);
         }
-        self.commit_access(sink);
-        Ok(self.access_outcome(pb::AccessChange::default()))
+        Ok(Commit::Access(pb::AccessChange::default()))
     }
 
-    /// Gives `key` to the administrator `admin`, unless it was used for an earlier recovery. A node that keeps
-    /// restarting with the same key file must not restore the key after it has been revoked.
-    pub(in crate::machine::meta) fn recover_admin(
-        &mut self,
-        sink: &mut dyn ShardSink,
-        time_us: u64,
-        key: &v1::Credential,
-    ) -> Outcome {
-        let fingerprint = fingerprint(key);
-        if self.access.record.recovery_keys.contains(&fingerprint) {
-            return Ok(self.access_outcome(pb::AccessChange::default()));
-        }
-        let admin = self.admin_with_key(time_us, key)?;
-        self.put_user(sink, admin)?;
-        let used = &mut Arc::make_mut(&mut self.access).record.recovery_keys;
+    fn has_recovered_with(&self, key: &v1::Credential) -> bool {
+        self.view.record.recovery_keys.contains(&fingerprint(key))
+    }
+
+    fn record_recovery(&mut self, key: &v1::Credential) -> Commit {
+        let used = &mut Arc::make_mut(&mut self.view).record.recovery_keys;
         if used.len() >= RECOVERY_KEYS_MAX {
             used.remove(0);
         }
-        used.push(fingerprint);
-        self.commit_access(sink);
-        Ok(self.access_outcome(pb::AccessChange::default()))
+        used.push(fingerprint(key));
+        Commit::Access(pb::AccessChange::default())
     }
 
-    /// Returns the user `admin` as an enabled administrator that has `key`. No limit may prevent this, because it is
+    /// Stores the user `admin` as an enabled administrator that has `key`. No limit may prevent this, because it is
     /// the last way into a closed cluster.
-    pub(super) fn admin_with_key(&self, time_us: u64, key: &v1::Credential) -> Result<v1::User, MetaRejection> {
-        let mut user = match self.access.user(ADMIN_USER) {
+    pub fn put_admin(&mut self, sink: &mut dyn ShardSink, time_us: u64, key: &v1::Credential) -> Applied {
+        let mut user = match self.view.user(ADMIN_USER) {
             Some(current) => current.record.clone(),
             None => v1::User {
                 name: ADMIN_USER.to_owned(),
@@ -282,16 +263,16 @@ impl MetaMachine {
             user.credentials.retain(|held| Some(&held.id) != evicted.as_ref());
         }
         self.add_credentials(&mut user, std::slice::from_ref(key), time_us)?;
-        Ok(user)
+        self.put_user(sink, user)
     }
 
     fn find_user(&self, name: &str) -> Result<Arc<UserView>, MetaRejection> {
-        let user = self.access.user(name).cloned();
+        let user = self.view.user(name).cloned();
         user.ok_or_else(|| MetaRejection::UserNotFound { name: name.to_owned() })
     }
 
     fn add_roles(&self, user: &mut v1::User, roles: &[String]) -> Result<(), MetaRejection> {
-        if let Some(name) = roles.iter().find(|role| self.access.role(role).is_none()) {
+        if let Some(name) = roles.iter().find(|role| self.view.role(role).is_none()) {
             return Err(MetaRejection::RoleNotFound { name: name.clone() });
         }
         user.roles.extend_from_slice(roles);
@@ -319,7 +300,7 @@ impl MetaMachine {
                 },
                 user: owner.to_owned(),
             };
-            let stored = self.access.credential(&id);
+            let stored = self.view.credential(&id);
             if let Some((owner, _)) = stored.filter(|(owner, _)| owner.name() != user.name) {
                 return Err(taken(owner.name()));
             }
@@ -346,10 +327,10 @@ impl MetaMachine {
 
     /// Checks that a closed cluster keeps an administrator if `leaving` stops being one.
     fn check_other_administrator(&self, leaving: &UserView, time_us: u64) -> Result<(), MetaRejection> {
-        let is_needed = self.access.mode() == AccessMode::Closed
+        let is_needed = self.view.mode() == AccessMode::Closed
             && can_administer(&leaving.record, time_us)
             && self
-                .access
+                .view
                 .administrators(time_us)
                 .all(|user| user.name() == leaving.name());
         if is_needed {
@@ -365,22 +346,51 @@ impl MetaMachine {
     }
 
     /// Stores a user, unless it is unchanged.
-    pub(super) fn put_user(&mut self, sink: &mut dyn ShardSink, user: v1::User) -> Outcome {
+    pub fn put_user(&mut self, sink: &mut dyn ShardSink, user: v1::User) -> Applied {
         let change = pb::AccessChange {
             user: Some(redacted(&user)),
             ..pb::AccessChange::default()
         };
-        if self
-            .access
-            .user(&user.name)
-            .is_none_or(|current| current.record != user)
-        {
-            let (name, bytes) = (user.name.clone(), user.encode_to_vec());
-            self.block_removed_credentials(&name, &user.credentials);
-            Arc::make_mut(&mut self.access).insert_user(user).map_err(bad_grant)?;
-            sink.put_meta(MetaKind::User, name.as_bytes(), &bytes);
-            self.commit_access(sink);
+        if self.view.user(&user.name).is_some_and(|current| current.record == user) {
+            return Ok(Commit::Done(self.outcome(change)));
         }
-        Ok(self.access_outcome(change))
+        let (name, bytes) = (user.name.clone(), user.encode_to_vec());
+        self.block_removed_credentials(&name, &user.credentials);
+        Arc::make_mut(&mut self.view).insert_user(user).map_err(bad_grant)?;
+        sink.put_meta(MetaKind::User, name.as_bytes(), &bytes);
+        Ok(Commit::Access(change))
+    }
+}
+
+impl MetaMachine {
+    /// Applies the removals of an update, and then its additions.
+    pub(in crate::machine::meta) fn update_user(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        update: &v1::UpdateUserRequest,
+    ) -> Applied {
+        if self.access.view().carried(&update.name).is_none() {
+            return self.access.update_local_user(sink, time_us, update);
+        }
+        let updated = self.access.update_carried_user(sink, time_us, update)?;
+        self.commit(sink, updated);
+        Ok(self.access.revoke_carried(update))
+    }
+
+    /// Gives `key` to the administrator `admin`, unless it was used for an earlier recovery. A node that keeps
+    /// restarting with the same key file must not restore the key after it has been revoked.
+    pub(in crate::machine::meta) fn recover_admin(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        key: &v1::Credential,
+    ) -> Applied {
+        if self.access.has_recovered_with(key) {
+            return Ok(Commit::Done(self.access.outcome(pb::AccessChange::default())));
+        }
+        let admin = self.access.put_admin(sink, time_us, key)?;
+        self.commit(sink, admin);
+        Ok(self.access.record_recovery(key))
     }
 }

@@ -2,9 +2,10 @@
 
 use std::fmt::Display;
 
-use crate::machine::MetaMachine;
-use crate::machine::meta::access::{ADMIN_USER, certificate_name, credential_id};
+use crate::machine::meta::access::{ADMIN_USER, AccessRules, certificate_name, credential_id};
+use crate::machine::meta::node_table::NodeTable;
 use crate::machine::meta::spec_of;
+use crate::machine::meta::stream_table::StreamTable;
 use crate::model::NodeId;
 use crate::wire::access::{Grant, mode_name};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
@@ -157,161 +158,167 @@ fn lower_case(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_ascii_lowercase()
 }
 
-impl MetaMachine {
-    fn node_name(&self, id: u64) -> String {
-        let node = self.node(NodeId::new(id));
-        node.map_or_else(|| format!("#{id}"), |node| node.name.clone())
-    }
+fn node_name(nodes: &NodeTable, id: u64) -> String {
+    let node = nodes.get(NodeId::new(id));
+    node.map_or_else(|| format!("#{id}"), |node| node.name.clone())
+}
 
-    fn stream_event<const N: usize>(
-        &self,
-        action: &str,
-        stream_id: &str,
-        details: [(&str, String); N],
-    ) -> Option<pb::AuditEvent> {
-        let stream = self.by_id(stream_id).ok()?;
-        let spec = spec_of(&stream);
-        Some(event(action, &spec.namespace, &spec.name, details))
-    }
+fn stream_event<const N: usize>(
+    streams: &StreamTable,
+    action: &str,
+    stream_id: &str,
+    details: [(&str, String); N],
+) -> Option<pb::AuditEvent> {
+    let stream = streams.by_id(stream_id).ok()?;
+    let spec = spec_of(&stream);
+    Some(event(action, &spec.namespace, &spec.name, details))
+}
 
-    /// Returns the event for a command that is about to be applied, or `None` if such commands are not audited.
-    pub(super) fn describe(&self, op: &Op) -> Option<pb::AuditEvent> {
-        Some(match op {
-            Op::CreateUser(user) => user_created(user),
-            Op::UpdateUser(update) => user_updated(update),
-            Op::CarryUsers(carry) => users_carried(carry),
-            Op::DeleteUser(name) => event("user.delete", "", name, []),
-            Op::CreateRole(role) => event("role.create", "", &role.name, [("grants", grants(&role.grants))]),
-            Op::UpdateRole(update) => {
-                let details = [
-                    ("added_grants", grants(&update.add_grants)),
-                    ("removed_grants", grants(&update.remove_grants)),
-                ];
-                event("role.update", "", &update.name, details)
-            }
-            Op::DeleteRole(name) => event("role.delete", "", name, []),
-            Op::SetAccessMode(mode) => {
-                let details = [
-                    ("mode", mode_name(AccessMode::try_from(*mode).ok()?).to_owned()),
-                    ("previous_mode", mode_name(self.access.mode()).to_owned()),
-                ];
-                event("access.mode", "", "", details)
-            }
-            Op::SetNamespaceQuota(quota) => {
-                let details = [("streams", limit(quota.streams.into())), ("bytes", limit(quota.bytes))];
-                event("quota.set", &spec::namespace(&quota.namespace).ok()?, "", details)
-            }
-            Op::InitCluster(init) => {
-                let details = [
-                    ("user", ADMIN_USER.to_owned()),
-                    ("credentials", credentials(init.admin.as_slice())),
-                ];
-                event("cluster.create", "", &init.cluster_name, details)
-            }
-            Op::RecoverAdmin(key) => event("access.recover", "", ADMIN_USER, [("credentials", key.id.clone())]),
-            Op::CreateStream(create) => stream_created(create)?,
-            Op::UpdateStream(update) => {
-                let current = spec_of(self.stream_by_name(&update.namespace, &update.name)?);
-                let changes = list(spec::changes(current, update.spec.as_ref()?));
-                event("stream.update", &update.namespace, &update.name, [("changes", changes)])
-            }
-            Op::RemoveStream(remove) => {
-                let details = [
-                    (
-                        "stream_id",
-                        self.stream_by_name(&remove.namespace, &remove.name)?.stream_id.clone(),
-                    ),
-                    ("grace_us", remove.grace_us.to_string()),
-                ];
-                event("stream.delete", &remove.namespace, &remove.name, details)
-            }
-            Op::UndeleteStream(undelete) => event("stream.undelete", &undelete.namespace, &undelete.name, []),
-            // Only the end of a restore clears a stream's copy state.
-            Op::SetCopy(set) if set.copy.is_none() => self.stream_event("backup.restore", &set.stream_id, [])?,
-            Op::SetCopy(set) => {
-                let copy = set.copy.as_ref()?;
-                let details = [
-                    ("role", lower_case(copy.role().as_str_name(), "COPY_ROLE_")),
-                    ("cluster", copy.cluster.clone()),
-                    ("failover", flag(copy.hand_over != 0)),
-                    ("detached", flag(copy.detached)),
-                ];
-                self.stream_event("mirror.update", &set.stream_id, details)?
-            }
-            Op::SetAside(set) => {
-                self.stream_event("mirror.quarantine", &set.stream_id, [("name", set.aside_name.clone())])?
-            }
-            Op::DrainNode(drain) => {
-                let details = [("leaders_only", flag(drain.leaders_only))];
-                event("node.drain", "", &self.node_name(drain.node_id), details)
-            }
-            Op::UndrainNode(undrain) => event("node.undrain", "", &self.node_name(undrain.node_id), []),
-            Op::RemoveNode(remove) => {
-                let details = [("force", flag(remove.force)), ("accept_loss", flag(remove.accept_loss))];
-                event("node.remove", "", &self.node_name(remove.node_id), details)
-            }
-            Op::PlanReplicaChange(plan) => {
-                let details = [("group_id", plan.group_id.to_string()), ("change", plan.why.clone())];
-                event("replica.move", "", "", details)
-            }
-            Op::UpdateSettings(update) => {
-                let details = [
-                    ("meta_voters_max", list(update.meta_voters_max)),
-                    ("replace_after_us", list(update.replace_after_us)),
-                    ("moves_per_node_max", list(update.moves_per_node_max)),
-                    ("default_replicas", list(update.default_replicas)),
-                ];
-                event("cluster.settings", "", "", details)
-            }
-            Op::SetClusterVersion(set) => event("cluster.upgrade", "", "", [("version", set.version.to_string())]),
-            Op::RecordBackup(backup) => {
-                let details = [
-                    ("target", backup.target.clone()),
-                    ("run", backup.run.clone()),
-                    ("interval_us", backup.interval_us.to_string()),
-                ];
-                event("backup.record", "", &backup.name, details)
-            }
-            Op::ForgetBackup(name) => event("backup.forget", "", name, []),
-            Op::SetRemote(set) => link_set(set)?,
-            Op::UpdateLink(update) if update.end_failover => event("region.adopt", "", &update.cluster, []),
-            Op::UpdateLink(update) => event(
-                "link.share",
-                "",
-                &update.cluster,
-                [("share", list(update.sharing?.words()))],
-            ),
-            Op::UpdateRegionPolicy(update) => region_policy_updated(update.change.as_ref()?),
-            Op::RemoveRemote(remove) => event("link.delete", "", &remove.name, []),
-            Op::Rescued(rescued) => event("cluster.rescue", "", &self.node_name(rescued.node_id), []),
-            Op::DropQuarantined(dropped) => {
-                let details = [("group_id", dropped.group_id.to_string())];
-                event("quarantine.drop", "", &dropped.shard_id.to_string(), details)
-            }
-            Op::RegisterNode(_)
-            | Op::JoinNode(_)
-            | Op::ActivateStream(_)
-            | Op::ForgetStream(_)
-            | Op::SetMetaVoters(_)
-            | Op::ReplaceMetaReplica(_)
-            | Op::GroupFormed(_)
-            | Op::ReplicaCaughtUp(_)
-            | Op::ChangeCommitted(_)
-            | Op::AbortChange(_)
-            | Op::ReplicaGone(_)
-            | Op::DropLostGroup(_)
-            | Op::PlanShardMove(_)
-            | Op::ShardSealed(_)
-            | Op::ShardAdopted(_)
-            | Op::ShardMoveDone(_)
-            | Op::AbortShardMove(_)
-            | Op::GiveUpShardMove(_)
-            | Op::UpdateDirectory(_)
-            | Op::ShardsUpdated(_)
-            | Op::PinRemote(_)
-            | Op::RecordAudit(_)
-            | Op::TrimAudit(_)
-            | Op::EnsureAuditStream(_) => return None,
-        })
-    }
+/// Returns the event for a command that is about to be applied, or `None` if such commands are not audited.
+pub(super) fn describe(
+    nodes: &NodeTable,
+    streams: &StreamTable,
+    access: &AccessRules,
+    op: &Op,
+) -> Option<pb::AuditEvent> {
+    Some(match op {
+        Op::CreateUser(user) => user_created(user),
+        Op::UpdateUser(update) => user_updated(update),
+        Op::CarryUsers(carry) => users_carried(carry),
+        Op::DeleteUser(name) => event("user.delete", "", name, []),
+        Op::CreateRole(role) => event("role.create", "", &role.name, [("grants", grants(&role.grants))]),
+        Op::UpdateRole(update) => {
+            let details = [
+                ("added_grants", grants(&update.add_grants)),
+                ("removed_grants", grants(&update.remove_grants)),
+            ];
+            event("role.update", "", &update.name, details)
+        }
+        Op::DeleteRole(name) => event("role.delete", "", name, []),
+        Op::SetAccessMode(mode) => {
+            let details = [
+                ("mode", mode_name(AccessMode::try_from(*mode).ok()?).to_owned()),
+                ("previous_mode", mode_name(access.view().mode()).to_owned()),
+            ];
+            event("access.mode", "", "", details)
+        }
+        Op::SetNamespaceQuota(quota) => {
+            let details = [("streams", limit(quota.streams.into())), ("bytes", limit(quota.bytes))];
+            event("quota.set", &spec::namespace(&quota.namespace).ok()?, "", details)
+        }
+        Op::InitCluster(init) => {
+            let details = [
+                ("user", ADMIN_USER.to_owned()),
+                ("credentials", credentials(init.admin.as_slice())),
+            ];
+            event("cluster.create", "", &init.cluster_name, details)
+        }
+        Op::RecoverAdmin(key) => event("access.recover", "", ADMIN_USER, [("credentials", key.id.clone())]),
+        Op::CreateStream(create) => stream_created(create)?,
+        Op::UpdateStream(update) => {
+            let current = spec_of(streams.named(&update.namespace, &update.name)?);
+            let changes = list(spec::changes(current, update.spec.as_ref()?));
+            event("stream.update", &update.namespace, &update.name, [("changes", changes)])
+        }
+        Op::RemoveStream(remove) => {
+            let details = [
+                (
+                    "stream_id",
+                    streams.named(&remove.namespace, &remove.name)?.stream_id.clone(),
+                ),
+                ("grace_us", remove.grace_us.to_string()),
+            ];
+            event("stream.delete", &remove.namespace, &remove.name, details)
+        }
+        Op::UndeleteStream(undelete) => event("stream.undelete", &undelete.namespace, &undelete.name, []),
+        // Only the end of a restore clears a stream's copy state.
+        Op::SetCopy(set) if set.copy.is_none() => stream_event(streams, "backup.restore", &set.stream_id, [])?,
+        Op::SetCopy(set) => {
+            let copy = set.copy.as_ref()?;
+            let details = [
+                ("role", lower_case(copy.role().as_str_name(), "COPY_ROLE_")),
+                ("cluster", copy.cluster.clone()),
+                ("failover", flag(copy.hand_over != 0)),
+                ("detached", flag(copy.detached)),
+            ];
+            stream_event(streams, "mirror.update", &set.stream_id, details)?
+        }
+        Op::SetAside(set) => stream_event(
+            streams,
+            "mirror.quarantine",
+            &set.stream_id,
+            [("name", set.aside_name.clone())],
+        )?,
+        Op::DrainNode(drain) => {
+            let details = [("leaders_only", flag(drain.leaders_only))];
+            event("node.drain", "", &node_name(nodes, drain.node_id), details)
+        }
+        Op::UndrainNode(undrain) => event("node.undrain", "", &node_name(nodes, undrain.node_id), []),
+        Op::RemoveNode(remove) => {
+            let details = [("force", flag(remove.force)), ("accept_loss", flag(remove.accept_loss))];
+            event("node.remove", "", &node_name(nodes, remove.node_id), details)
+        }
+        Op::PlanReplicaChange(plan) => {
+            let details = [("group_id", plan.group_id.to_string()), ("change", plan.why.clone())];
+            event("replica.move", "", "", details)
+        }
+        Op::UpdateSettings(update) => {
+            let details = [
+                ("meta_voters_max", list(update.meta_voters_max)),
+                ("replace_after_us", list(update.replace_after_us)),
+                ("moves_per_node_max", list(update.moves_per_node_max)),
+                ("default_replicas", list(update.default_replicas)),
+            ];
+            event("cluster.settings", "", "", details)
+        }
+        Op::SetClusterVersion(set) => event("cluster.upgrade", "", "", [("version", set.version.to_string())]),
+        Op::RecordBackup(backup) => {
+            let details = [
+                ("target", backup.target.clone()),
+                ("run", backup.run.clone()),
+                ("interval_us", backup.interval_us.to_string()),
+            ];
+            event("backup.record", "", &backup.name, details)
+        }
+        Op::ForgetBackup(name) => event("backup.forget", "", name, []),
+        Op::SetRemote(set) => link_set(set)?,
+        Op::UpdateLink(update) if update.end_failover => event("region.adopt", "", &update.cluster, []),
+        Op::UpdateLink(update) => event(
+            "link.share",
+            "",
+            &update.cluster,
+            [("share", list(update.sharing?.words()))],
+        ),
+        Op::UpdateRegionPolicy(update) => region_policy_updated(update.change.as_ref()?),
+        Op::RemoveRemote(remove) => event("link.delete", "", &remove.name, []),
+        Op::Rescued(rescued) => event("cluster.rescue", "", &node_name(nodes, rescued.node_id), []),
+        Op::DropQuarantined(dropped) => {
+            let details = [("group_id", dropped.group_id.to_string())];
+            event("quarantine.drop", "", &dropped.shard_id.to_string(), details)
+        }
+        Op::RegisterNode(_)
+        | Op::JoinNode(_)
+        | Op::ActivateStream(_)
+        | Op::ForgetStream(_)
+        | Op::SetMetaVoters(_)
+        | Op::ReplaceMetaReplica(_)
+        | Op::GroupFormed(_)
+        | Op::ReplicaCaughtUp(_)
+        | Op::ChangeCommitted(_)
+        | Op::AbortChange(_)
+        | Op::ReplicaGone(_)
+        | Op::DropLostGroup(_)
+        | Op::PlanShardMove(_)
+        | Op::ShardSealed(_)
+        | Op::ShardAdopted(_)
+        | Op::ShardMoveDone(_)
+        | Op::AbortShardMove(_)
+        | Op::GiveUpShardMove(_)
+        | Op::UpdateDirectory(_)
+        | Op::ShardsUpdated(_)
+        | Op::PinRemote(_)
+        | Op::RecordAudit(_)
+        | Op::TrimAudit(_)
+        | Op::EnsureAuditStream(_) => return None,
+    })
 }

@@ -12,16 +12,18 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::access::only_revokes;
+use super::commit::{Applied, Commit};
 use super::shared_map::SharedMap;
 use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::LoadError;
 use crate::machine::port::{MetaKind, ShardSink};
+use crate::model::Revision;
 use crate::model::access::{SYSTEM_NAMESPACE, contains_key};
 use crate::model::limits::{AUDIT_EVENT_BYTES_MAX, AUDIT_PENDING_MAX};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
+use describe::describe;
+pub(super) use stream::check_protection;
 pub use stream::{audit_replicas_due, protected_namespace};
-
-type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// Maximum number of events in one `RecordAudit` command.
 pub const AUDIT_BATCH_MAX: usize = 100;
@@ -65,6 +67,57 @@ impl AuditQueue {
         let event = pb::AuditEvent::decode(bytes).map_err(|error| LoadError::new("an audit event", error))?;
         self.events.insert(event.id, Arc::new(event));
         Ok(())
+    }
+
+    fn backlog(&self) -> MetaRejection {
+        MetaRejection::AuditBacklog {
+            pending: self.len() as u64,
+        }
+    }
+
+    /// Queues the event of a command that has produced `revision`.
+    fn push(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        revision: Revision,
+        command: &pb::MetaCommand,
+        event: &pb::AuditEvent,
+    ) {
+        if self.len() >= AUDIT_PENDING_MAX + AUDIT_RESERVE {
+            self.record.dropped += 1;
+        } else {
+            let event = bounded_event(&pb::AuditEvent {
+                actor: event.actor.clone().or_else(|| command.by.clone()),
+                ..event.clone()
+            });
+            self.record.last_id += 1;
+            let event = pb::AuditEvent {
+                id: self.record.last_id,
+                time_us: command.time_us,
+                revision: revision.get(),
+                ..event
+            };
+            sink.put_meta(MetaKind::AuditEvent, &event.id.to_be_bytes(), &event.encode_to_vec());
+            self.events.insert(event.id, Arc::new(event));
+        }
+        sink.put_meta(MetaKind::Audit, b"", &self.record.encode_to_vec());
+    }
+
+    /// Deletes events up to the ID `upto`. Returns and resets the number of events that did not fit into the queue.
+    fn trim(&mut self, sink: &mut dyn ShardSink, upto: u64) -> u64 {
+        let ids = self.iter().map(|event| event.id);
+        let ids: Vec<u64> = ids.take_while(|id| *id <= upto).take(AUDIT_TRIM_MAX).collect();
+        for id in ids {
+            self.events.remove(&id);
+            sink.drop_meta(MetaKind::AuditEvent, &id.to_be_bytes());
+        }
+        std::mem::take(&mut self.record.dropped)
+    }
+
+    /// Skips `count` event IDs after a rescue, because lost log entries may have assigned them.
+    pub(super) fn skip_ids(&mut self, sink: &mut dyn ShardSink, count: u64) {
+        self.record.last_id += count;
+        sink.put_meta(MetaKind::Audit, b"", &self.record.encode_to_vec());
     }
 }
 
@@ -140,56 +193,32 @@ fn helps_recovery(op: &Op) -> bool {
 }
 
 impl MetaMachine {
-    /// Returns a snapshot of the queued audit events.
-    pub fn audit(&self) -> &Arc<AuditQueue> {
-        &self.audit
-    }
-
     /// Applies a command, and queues its audit event if the command changed the catalog.
-    pub(super) fn apply_audited(&mut self, sink: &mut dyn ShardSink, command: &pb::MetaCommand, op: &Op) -> Outcome {
+    pub(super) fn apply_audited(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        command: &pb::MetaCommand,
+        op: &Op,
+    ) -> Result<MetaOutcome, MetaRejection> {
         // These commands are run from a node's console, so they have no authenticated caller.
         let is_local = matches!(op, Op::InitCluster(_) | Op::RecoverAdmin(_) | Op::Rescued(_));
         let may_start_auditing = matches!(op, Op::InitCluster(_) | Op::SetAccessMode(_));
-        let is_audited = (command.by.is_some() || is_local) && (self.access.is_audited() || may_start_auditing);
-        let event = if is_audited { self.describe(op) } else { None };
+        let is_audited = (command.by.is_some() || is_local) && (self.access.view().is_audited() || may_start_auditing);
+        let event = if is_audited {
+            describe(&self.nodes, &self.streams, &self.access, op)
+        } else {
+            None
+        };
         if event.is_some() && self.audit.len() >= AUDIT_PENDING_MAX && !only_revokes(op) && !helps_recovery(op) {
-            return Err(self.audit_backlog());
+            return Err(self.audit.backlog());
         }
-        let before = self.revision();
-        let outcome = self.apply_op(sink, command, op)?;
-        if let Some(event) = event.filter(|_| self.revision() != before && self.access.is_audited()) {
-            self.queue_event(sink, command, &event);
+        let before = self.cluster.revision();
+        let applied = self.apply_op(sink, command, op)?;
+        let outcome = self.commit(sink, applied);
+        if let Some(event) = event.filter(|_| self.cluster.revision() != before && self.access.view().is_audited()) {
+            Arc::make_mut(&mut self.audit).push(sink, self.cluster.revision(), command, &event);
         }
         Ok(outcome)
-    }
-
-    fn audit_backlog(&self) -> MetaRejection {
-        MetaRejection::AuditBacklog {
-            pending: self.audit.len() as u64,
-        }
-    }
-
-    fn queue_event(&mut self, sink: &mut dyn ShardSink, command: &pb::MetaCommand, event: &pb::AuditEvent) {
-        let revision = self.revision().get();
-        let queue = Arc::make_mut(&mut self.audit);
-        if queue.len() >= AUDIT_PENDING_MAX + AUDIT_RESERVE {
-            queue.record.dropped += 1;
-        } else {
-            let event = bounded_event(&pb::AuditEvent {
-                actor: event.actor.clone().or_else(|| command.by.clone()),
-                ..event.clone()
-            });
-            queue.record.last_id += 1;
-            let event = pb::AuditEvent {
-                id: queue.record.last_id,
-                time_us: command.time_us,
-                revision,
-                ..event
-            };
-            sink.put_meta(MetaKind::AuditEvent, &event.id.to_be_bytes(), &event.encode_to_vec());
-            queue.events.insert(event.id, Arc::new(event));
-        }
-        sink.put_meta(MetaKind::Audit, b"", &queue.record.encode_to_vec());
     }
 
     pub(super) fn record_audit(
@@ -197,47 +226,31 @@ impl MetaMachine {
         sink: &mut dyn ShardSink,
         command: &pb::MetaCommand,
         record: &pb::RecordAudit,
-    ) -> Outcome {
-        if self.access.is_audited() && !record.events.is_empty() {
+    ) -> Applied {
+        if self.access.view().is_audited() && !record.events.is_empty() {
             // The nodes' own events count denied requests, which anyone can cause. They must not block changes.
             let limit = AUDIT_PENDING_MAX / if command.by.is_some() { 1 } else { 2 };
             if self.audit.len() + record.events.len() > limit {
-                return Err(self.audit_backlog());
+                return Err(self.audit.backlog());
             }
             self.raise_revision(sink);
             for event in &record.events {
-                self.queue_event(sink, command, event);
+                Arc::make_mut(&mut self.audit).push(sink, self.cluster.revision(), command, event);
             }
         }
-        Ok(self.access_outcome(pb::AccessChange::default()))
+        Ok(Commit::Done(self.access.outcome(pb::AccessChange::default())))
     }
 
     /// Deletes the events up to the ID `upto`, which are in the audit stream.
-    pub(super) fn trim_audit(&mut self, sink: &mut dyn ShardSink, command: &pb::MetaCommand, upto: u64) -> Outcome {
-        let ids = self.audit.iter().map(|event| event.id);
-        let ids: Vec<u64> = ids.take_while(|id| *id <= upto).take(AUDIT_TRIM_MAX).collect();
-        if !ids.is_empty() {
-            let queue = Arc::make_mut(&mut self.audit);
-            for id in ids {
-                queue.events.remove(&id);
-                sink.drop_meta(MetaKind::AuditEvent, &id.to_be_bytes());
-            }
-            let dropped = std::mem::take(&mut queue.record.dropped);
+    pub(super) fn trim_audit(&mut self, sink: &mut dyn ShardSink, command: &pb::MetaCommand, upto: u64) -> Applied {
+        if self.audit.iter().next().is_some_and(|oldest| oldest.id <= upto) {
+            let dropped = Arc::make_mut(&mut self.audit).trim(sink, upto);
             self.raise_revision(sink);
             if dropped > 0 {
                 let event = describe::event("audit.overflow", "", "", [("dropped_events", dropped.to_string())]);
-                self.queue_event(sink, command, &event);
+                Arc::make_mut(&mut self.audit).push(sink, self.cluster.revision(), command, &event);
             }
         }
-        Ok(self.access_outcome(pb::AccessChange::default()))
-    }
-
-    /// Skips `count` event IDs after a rescue, because lost log entries may have assigned them.
-    pub(super) fn skip_audit_ids(&mut self, sink: &mut dyn ShardSink, count: u64) {
-        if self.access.is_audited() {
-            let record = &mut Arc::make_mut(&mut self.audit).record;
-            record.last_id += count;
-            sink.put_meta(MetaKind::Audit, b"", &record.encode_to_vec());
-        }
+        Ok(Commit::Done(self.access.outcome(pb::AccessChange::default())))
     }
 }

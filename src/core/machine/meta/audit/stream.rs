@@ -2,8 +2,12 @@
 
 use mainstem_protocol::feature::Feature;
 
-use super::Outcome;
+use crate::machine::meta::cluster::ClusterState;
+use crate::machine::meta::commit::{Applied, Commit};
+use crate::machine::meta::group_table::GroupTable;
+use crate::machine::meta::node_table::NodeTable;
 use crate::machine::meta::spec_of;
+use crate::machine::meta::stream_table::StreamTable;
 use crate::machine::placement::NodeShape;
 use crate::machine::port::ShardSink;
 use crate::machine::{MetaMachine, MetaOutcome, MetaRejection};
@@ -108,17 +112,17 @@ impl MetaMachine {
         sink: &mut dyn ShardSink,
         time_us: u64,
         ensure: &pb::EnsureAuditStream,
-    ) -> Outcome {
-        if !self.access.is_audited() {
+    ) -> Applied {
+        if !self.access.view().is_audited() {
             return Err(protected(
                 "the audit stream is created when the access mode leaves open",
             ));
         }
-        let current = self.stream_by_name(SYSTEM_NAMESPACE, AUDIT_STREAM).cloned();
-        let nodes = self.nodes().map(|node| &**node);
+        let current = self.streams.named(SYSTEM_NAMESPACE, AUDIT_STREAM).cloned();
+        let nodes = self.nodes.iter().map(|node| &**node);
         let due = audit_replicas_due(current.as_deref().map(spec_of), nodes, &ensure.unreachable_nodes);
         match (current, due) {
-            (Some(stream), None) => Ok(MetaOutcome::StreamExisted(stream)),
+            (Some(stream), None) => Ok(Commit::Done(MetaOutcome::StreamExisted(stream))),
             (Some(stream), Some(replicas)) => {
                 let update = pb::UpdateStream {
                     namespace: SYSTEM_NAMESPACE.to_owned(),
@@ -145,43 +149,49 @@ impl MetaMachine {
             }
         }
     }
+}
 
-    /// Rejects a command that would create a stream in the system namespace, or cause the audit stream to lose events.
-    pub(in crate::machine::meta) fn check_protection(&self, op: &Op) -> Result<(), MetaRejection> {
-        if !Feature::AuditLog.is_active(self.cluster_version()) {
-            return Ok(());
-        }
-        let by_name = |namespace: &str, name: &str| {
-            let stream = self.stream_by_name(namespace, name);
-            stream.filter(|_| namespace == SYSTEM_NAMESPACE)
-        };
-        if let Op::CreateStream(pb::CreateStream { spec: Some(spec), .. }) = op
-            && spec.namespace == SYSTEM_NAMESPACE
-        {
-            return Err(protected_namespace());
-        }
-        if let Op::UpdateStream(update) = op
-            && let (Some(stream), Some(new)) = (by_name(&update.namespace, &update.name), &update.spec)
-            && stream.revision == update.base_revision
-        {
-            return check_update(spec_of(stream), new);
-        }
-        // A stream whose nodes were all removed must be replaced, because the queue could otherwise never drain.
-        if let Op::RemoveStream(remove) = op
-            && let Some(stream) = by_name(&remove.namespace, &remove.name)
-            && stream
-                .shards
-                .iter()
-                .any(|place| self.can_apply(GroupId::new(place.group_id)))
-        {
-            return Err(protected("the audit stream cannot be removed"));
-        }
-        if let Op::SetCopy(pb::SetCopy { stream_id, .. }) | Op::SetAside(pb::SetAside { stream_id, .. }) = op
-            && let Ok(stream) = self.by_id(stream_id)
-            && spec_of(&stream).namespace == SYSTEM_NAMESPACE
-        {
-            return Err(protected("the audit stream cannot fail over or become a mirror"));
-        }
-        Ok(())
+/// Rejects a command that would create a stream in the system namespace, or cause the audit stream to lose events.
+pub(in crate::machine::meta) fn check_protection(
+    cluster: &ClusterState,
+    nodes: &NodeTable,
+    groups: &GroupTable,
+    streams: &StreamTable,
+    op: &Op,
+) -> Result<(), MetaRejection> {
+    if !cluster.has(Feature::AuditLog) {
+        return Ok(());
     }
+    let by_name = |namespace: &str, name: &str| {
+        let stream = streams.named(namespace, name);
+        stream.filter(|_| namespace == SYSTEM_NAMESPACE)
+    };
+    if let Op::CreateStream(pb::CreateStream { spec: Some(spec), .. }) = op
+        && spec.namespace == SYSTEM_NAMESPACE
+    {
+        return Err(protected_namespace());
+    }
+    if let Op::UpdateStream(update) = op
+        && let (Some(stream), Some(new)) = (by_name(&update.namespace, &update.name), &update.spec)
+        && stream.revision == update.base_revision
+    {
+        return check_update(spec_of(stream), new);
+    }
+    // A stream whose nodes were all removed must be replaced, because the queue could otherwise never drain.
+    if let Op::RemoveStream(remove) = op
+        && let Some(stream) = by_name(&remove.namespace, &remove.name)
+        && stream
+            .shards
+            .iter()
+            .any(|place| groups.can_apply(nodes, GroupId::new(place.group_id)))
+    {
+        return Err(protected("the audit stream cannot be removed"));
+    }
+    if let Op::SetCopy(pb::SetCopy { stream_id, .. }) | Op::SetAside(pb::SetAside { stream_id, .. }) = op
+        && let Ok(stream) = streams.by_id(stream_id)
+        && spec_of(&stream).namespace == SYSTEM_NAMESPACE
+    {
+        return Err(protected("the audit stream cannot fail over or become a mirror"));
+    }
+    Ok(())
 }
