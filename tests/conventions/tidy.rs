@@ -221,7 +221,7 @@ fn layers_import_only_from_lower_layers() {
 #[test]
 fn every_module_has_its_layer_and_is_listed_in_lib_rs() {
     let read_root = |name: &str| std::fs::read_to_string(root().join("src").join(name).join("lib.rs")).unwrap();
-    let (lib, core) = (read_root("server"), read_root("core"));
+    let (lib, core) = (read_root("mainstem"), read_root("core"));
     let declared: BTreeSet<&str> = lib
         .lines()
         .chain(core.lines())
