@@ -6,20 +6,13 @@ use std::collections::HashMap;
 use super::failure::Failure;
 use super::units::show_duration_us;
 use crate::client::ClientError;
+use crate::client::wire::options::{self, CONSUMER, STREAM};
 
-/// Protocol fields whose flag has an irregular name. For any other field, the flag is the field's name with hyphens and
-/// without `limits.` and `_us`.
+/// Protocol fields that errors do not name by their flag in the option tables.
 const RENAMED: &[(&str, &str)] = &[
-    ("limits.max_message_bytes", "--max-message-size"),
-    ("duplicate_ids_max", "--duplicate-ids"),
-    ("discard_new_per_subject", "--discard new-per-subject"),
-    ("bytes_per_second", "--rate-limit"),
-    ("last_per_subject", "--from last-per-subject"),
-    ("partitioning", "--partition-by"),
-    ("transform", "--subject-transform"),
-    ("sources", "--source"),
-    ("filters", "--filter"),
-    ("start", "--from"),
+    ("subjects", "subjects"),
+    ("discard_new_per_subject", "discard new-per-subject"),
+    ("last_per_subject", "from last-per-subject"),
 ];
 
 /// Fields that have no flag.
@@ -49,9 +42,14 @@ const RELATED: &[&str] = &[
 ];
 
 fn flag_of(field: &str) -> String {
-    match RENAMED.iter().find(|(name, _)| *name == field) {
-        Some((_, flag)) => (*flag).to_owned(),
+    let renamed = RENAMED.iter().find(|(name, _)| *name == field).map(|(_, flag)| *flag);
+    let flag = renamed
+        .or_else(|| options::find(STREAM, field)?.flag)
+        .or_else(|| options::find(CONSUMER, field)?.flag);
+    match flag {
+        Some(flag) => format!("--{flag}"),
         None if WITHOUT_FLAG.contains(&field) => field.to_owned(),
+        // A newer server can name an option that the tables do not have.
         None => format!(
             "--{}",
             field

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mainstem_protocol::feature::Feature;
 use tonic::Request;
 
 use super::config::GRPC_MESSAGE_BYTES_MAX;
@@ -14,11 +15,12 @@ use super::reader::{Fetched, Start};
 use crate::current::Client;
 use crate::message;
 use crate::model::counter::INCREMENT;
-use crate::wire::v1;
+use crate::wire::options::STREAM;
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::read_service_client::ReadServiceClient;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::v1::stream_service_client::StreamServiceClient;
+use crate::wire::{requirement, v1};
 
 /// Selects the messages that a purge deletes.
 ///
@@ -81,7 +83,7 @@ impl Client {
         if spec.namespace.is_empty() {
             spec.namespace = self.namespace();
         }
-        let newer = crate::wire::newer_settings(&spec).join(", ");
+        let newer = requirement(STREAM, &spec, None);
         let request = message!(v1::CreateStreamRequest {
             spec: Some(spec),
             request_id: request_id(),
@@ -89,9 +91,7 @@ impl Client {
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {
-                if !newer.is_empty() {
-                    self.connection.require_version_2(&c, &newer).await?;
-                }
+                self.connection.require_settings(&c, newer.as_ref()).await?;
                 streams(c).create_stream(self.request(request.clone())).await
             })
             .await?;
@@ -168,6 +168,7 @@ impl Client {
         if spec.namespace.is_empty() {
             spec.namespace = self.namespace();
         }
+        let newer = requirement(STREAM, &spec, Some(&paths));
         let request = message!(v1::UpdateStreamRequest {
             spec: Some(spec),
             update_mask: Some(prost_types::FieldMask { paths }),
@@ -178,6 +179,7 @@ impl Client {
         let response = self
             .connection
             .call(Idempotency::Safe, async |c| {
+                self.connection.require_settings(&c, newer.as_ref()).await?;
                 streams(c).update_stream(self.request(request.clone())).await
             })
             .await?;
@@ -272,7 +274,7 @@ impl Client {
         });
         let call = async |c| {
             self.connection
-                .require_version_2(&c, "removing a single message")
+                .require_version(&c, Feature::MessageDeletion.version(), "removing a single message")
                 .await?;
             streams(c).purge_stream(self.request(request.clone())).await
         };

@@ -1,34 +1,22 @@
 //! JSON output of `mainstem consumer`. Scripts depend on the field names.
 
-use std::collections::BTreeMap;
-
 use serde::Serialize;
 
 use super::show::{skipped, totals};
 use crate::client::proto::{Consumer, ConsumerShard};
+use crate::client::wire::options::CONSUMER;
+use crate::stream::json::options_json;
 
 /// A consumer's settings, and its counters summed over all shards.
 #[derive(Debug, Serialize)]
 pub(super) struct ConsumerJson {
+    #[serde(flatten)]
+    options: serde_json::Value,
     stream: String,
     name: String,
-    description: String,
     id: String,
     revision: u64,
     created_us: u64,
-    ack: &'static str,
-    sharing: &'static str,
-    filters: Vec<String>,
-    ack_wait_us: Option<u64>,
-    backoff_us: Vec<u64>,
-    max_deliver: u32,
-    max_ack_pending: u32,
-    inactive_us: Option<u64>,
-    paused_until_us: Option<u64>,
-    headers_only: bool,
-    metadata: BTreeMap<String, String>,
-    bytes_per_second: u64,
-    replay: &'static str,
     behind: u64,
     pending: u64,
     dead_letters: u64,
@@ -44,25 +32,12 @@ pub(super) fn consumer_json(consumer: &Consumer) -> ConsumerJson {
     let spec = consumer.spec.clone().unwrap_or_default();
     let [behind, pending, dead_letters, delivered, acknowledged] = totals(consumer);
     ConsumerJson {
-        stream: spec.stream.clone(),
-        name: spec.name.clone(),
-        description: spec.description.clone(),
+        options: options_json(CONSUMER, &spec),
+        stream: spec.stream,
+        name: spec.name,
         id: format!("{:016x}", consumer.id),
         revision: consumer.revision,
         created_us: consumer.created_us,
-        ack: spec.ack().as_str_name(),
-        sharing: spec.sharing().as_str_name(),
-        filters: spec.filters.clone(),
-        ack_wait_us: spec.ack_wait_us,
-        backoff_us: spec.backoff_us.clone(),
-        max_deliver: spec.max_deliver,
-        max_ack_pending: spec.max_ack_pending,
-        inactive_us: spec.inactive_us,
-        paused_until_us: spec.paused_until_us,
-        headers_only: spec.headers_only,
-        metadata: spec.metadata.clone(),
-        bytes_per_second: spec.bytes_per_second,
-        replay: spec.replay().as_str_name(),
         behind,
         pending,
         dead_letters,

@@ -234,7 +234,7 @@ impl ConsumerArgs {
         };
         match self.command {
             ConsumerCommand::Create(args) => {
-                let (spec, _) = args.settings.read(args.which.name);
+                let (spec, _) = args.settings.into_spec(args.which.name);
                 let spec = ConsumerSpec {
                     last_per_subject: matches!(args.from, StartArg::LastPerSubject),
                     start: args.from.start(&client).await?,
@@ -270,7 +270,7 @@ impl ConsumerArgs {
                 Ok(())
             }
             ConsumerCommand::Edit(args) => {
-                let (mut spec, mut paths) = args.settings.read(args.which.name);
+                let (mut spec, mut paths) = args.settings.into_spec(args.which.name);
                 args.fixed.read(&client, &mut spec, &mut paths).await?;
                 args.selection
                     .read(&client, &args.which.stream, &mut spec, &mut paths)

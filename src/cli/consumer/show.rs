@@ -2,10 +2,13 @@
 
 use super::json::consumer_json;
 
-use crate::client::proto::{AckPolicy, Consumer, ConsumerShard, ConsumerSharing, ConsumerSpec, ReplayPolicy};
+use crate::client::model::limits::ACK_WAIT_DEFAULT_US;
+use crate::client::proto::{AckPolicy, Consumer, ConsumerShard, ConsumerSharing, ConsumerSpec};
+use crate::client::wire::options::{self, CONSUMER, Section};
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::units::{show_age_us, show_count, show_duration_us, show_size, show_time_us};
+use crate::stream::show::number;
+use crate::units::{show_age_us, show_count, show_duration_us, show_time_us};
 
 /// Sums five counters over all shards: sequences not yet read by the consumer, unacknowledged messages, dead letters,
 /// deliveries, and acks.
@@ -169,7 +172,7 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         (
             "redeliver after",
             if spec.backoff_us.is_empty() {
-                show_duration_us(spec.ack_wait_us.unwrap_or(30_000_000))
+                show_duration_us(spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US))
             } else {
                 spec.backoff_us
                     .iter()
@@ -179,25 +182,17 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
                     .join(", then ")
             },
         ),
-        (
-            "deliveries",
-            match spec.max_deliver {
-                0 => "unlimited".to_owned(),
-                max => format!("at most {max}"),
-            },
-        ),
-        (
-            "sharing",
-            match spec.sharing() {
-                ConsumerSharing::Exclusive => match consumer.shards.first().filter(|shard| !shard.holder.is_empty()) {
-                    Some(shard) => format!("exclusive; held by {}", shard.holder),
-                    None => "exclusive".to_owned(),
-                },
-                ConsumerSharing::Keyed => "keyed: each key goes to one client at a time".to_owned(),
-                ConsumerSharing::Shared | ConsumerSharing::Unspecified => "shared".to_owned(),
-            },
-        ),
     ];
+    pairs.extend(options::lines(CONSUMER, &spec, Section::InfoLimits, number));
+    let sharing = match spec.sharing() {
+        ConsumerSharing::Exclusive => match consumer.shards.first().filter(|shard| !shard.holder.is_empty()) {
+            Some(shard) => format!("exclusive; held by {}", shard.holder),
+            None => "exclusive".to_owned(),
+        },
+        ConsumerSharing::Keyed => "keyed: each key goes to one client at a time".to_owned(),
+        ConsumerSharing::Shared | ConsumerSharing::Unspecified => "shared".to_owned(),
+    };
+    pairs.push(("sharing", sharing));
     let [behind, ..] = totals(consumer);
     let backlog = Backlog::of(&consumer.shards).describe();
     pairs.push(("backlog", format!("{backlog} matching messages are not delivered yet")));
@@ -209,15 +204,7 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
     if let Some(until) = paused_until(&spec, now_us) {
         pairs.push(("paused until", until_text(until)));
     }
-    if spec.bytes_per_second > 0 {
-        pairs.push(("rate limit", format!("{}/s", show_size(spec.bytes_per_second))));
-    }
-    if spec.replay() == ReplayPolicy::Original {
-        pairs.push(("replay", "at the original pace".to_owned()));
-    }
-    if let Some(inactive) = spec.inactive_us {
-        pairs.push(("remove if inactive for", show_duration_us(inactive)));
-    }
+    pairs.extend(options::lines(CONSUMER, &spec, Section::InfoFeatures, number));
     if !spec.description.is_empty() {
         pairs.insert(2, ("description", spec.description));
     }

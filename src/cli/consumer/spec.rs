@@ -10,9 +10,11 @@ use crate::client::Client;
 use crate::client::model::limits::ACK_PENDING_MAX;
 use crate::client::model::{Filter, micros};
 use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, RetentionPolicy, StartPosition};
+use crate::client::wire::options::{CONSUMER, SpecOption};
 use crate::confirm::confirm;
 use crate::failure::Failure;
 use crate::output::FormatArg;
+use crate::stream::flags::{Declared, Flags, pair};
 use crate::units::{self, Begin, Subjects};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -124,12 +126,17 @@ pub(super) struct Settings {
     metadata: Vec<(String, String)>,
 }
 
+impl Declared for Settings {
+    type Spec = ConsumerSpec;
+    const TABLE: &'static [SpecOption<ConsumerSpec>] = CONSUMER;
+}
+
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {
     #[command(flatten)]
     pub(super) which: ConsumerRef,
     #[command(flatten)]
-    pub(super) settings: Settings,
+    pub(super) settings: Flags<Settings>,
     /// Start position: beginning, new, last-per-subject, a sequence, last-N (per shard), a time (2026-01-31T12:00:00Z),
     /// or a duration ago (10m)
     #[arg(long, alias = "deliver", value_name = "WHERE", default_value = "beginning", value_parser = from)]
@@ -245,7 +252,7 @@ pub(super) struct EditArgs {
     #[command(flatten)]
     pub(super) which: ConsumerRef,
     #[command(flatten)]
-    pub(super) settings: Settings,
+    pub(super) settings: Flags<Settings>,
     #[command(flatten)]
     pub(super) selection: Selection,
     #[command(flatten)]
@@ -265,13 +272,6 @@ fn duration_or_none(text: &str) -> Result<OrNone, String> {
     }
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
-    let pair = text
-        .split_once('=')
-        .ok_or_else(|| format!("expected KEY=VALUE, got `{text}`"))?;
-    Ok((pair.0.to_owned(), pair.1.to_owned()))
-}
-
 /// Parses a count. For `-1` and `none`, returns the value of the `unlimited` parameter.
 fn limit(text: &str, unlimited: u64) -> Result<u32, String> {
     let count = if matches!(text, "-1" | "none") {
@@ -282,37 +282,47 @@ fn limit(text: &str, unlimited: u64) -> Result<u32, String> {
     u32::try_from(count).map_err(|_| format!("`{text}` is too large"))
 }
 
-impl Settings {
+impl Flags<Settings> {
     /// Returns a spec with the given settings, and the field mask that names them.
-    pub(super) fn read(self, name: String) -> (ConsumerSpec, Vec<String>) {
-        let mut paths = Vec::new();
-        let mut named = |path: &str, is_given: bool| paths.extend(is_given.then(|| path.to_owned()));
-        named("description", self.description.is_some());
-        named("ack_wait_us", self.ack_wait.is_some());
-        named("backoff_us", !self.backoff.is_empty());
-        named("max_deliver", self.max_deliver.is_some());
-        named("max_ack_pending", self.max_ack_pending.is_some());
-        named("bytes_per_second", self.rate_limit.is_some());
-        named("replay", self.replay.is_some());
-        named("inactive_us", self.inactive.is_some());
-        named("metadata", !self.metadata.is_empty());
+    pub(super) fn into_spec(self, name: String) -> (ConsumerSpec, Vec<String>) {
+        let flags = self.declared;
         let spec = ConsumerSpec {
             name,
-            description: self.description.unwrap_or_default(),
-            ack_wait_us: self.ack_wait.map(micros),
-            backoff_us: self.backoff.into_iter().filter_map(|wait| wait.0.map(micros)).collect(),
-            max_deliver: self.max_deliver.unwrap_or_default(),
-            max_ack_pending: self.max_ack_pending.unwrap_or_default(),
-            bytes_per_second: self.rate_limit.unwrap_or_default(),
-            replay: match self.replay {
+            description: flags.description.unwrap_or_default(),
+            ack_wait_us: flags.ack_wait.map(micros),
+            backoff_us: flags
+                .backoff
+                .into_iter()
+                .filter_map(|wait| wait.0.map(micros))
+                .collect(),
+            max_deliver: flags.max_deliver.unwrap_or_default(),
+            max_ack_pending: flags.max_ack_pending.unwrap_or_default(),
+            bytes_per_second: flags.rate_limit.unwrap_or_default(),
+            replay: match flags.replay {
                 Some(Replay::Original) => ReplayPolicy::Original,
                 Some(Replay::Instant) | None => ReplayPolicy::Instant,
             }
             .into(),
-            inactive_us: self.inactive.and_then(|inactive| inactive.0).map(micros),
-            metadata: self.metadata.into_iter().collect::<BTreeMap<_, _>>(),
-            ..ConsumerSpec::default()
+            inactive_us: flags.inactive.and_then(|inactive| inactive.0).map(micros),
+            metadata: flags.metadata.into_iter().collect::<BTreeMap<_, _>>(),
+            ..self.spec
         };
-        (spec, paths)
+        (spec, self.paths)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_flag_in_the_table_exists() {
+        for augment in [CreateArgs::augment_args, EditArgs::augment_args] {
+            let command = augment(clap::Command::new("consumer"));
+            let flags: Vec<_> = command.get_arguments().filter_map(|arg| arg.get_long()).collect();
+            for flag in CONSUMER.iter().filter_map(|option| option.flag) {
+                assert!(flags.contains(&flag), "{flag}");
+            }
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use mainstem_protocol::feature::Feature;
 use serde::Serialize;
 
 use super::failure;
@@ -195,7 +196,9 @@ impl EditArgs {
             config = config.marker_ttl(ttl);
             // Make delete markers expire only from cluster version 3 on. In earlier versions, the key's previous value
             // would reappear when its delete marker expired.
-            if !expires_delete_markers(&spec) && client.server_info().await?.cluster_version >= 3 {
+            if !expires_delete_markers(&spec)
+                && Feature::MarkerExpiry.is_active(client.server_info().await?.cluster_version)
+            {
                 for (key, value) in &spec.metadata {
                     config = config.metadata(key, value);
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::client::proto::{Limits, Stream, StreamSpec};
-use crate::client::wire::stream_options;
+use crate::client::wire::options::{self, STREAM};
 use crate::client::{Client, ClientError};
 use crate::output::Format;
 
@@ -48,7 +48,7 @@ impl Edit {
             limits: Some(now),
             ..StreamSpec::default()
         };
-        for option in self.paths.iter().filter_map(|path| stream_options::find(path)) {
+        for option in self.paths.iter().filter_map(|path| options::find(STREAM, path)) {
             option.copy(&self.spec, &mut spec);
         }
         spec.limits.unwrap_or_default()

@@ -5,8 +5,8 @@ use serde_json::json;
 
 use super::roles::Roles;
 use super::show::{group, partitioning, state, total};
-use crate::client::proto::{DiscardPolicy, GetReportResponse, GroupReport, Replica, Shard, Stream, StreamSpec};
-use crate::client::wire::stream_options::{OPTIONS, Value};
+use crate::client::proto::{DiscardPolicy, GetReportResponse, GroupReport, Replica, Shard, Stream};
+use crate::client::wire::options::{STREAM, SpecOption, Value};
 use crate::scheduled::{Scheduled, ScheduledJson};
 
 /// A stream's settings and shards.
@@ -31,7 +31,7 @@ pub(super) fn stream_json(stream: &Stream) -> StreamJson {
     let spec = stream.spec.clone().unwrap_or_default();
     let (messages, bytes) = total(stream);
     StreamJson {
-        options: options_json(&spec),
+        options: options_json(STREAM, &spec),
         stream_id: stream.stream_id.clone(),
         epoch: stream.epoch,
         revision: stream.revision,
@@ -86,16 +86,18 @@ pub(super) fn info_json(
 }
 
 /// Returns an object with each option at its field path.
-fn options_json(spec: &StreamSpec) -> serde_json::Value {
+pub(crate) fn options_json<S>(table: &[SpecOption<S>], spec: &S) -> serde_json::Value {
     let mut object = json!({});
-    // The key `shards` holds the list of shards instead of their number.
-    for option in OPTIONS.iter().filter(|option| option.path != "shards") {
+    for option in table.iter().filter(|option| option.is_in_json) {
         let slot = option.path.split('.').fold(&mut object, |parent, key| &mut parent[key]);
         *slot = match option.value(spec) {
             Value::Switch(is_on) => json!(is_on),
             Value::Number { value, .. } => json!(value),
             Value::Text(text) => json!(text),
-            Value::Subjects(subjects) => json!(subjects),
+            Value::Choice { name, .. } => json!(name),
+            Value::Subjects(subjects) | Value::Filters(subjects) => json!(subjects),
+            Value::Durations(steps) => json!(steps),
+            start @ Value::Start(_) => json!(start.to_string()),
             Value::Pairs(pairs) => json!(pairs),
             Value::Discard(DiscardPolicy::Unspecified | DiscardPolicy::Old) => json!("old"),
             Value::Discard(DiscardPolicy::New) => json!("new"),

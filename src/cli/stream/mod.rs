@@ -1,7 +1,8 @@
 //! `mainstem stream`.
 
 mod edit;
-mod json;
+pub(super) mod flags;
+pub(super) mod json;
 mod losses;
 pub(super) mod messages;
 mod newest;
@@ -11,7 +12,7 @@ mod recreate;
 mod removal;
 mod report;
 mod roles;
-mod show;
+pub(super) mod show;
 mod spec;
 mod subjects;
 pub(super) mod warnings;

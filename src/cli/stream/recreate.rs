@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::show::partitioning;
 use crate::client::proto::{DiscardPolicy, Placement, RetentionPolicy, StreamSpec};
-use crate::client::wire::stream_options::{OPTIONS, StreamOption, Unit, Value};
+use crate::client::wire::options::{STREAM, SpecOption, Unit, Value};
 use crate::client::{Client, DUPLICATE_WINDOW_DEFAULT_US};
 use crate::failure::Failure;
 use crate::output::shell_word;
@@ -88,7 +88,7 @@ fn duration(us: u64) -> String {
 }
 
 /// Returns the flags that reproduce one option of `spec`.
-fn flags_of(option: &StreamOption, spec: &StreamSpec) -> Vec<String> {
+fn flags_of(option: &SpecOption<StreamSpec>, spec: &StreamSpec) -> Vec<String> {
     let value = option.value(spec);
     let (Some(name), true) = (option.flag, value.is_set()) else {
         return Vec::new();
@@ -100,11 +100,19 @@ fn flags_of(option: &StreamOption, spec: &StreamSpec) -> Vec<String> {
             unit: Unit::Micros,
             ..
         } => vec![duration(us)],
-        Value::Number { .. } | Value::Durability(_) | Value::Transform(_) | Value::Placement(None) => {
+        Value::Durations(steps) => vec![Vec::from_iter(steps.iter().copied().map(duration)).join(",")],
+        Value::Number { .. }
+        | Value::Choice { .. }
+        | Value::Start(_)
+        | Value::Durability(_)
+        | Value::Transform(_)
+        | Value::Placement(None) => {
             vec![value.to_string()]
         }
         Value::Text(text) => vec![text.to_owned()],
-        Value::Subjects(subjects) => subjects.iter().map(|subject| subject.replace(',', "\\,")).collect(),
+        Value::Subjects(subjects) | Value::Filters(subjects) => {
+            subjects.iter().map(|subject| subject.replace(',', "\\,")).collect()
+        }
         Value::Pairs(pairs) => pairs.iter().map(|(key, value)| format!("{key}={value}")).collect(),
         Value::Discard(DiscardPolicy::Unspecified | DiscardPolicy::Old) => vec!["old".into()],
         Value::Discard(DiscardPolicy::New) if spec.discard_new_per_subject => vec!["new-per-subject".into()],
@@ -143,7 +151,7 @@ impl Flags {
             create: Vec::new(),
             after_import: vec![flag("duplicate-window", duration(window))],
         };
-        let mut options: Vec<_> = OPTIONS.iter().collect();
+        let mut options: Vec<_> = STREAM.iter().collect();
         options.sort_by_key(|option| {
             let rank = LEADING.iter().take_while(|path| **path != option.path).count();
             (rank, matches!(option.value(spec), Value::Switch(_)))

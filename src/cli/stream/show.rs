@@ -6,7 +6,7 @@ use crate::client::proto::{
     DiscardPolicy, GetReportResponse, GroupReport, Partitioning, Placement, Replica, RetentionPolicy, Shard, Stream,
     StreamState, partitioning::By,
 };
-use crate::client::wire::stream_options::{self, Section, Unit, Value};
+use crate::client::wire::options::{self, STREAM, Section, Unit, Value};
 use crate::cluster::{last_quorum_ack, led_for, quorum};
 use crate::output::{self, Table};
 use crate::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
@@ -57,7 +57,7 @@ fn placement(placement: Option<&Placement>) -> String {
     }
 }
 
-fn number(value: u64, unit: Unit) -> String {
+pub(crate) fn number(value: u64, unit: Unit) -> String {
     match unit {
         Unit::Plain => value.to_string(),
         Unit::Messages => show_count(value),
@@ -148,7 +148,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         ("messages", show_count(messages)),
         ("size", show_size(bytes)),
     ]);
-    pairs.extend(stream_options::lines(&spec, Section::InfoLimits, number));
+    pairs.extend(options::lines(STREAM, &spec, Section::InfoLimits, number));
     pairs.extend([
         (
             "when full",
@@ -183,7 +183,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     if !stream.written_in.is_empty() {
         pairs.push(("written in", roles.writer(stream)));
     }
-    pairs.extend(stream_options::lines(&spec, Section::InfoFeatures, number));
+    pairs.extend(options::lines(STREAM, &spec, Section::InfoFeatures, number));
     if let Some(retention) = retention {
         pairs.push(("retention", retention.to_owned()));
     }

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 
 use super::edit::{Edit, Metadata};
+use super::flags::{Declared, Flags, OrNone, maybe_count, maybe_duration, maybe_size, pair};
 use super::recreate::ImmutableSettings;
 use crate::client::model::micros;
 use crate::client::proto::{
-    self, DiscardPolicy, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec, SubjectTransform,
+    self, DiscardPolicy, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec, SubjectTransform,
     partitioning::By,
 };
-use crate::client::wire::stream_options::OPTIONS;
+use crate::client::wire::options::{STREAM, SpecOption};
 use crate::failure::Failure;
 use crate::output::{Format, FormatArg};
 use crate::units::{self, Subjects};
@@ -21,9 +21,6 @@ use crate::units::{self, Subjects};
 /// Settings that can be edited after creation.
 #[derive(Debug, Default, Args)]
 struct Settings {
-    // Must come first, because parsing the other fields removes their flags from the matches.
-    #[command(flatten)]
-    mask: Mask,
     /// Subjects that the stream accepts, with wildcards; comma-separated or repeated (`\,` is a literal comma)
     /// [default: NAME and NAME.>]
     #[arg(long, visible_alias = "subjects", value_name = "FILTER", value_parser = units::subjects)]
@@ -77,46 +74,11 @@ struct Settings {
     /// `"orders orders.*=eu.*"`; repeatable. `none` removes all sources
     #[arg(long, value_name = "SOURCE", value_parser = source)]
     source: Vec<Source>,
-    /// Allow per-message TTLs (`mainstem pub --ttl`). `false` does not affect stored messages
-    #[arg(long, alias = "allow-msg-ttl", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    allow_ttl: Option<bool>,
-    /// When the last message of a subject expires, store a delete marker for this long so that readers notice; `none`
-    /// disables markers
-    #[arg(long, alias = "subject-del-markers-ttl", value_name = "DURATION", value_parser = maybe_duration)]
-    delete_marker_ttl: Option<OrNone>,
-    /// Allow scheduled messages (`mainstem pub --delay`, `--at` and `--every`). `false` does not cancel existing
-    /// schedules
-    #[arg(long, alias = "allow-msg-schedules", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    allow_schedules: Option<bool>,
 }
 
-/// The field paths of the editable options whose flags were given. It defines no flag of its own.
-#[derive(Debug, Default)]
-struct Mask(Vec<String>);
-
-impl FromArgMatches for Mask {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let is_given = |flag: &str| matches.value_source(&flag.replace('-', "_")) == Some(ValueSource::CommandLine);
-        let given = OPTIONS
-            .iter()
-            .filter(|option| option.is_editable && option.flag.is_some_and(is_given));
-        Ok(Self(given.map(|option| option.path.to_owned()).collect()))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-impl Args for Mask {
-    fn augment_args(command: Command) -> Command {
-        command
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        command
-    }
+impl Declared for Settings {
+    type Spec = StreamSpec;
+    const TABLE: &'static [SpecOption<StreamSpec>] = STREAM;
 }
 
 /// The value of one `--source`; `None` for `none`.
@@ -191,7 +153,7 @@ pub(super) struct CreateArgs {
     /// Stream name: letters, digits, `-` and `_`
     name: String,
     #[command(flatten)]
-    settings: Settings,
+    settings: Flags<Settings>,
     /// Number of shards; messages are ordered within a shard. Cannot be changed later
     #[arg(long, alias = "partitions", value_name = "N", default_value_t = 1, value_parser = units::shards())]
     shards: u32,
@@ -240,7 +202,7 @@ pub(super) struct EditArgs {
     /// Stream name
     pub(super) name: String,
     #[command(flatten)]
-    settings: Settings,
+    settings: Flags<Settings>,
     /// Replicas per shard; publishing continues during the change
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
@@ -269,10 +231,6 @@ pub(super) struct EditArgs {
     format: FormatArg,
 }
 
-/// A flag value that is either a number or `none`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct OrNone(Option<u64>);
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Discard {
     /// Delete the oldest messages
@@ -281,32 +239,6 @@ enum Discard {
     New,
     /// Like `new`, and also reject a message whose subject already has --max-per-subject messages
     NewPerSubject,
-}
-
-fn maybe(text: &str, read: impl Fn(&str) -> Result<u64, String>) -> Result<OrNone, String> {
-    if matches!(text, "none" | "-1") {
-        Ok(OrNone(None))
-    } else {
-        read(text).map(|v| OrNone(Some(v)))
-    }
-}
-
-fn maybe_duration(text: &str) -> Result<OrNone, String> {
-    maybe(text, |t| units::duration(t).map(micros))
-}
-
-fn maybe_size(text: &str) -> Result<OrNone, String> {
-    maybe(text, units::size)
-}
-
-fn maybe_count(text: &str) -> Result<OrNone, String> {
-    maybe(text, units::count)
-}
-
-fn pair(text: &str) -> Result<(String, String), String> {
-    text.split_once('=')
-        .map(|(k, v)| (k.to_owned(), v.to_owned()))
-        .ok_or_else(|| format!("expected KEY=VALUE, got `{text}`"))
 }
 
 /// Collects metadata into a map, and rejects repeated keys.
@@ -343,41 +275,38 @@ fn narrow(value: u64, what: &str) -> Result<u32, Failure> {
     u32::try_from(value).map_err(|_| Failure::usage(format!("{what} of {value} is too large")))
 }
 
-impl Settings {
+impl Flags<Settings> {
     /// Returns a spec with the given settings, and the field mask that names them.
     fn read(self, name: String) -> Result<(StreamSpec, Vec<String>), Failure> {
+        let (flags, mut paths) = (self.declared, self.paths);
         let number = |flag: Option<OrNone>| flag.and_then(|OrNone(number)| number);
-        let message_size = number(self.max_message_size).map(|bytes| narrow(bytes, "a message size"));
-        let discard = match self.discard {
+        let message_size = number(flags.max_message_size).map(|bytes| narrow(bytes, "a message size"));
+        let mut limits = self.spec.limits.unwrap_or_default();
+        limits.max_age_us = number(flags.max_age);
+        limits.max_bytes = number(flags.max_bytes);
+        limits.max_messages = number(flags.max_messages);
+        limits.max_message_bytes = message_size.transpose()?;
+        limits.set_discard(match flags.discard {
             None => DiscardPolicy::Unspecified,
             Some(Discard::Old) => DiscardPolicy::Old,
             Some(Discard::New | Discard::NewPerSubject) => DiscardPolicy::New,
-        };
+        });
         let mut spec = StreamSpec {
             name,
-            subjects: self.subject.concat(),
-            description: self.description.unwrap_or_default(),
-            limits: Some(Limits {
-                max_age_us: number(self.max_age),
-                max_bytes: number(self.max_bytes),
-                max_messages: number(self.max_messages),
-                max_message_bytes: message_size.transpose()?,
-                discard: discard.into(),
-            }),
-            max_per_subject: narrow(number(self.max_per_subject).unwrap_or(0), "a limit per subject")?,
-            deny_delete: self.deny_delete,
-            deny_purge: self.deny_purge,
-            allow_rollup: self.allow_rollup.unwrap_or_default(),
-            duplicate_window_us: self.duplicate_window.map(micros),
-            duplicate_ids_max: self.duplicate_ids.map(|n| narrow(n, "a number of ids")).transpose()?,
-            metadata: unique_keys(self.metadata)?,
-            sources: self.source.into_iter().flatten().collect(),
-            allow_ttl: self.allow_ttl.unwrap_or_default(),
-            delete_marker_ttl_us: number(self.delete_marker_ttl),
-            allow_schedules: self.allow_schedules.unwrap_or_default(),
-            ..StreamSpec::default()
+            subjects: flags.subject.concat(),
+            description: flags.description.unwrap_or_default(),
+            limits: Some(limits),
+            max_per_subject: narrow(number(flags.max_per_subject).unwrap_or(0), "a limit per subject")?,
+            deny_delete: flags.deny_delete,
+            deny_purge: flags.deny_purge,
+            allow_rollup: flags.allow_rollup.unwrap_or_default(),
+            duplicate_window_us: flags.duplicate_window.map(micros),
+            duplicate_ids_max: flags.duplicate_ids.map(|n| narrow(n, "a number of ids")).transpose()?,
+            metadata: unique_keys(flags.metadata)?,
+            sources: flags.source.into_iter().flatten().collect(),
+            ..self.spec
         };
-        for part in self.placement.into_iter().flatten() {
+        for part in flags.placement.into_iter().flatten() {
             let Placement { zones, tags } = spec.placement.get_or_insert_default();
             match part {
                 // An empty placement allows any node.
@@ -386,8 +315,7 @@ impl Settings {
                 Constraint::Tag(key, value) => drop(tags.insert(key, value)),
             }
         }
-        let Mask(mut paths) = self.mask;
-        if self.discard == Some(Discard::NewPerSubject) {
+        if flags.discard == Some(Discard::NewPerSubject) {
             spec.discard_new_per_subject = true;
             paths.push("discard_new_per_subject".to_owned());
         }
@@ -438,6 +366,8 @@ impl EditArgs {
         if metadata.set.is_empty() && !metadata.removed.is_empty() {
             paths.push("metadata".to_owned());
         }
+        paths.extend(self.replicas.map(|_| "replicas".to_owned()));
+        paths.extend(self.dedicated.map(|_| "dedicated".to_owned()));
         spec.replicas = self.replicas.unwrap_or_default();
         spec.dedicated = self.dedicated.unwrap_or_default();
         if paths.is_empty() {
@@ -462,7 +392,7 @@ impl EditArgs {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use clap::Parser as _;
+    use clap::{Command, Parser as _};
 
     #[derive(Debug, clap::Parser)]
     struct Line {
@@ -491,7 +421,7 @@ mod tests {
     fn every_flag_in_the_table_exists() {
         for augment in [CreateArgs::augment_args, EditArgs::augment_args] {
             let command = augment(Command::new("stream"));
-            for flag in OPTIONS.iter().filter_map(|option| option.flag) {
+            for flag in STREAM.iter().filter_map(|option| option.flag) {
                 assert!(
                     command.get_arguments().any(|arg| arg.get_long() == Some(flag)),
                     "{flag}"
@@ -502,13 +432,13 @@ mod tests {
 
     #[test]
     fn every_editable_flag_sets_its_option_and_no_other() {
-        for option in OPTIONS.iter().filter(|option| option.is_editable) {
+        for option in STREAM.iter().filter(|option| option.is_editable) {
             let Some(flag) = option.flag else { continue };
             let parse = |value| Line::try_parse_from(["edit", "s", &format!("--{flag}{value}")]).ok();
             let line = ["", "=5s", "=5", "=new", "=zone=a"].into_iter().find_map(parse);
             let mut edit = line.expect(flag).args.change().unwrap();
             edit.spec.metadata = edit.metadata.set;
-            let set = OPTIONS.iter().filter(|option| option.value(&edit.spec).is_set());
+            let set = STREAM.iter().filter(|option| option.value(&edit.spec).is_set());
             assert_eq!(set.map(|option| option.path).collect::<Vec<_>>(), ["name", option.path]);
             assert_eq!(edit.paths, [option.path]);
         }
@@ -535,7 +465,7 @@ mod tests {
         let edit = Line::try_parse_from(line.split(' ')).unwrap().args.change().unwrap();
         assert!(edit.moves_replicas());
         let (spec, paths) = (edit.spec, edit.paths);
-        assert_eq!(paths, ["replicas", "placement"]);
+        assert_eq!(paths, ["placement", "replicas"]);
         let placement = spec.placement.unwrap();
         assert_eq!(
             (placement.zones, spec.replicas),

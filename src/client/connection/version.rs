@@ -4,34 +4,44 @@
 
 use std::sync::atomic::Ordering;
 
+use mainstem_protocol::feature::Feature;
 use tonic::Status;
 
 use super::{Channel, Connection};
 use crate::wire::v1::server_service_client::ServerServiceClient;
-use crate::wire::{VERSION_2, v1};
+use crate::wire::{Requirement, v1, version_feature};
 
 impl Connection {
-    /// Fails if the server does not support cluster version 2. Otherwise returns whether that version is active.
-    pub(crate) async fn require_version_2(&self, channel: &Channel, what: &str) -> Result<bool, Status> {
+    /// Fails if the server does not know the settings of a request.
+    pub(crate) async fn require_settings(&self, channel: &Channel, newer: Option<&Requirement>) -> Result<(), Status> {
+        if let Some(Requirement { version, settings, .. }) = newer {
+            self.require_version(channel, *version, &settings.join(", ")).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the server does not support a cluster version. Otherwise returns whether that version is active.
+    pub(crate) async fn require_version(&self, channel: &Channel, version: u32, what: &str) -> Result<bool, Status> {
         let mut request = tonic::Request::new(v1::GetServerInfoRequest::default());
         request.set_timeout(self.config.call_timeout);
         let mut server = ServerServiceClient::new(channel.clone());
         let info = server.get_server_info(request).await?.into_inner();
         // Check the feature, not only the version. After a rollback, an old binary still reports the newer cluster
         // version that is stored in its catalog.
-        if !info.features.iter().any(|feature| feature == VERSION_2) {
+        if !info.features.contains(&version_feature(version)) {
             let node = info.node_name;
             return Err(Status::unimplemented(format!(
                 "node {node:?} is too old for {what}, so the request was not sent: upgrade every node first"
             )));
         }
-        Ok(info.cluster_version >= 2)
+        Ok(info.cluster_version >= version)
     }
 
-    /// Like [`require_version_2`](Self::require_version_2), but skips the check once version 2 is known to be active.
-    /// Used for publishes, which are frequent.
+    /// Requires cluster version 2, but skips the check once that version is known to be active. Used for publishes,
+    /// which are frequent.
     pub(crate) async fn require_version_2_cached(&self, channel: &Channel, what: &str) -> Result<(), Status> {
-        if !self.has_version_2.load(Ordering::Relaxed) && self.require_version_2(channel, what).await? {
+        let version = Feature::AtomicPublish.version();
+        if !self.has_version_2.load(Ordering::Relaxed) && self.require_version(channel, version, what).await? {
             self.has_version_2.store(true, Ordering::Relaxed);
         }
         Ok(())

@@ -11,8 +11,9 @@ use crate::error::ClientError;
 use crate::message;
 use crate::model::micros;
 use crate::reader::Start;
-use crate::wire::v1;
+use crate::wire::options::CONSUMER;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
+use crate::wire::{requirement, v1};
 
 fn consumers(channel: Channel) -> ConsumerServiceClient<Channel> {
     ConsumerServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
@@ -30,6 +31,7 @@ impl Client {
         stream: &str,
         spec: v1::ConsumerSpec,
     ) -> Result<(v1::Consumer, bool), ClientError> {
+        let newer = requirement(CONSUMER, &spec, None);
         let request = message!(v1::CreateConsumerRequest {
             spec: Some(message!(v1::ConsumerSpec {
                 namespace: self.namespace(),
@@ -37,7 +39,10 @@ impl Client {
                 ..spec
             })),
         });
-        let call = async |c| consumers(c).create_consumer(self.request(request.clone())).await;
+        let call = async |c| {
+            self.connection.require_settings(&c, newer.as_ref()).await?;
+            consumers(c).create_consumer(self.request(request.clone())).await
+        };
         let response = self.connection.call(Idempotency::Safe, call).await?;
         Ok((required(response.consumer)?, response.existed))
     }
@@ -81,6 +86,7 @@ impl Client {
         spec: v1::ConsumerSpec,
         paths: Vec<String>,
     ) -> Result<v1::Consumer, ClientError> {
+        let newer = requirement(CONSUMER, &spec, Some(&paths));
         let request = message!(v1::UpdateConsumerRequest {
             spec: Some(message!(v1::ConsumerSpec {
                 namespace: self.namespace(),
@@ -90,7 +96,10 @@ impl Client {
             paths,
             expected_revision: None,
         });
-        let call = async |c| consumers(c).update_consumer(self.request(request.clone())).await;
+        let call = async |c| {
+            self.connection.require_settings(&c, newer.as_ref()).await?;
+            consumers(c).update_consumer(self.request(request.clone())).await
+        };
         required(self.connection.call(Idempotency::Safe, call).await?.consumer)
     }
 

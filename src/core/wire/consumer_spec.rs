@@ -1,13 +1,11 @@
 //! Validates consumer specs, fills in their defaults, and compares them.
 
-use super::spec::{SpecError, check_metadata, check_name, namespace, shortened};
+use super::options::{self, CONSUMER, SpecOption};
+use super::spec::{SpecError, check_metadata, check_name, editable_paths, namespace, shortened};
 use super::spec_details::{Bounded, Details, OutOfRange, differences, invalid, out_of_range};
-use super::v1::start_position::At;
-use super::v1::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, StartPosition};
+use super::v1::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy};
 use crate::model::Filter;
-use crate::model::limits::{
-    ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US, ACK_WAIT_MIN_US, BACKOFF_MAX, DESCRIPTION_BYTES_MAX, READ_FILTERS_MAX,
-};
+use crate::model::limits::{ACK_WAIT_MIN_US, BACKOFF_MAX, DESCRIPTION_BYTES_MAX, READ_FILTERS_MAX};
 
 /// Minimum inactivity timeout of a consumer. It must not be shorter, because active clients contact the server only
 /// every few seconds.
@@ -28,7 +26,8 @@ fn bounded(spec: &ConsumerSpec) -> Vec<Bounded> {
     ]
 }
 
-/// The field paths that an update may change.
+/// The mask of an update that replaces all settings. Options that are added later are not listed, so that such an
+/// update keeps them.
 pub const UPDATABLE: &[&str] = &[
     "description",
     "ack_wait_us",
@@ -43,9 +42,6 @@ pub const UPDATABLE: &[&str] = &[
     "filters",
     "headers_only",
 ];
-
-/// Fields that are immutable after a consumer is created.
-const FIXED: &[&str] = &["start", "last_per_subject", "ack", "sharing"];
 
 /// Validates a spec and fills in its defaults. This is idempotent.
 pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
@@ -129,59 +125,9 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
     })
 }
 
-fn start_text(start: Option<&StartPosition>) -> String {
-    match start.and_then(|start| start.at.as_ref()) {
-        None | Some(At::Beginning(_)) => "beginning".into(),
-        Some(At::New(_)) => "new".into(),
-        Some(At::Sequence(sequence)) => format!("sequence {sequence}"),
-        Some(At::TimeUs(time)) => format!("time_us {time}"),
-        Some(At::Last(count)) => format!("last {count}"),
-        Some(At::Cursor(cursor)) => format!("cursor {:02x?}", &cursor[..]),
-    }
-}
-
 /// Returns each user-visible setting as text. An absent setting is formatted as its default.
 fn fields(spec: &ConsumerSpec) -> Vec<(&'static str, String)> {
-    let or_none = |value: Option<u64>| value.map_or("none".to_owned(), |value| value.to_string());
-    let word = |name: &str, prefix: &str| name.trim_start_matches(prefix).to_lowercase();
-    let max_ack_pending = match spec.max_ack_pending {
-        0 => ACK_PENDING_DEFAULT,
-        max => max.into(),
-    };
-    vec![
-        ("description", format!("{:?}", spec.description)),
-        ("start", start_text(spec.start.as_ref())),
-        ("last_per_subject", spec.last_per_subject.to_string()),
-        (
-            "filters",
-            if spec.filters.is_empty() {
-                "all".into()
-            } else {
-                spec.filters.join(",")
-            },
-        ),
-        ("ack", word(spec.ack().as_str_name(), "ACK_POLICY_")),
-        (
-            "ack_wait_us",
-            spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US).to_string(),
-        ),
-        ("backoff_us", format!("{:?}", spec.backoff_us)),
-        ("max_deliver", spec.max_deliver.to_string()),
-        ("max_ack_pending", max_ack_pending.to_string()),
-        ("sharing", word(spec.sharing().as_str_name(), "CONSUMER_SHARING_")),
-        ("headers_only", spec.headers_only.to_string()),
-        ("inactive_us", or_none(spec.inactive_us)),
-        ("paused_until_us", or_none(spec.paused_until_us)),
-        ("metadata", format!("{:?}", spec.metadata)),
-        ("bytes_per_second", spec.bytes_per_second.to_string()),
-        (
-            "replay",
-            match spec.replay() {
-                ReplayPolicy::Unspecified | ReplayPolicy::Instant => "instant".into(),
-                ReplayPolicy::Original => "original".into(),
-            },
-        ),
-    ]
+    options::texts(CONSUMER, spec)
 }
 
 /// Compares two normalised specs. Returns the names of the differing settings, and a description with both values.
@@ -208,12 +154,9 @@ fn differing(
 
 /// Describes the settings in which a consumer differs from a request, for example "ack_wait_us (30000000 there,
 /// 5000000 asked)". Returns `None` if there is no difference.
-///
-/// A pause is ignored unless the request sets one, because a client that creates a consumer need not know that an
-/// operator has paused it.
 pub fn difference(current: &ConsumerSpec, requested: &ConsumerSpec) -> Option<String> {
-    let (names, text) = differing(current, requested, |name| is_compared(name, requested));
-    let fixed: Vec<&str> = names.iter().copied().filter(|name| FIXED.contains(name)).collect();
+    let (names, text) = differing(current, &as_declared(CONSUMER, requested, current), |_| true);
+    let fixed: Vec<&str> = names.iter().copied().filter(|name| is_fixed(name)).collect();
     match (names.is_empty(), fixed.is_empty()) {
         (true, _) => None,
         (false, true) => Some(text),
@@ -221,24 +164,30 @@ pub fn difference(current: &ConsumerSpec, requested: &ConsumerSpec) -> Option<St
     }
 }
 
-fn is_compared(name: &str, requested: &ConsumerSpec) -> bool {
-    name != "paused_until_us" || requested.paused_until_us.is_some()
+/// Returns the spec to compare with the `current` one when a client asks to create a consumer that already exists.
+///
+/// A pause is ignored unless the request sets one, because a client that creates a consumer need not know that an
+/// operator has paused it. So is an added option, which the client may not know at all.
+fn as_declared(table: &[SpecOption<ConsumerSpec>], requested: &ConsumerSpec, current: &ConsumerSpec) -> ConsumerSpec {
+    let mut spec = requested.clone();
+    spec.paused_until_us = requested.paused_until_us.or(current.paused_until_us);
+    options::inherit(table, &mut spec, current, |_| false);
+    spec
 }
 
+/// Returns whether `name` is an option that is immutable after a consumer is created.
 fn is_fixed(name: &str) -> bool {
-    FIXED.contains(&name)
+    options::find(CONSUMER, name).is_some_and(|option| !option.is_editable)
 }
 
 /// Describes why `requested` is invalid, or how it differs from the `current` consumer.
 pub fn create_details(current: Option<&ConsumerSpec>, requested: &ConsumerSpec) -> Option<Details> {
     Some(match normalise(requested) {
         Err(error) => invalid(error, bounded(requested)),
-        Ok(spec) => differences(
-            fields(current?),
-            fields(&spec),
-            |name| is_compared(name, &spec),
-            is_fixed,
-        ),
+        Ok(spec) => {
+            let requested = as_declared(CONSUMER, &spec, current?);
+            differences(fields(current?), fields(&requested), |_| true, is_fixed)
+        }
     })
 }
 
@@ -250,39 +199,24 @@ pub fn update_details(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[St
     }
 }
 
+fn mask_error(field: &str, why: &str) -> SpecError {
+    let editable = editable_paths(UPDATABLE, CONSUMER);
+    SpecError::new(field, format!("{why}; {editable} may be changed"))
+}
+
 /// Like [`apply_mask`], but also changes immutable fields.
 fn merge(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String]) -> Result<ConsumerSpec, SpecError> {
-    let mut spec = current.clone();
     if paths.is_empty() {
-        return Err(SpecError::new(
-            "paths",
-            format!("no field is named; {} may be changed", UPDATABLE.join(", ")),
-        ));
+        return Err(mask_error("paths", "no field is named"));
     }
+    let mut spec = current.clone();
     for path in paths {
-        match path.as_str() {
-            "description" => spec.description.clone_from(&wanted.description),
-            "ack_wait_us" => spec.ack_wait_us = wanted.ack_wait_us,
-            "backoff_us" => spec.backoff_us.clone_from(&wanted.backoff_us),
-            "max_deliver" => spec.max_deliver = wanted.max_deliver,
-            "max_ack_pending" => spec.max_ack_pending = wanted.max_ack_pending,
-            "inactive_us" => spec.inactive_us = wanted.inactive_us,
-            "paused_until_us" => spec.paused_until_us = wanted.paused_until_us,
-            "metadata" => spec.metadata.clone_from(&wanted.metadata),
-            "bytes_per_second" => spec.bytes_per_second = wanted.bytes_per_second,
-            "replay" => spec.replay = wanted.replay,
-            "start" | "last_per_subject" => {
-                spec.start.clone_from(&wanted.start);
-                spec.last_per_subject = wanted.last_per_subject;
-            }
-            "filters" => spec.filters.clone_from(&wanted.filters),
-            "ack" => spec.ack = wanted.ack,
-            "sharing" => spec.sharing = wanted.sharing,
-            "headers_only" => spec.headers_only = wanted.headers_only,
-            other => {
-                let why = format!("there is no such setting; {} may be changed", UPDATABLE.join(", "));
-                return Err(SpecError::new(other, why));
-            }
+        let option = options::find(CONSUMER, path).ok_or_else(|| mask_error(path, "there is no such setting"))?;
+        option.copy(wanted, &mut spec);
+        // These two fields together define the start position.
+        if path == "start" || path == "last_per_subject" {
+            spec.start.clone_from(&wanted.start);
+            spec.last_per_subject = wanted.last_per_subject;
         }
     }
     normalise(&spec)
@@ -298,11 +232,8 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
             ..spec
         });
     }
-    let why = format!(
-        "immutable after the consumer is created: {text}; {} may be changed",
-        UPDATABLE.join(", ")
-    );
-    Err(SpecError::new(&fixed.join(", "), why))
+    let why = format!("immutable after the consumer is created: {text}");
+    Err(mask_error(&fixed.join(", "), &why))
 }
 
 /// Returns whether `new` may match a subject that `old` does not match.
@@ -323,6 +254,8 @@ pub fn retry_delay_us(spec: &super::v1::ConsumerSpec, attempt: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::v1::StartPosition;
+    use crate::wire::v1::start_position::At;
 
     fn spec() -> ConsumerSpec {
         ConsumerSpec {
@@ -360,6 +293,25 @@ mod tests {
         assert_eq!(field(ConsumerSpec { filters, ..spec() }), "filters");
         assert_eq!(field(ConsumerSpec { ack: 9, ..spec() }), "ack");
         assert_eq!(field(ConsumerSpec { replay: 9, ..spec() }), "replay");
+    }
+
+    #[test]
+    fn full_update_names_the_released_editable_options() {
+        for option in CONSUMER {
+            let is_listed = option.is_editable && !option.is_added();
+            assert_eq!(UPDATABLE.contains(&option.path), is_listed, "{}", option.path);
+        }
+    }
+
+    #[test]
+    fn unset_added_option_matches_any_value() {
+        let mut table = CONSUMER.to_vec();
+        let row = table.iter_mut().find(|option| option.path == "max_deliver");
+        row.expect("the option exists").since = Some(options::BASE_VERSION + 1);
+        let limited = |max_deliver| ConsumerSpec { max_deliver, ..spec() };
+        assert_eq!(as_declared(&table, &spec(), &limited(3)), limited(3));
+        assert_eq!(as_declared(&table, &limited(5), &limited(3)), limited(5));
+        assert_eq!(as_declared(CONSUMER, &spec(), &limited(3)), spec());
     }
 
     #[test]

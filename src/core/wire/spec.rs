@@ -1,14 +1,17 @@
 //! Validates stream specs, fills in their defaults, and compares them.
 
+mod added;
 mod constraints;
 mod details;
 mod ids;
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::feature::Feature;
+
 use super::internal::v1 as pb;
+use super::options::{self, STREAM, SpecOption, Value};
 use super::spec_details::out_of_range;
-use super::stream_options::{self, OPTIONS, Value};
 use super::v1::partitioning::By;
 use super::v1::{
     DiscardPolicy, Durability, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec,
@@ -23,11 +26,41 @@ use crate::model::limits::{
 use crate::model::partition;
 use crate::model::transform::Transform;
 
+pub(super) use added::editable_paths;
+pub use added::{check_active, is_echo};
 pub use constraints::{changes_rules, permanent_setting_error, transform_text};
 pub use details::{create_details, update_details};
 pub use ids::{for_level, ids_max, keeping_ids_max};
 pub use mainstem_protocol::wire::newer_settings;
-pub use mainstem_protocol::wire::stream_options::UPDATABLE;
+
+/// The mask of an update that replaces all settings. Options that are added later are not listed, so that such an
+/// update keeps them.
+pub const UPDATABLE: &[&str] = &[
+    "description",
+    "subjects",
+    "replicas",
+    "limits",
+    "limits.max_age_us",
+    "limits.max_bytes",
+    "limits.max_messages",
+    "limits.max_message_bytes",
+    "limits.discard",
+    "duplicate_window_us",
+    "duplicate_ids_max",
+    "metadata",
+    "dedicated",
+    "placement",
+    "sources",
+    "max_per_subject",
+    "sealed",
+    "deny_delete",
+    "deny_purge",
+    "discard_new_per_subject",
+    "allow_ttl",
+    "delete_marker_ttl_us",
+    "allow_rollup",
+    "allow_schedules",
+];
 
 /// The namespace used when a request specifies none.
 pub const DEFAULT_NAMESPACE: &str = "default";
@@ -126,18 +159,13 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     rollup::check(spec, by_key)?;
     let spec = StreamSpec {
         namespace,
-        name: spec.name.clone(),
-        description: spec.description.clone(),
         subjects: normalise_subjects(&spec.name, &spec.subjects)?,
         partitioning: Some(partitioning),
         shards: spec.shards.max(1),
         replicas: spec.replicas.max(1),
         limits: Some(normalise_limits(&spec.limits.unwrap_or_default())?),
         duplicate_window_us: Some(window),
-        duplicate_ids_max: spec.duplicate_ids_max,
-        metadata: spec.metadata.clone(),
         durability: durability as i32,
-        dedicated: spec.dedicated,
         placement: normalise_placement(spec.placement.as_ref())?,
         sources: normalise_sources(&spec.name, &spec.sources)?,
         retention: match RetentionPolicy::try_from(spec.retention) {
@@ -146,24 +174,15 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
             Err(_) => return Err(SpecError::new("retention", format!("unknown value {}", spec.retention))),
         }
         .into(),
-        max_per_subject: spec.max_per_subject,
-        sealed: spec.sealed,
-        deny_delete: spec.deny_delete,
-        deny_purge: spec.deny_purge,
-        discard_new_per_subject: spec.discard_new_per_subject,
         first_sequence: match spec.first_sequence {
             1 => 0,
             first => first,
         },
-        counters: spec.counters,
         transform: constraints::normalise_transform(spec.transform.as_ref())?,
-        allow_ttl: spec.allow_ttl,
-        delete_marker_ttl_us: spec.delete_marker_ttl_us,
-        allow_rollup: spec.allow_rollup,
-        allow_schedules: spec.allow_schedules,
         // These are stored in the metadata.
         jetstream: None,
         republish: None,
+        ..spec.clone()
     };
     constraints::check_combinations(&spec)?;
     Ok(spec)
@@ -286,15 +305,12 @@ pub(super) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), 
 
 /// Returns each user-visible field of a normalised spec as text.
 fn fields(spec: &StreamSpec) -> Vec<(&'static str, String)> {
-    OPTIONS
-        .iter()
-        .map(|option| (option.path, option.value(spec).to_string()))
-        .collect()
+    options::texts(STREAM, spec)
 }
 
 /// Returns whether `path` names an option that is immutable after a stream is created.
 fn is_fixed(path: &str) -> bool {
-    stream_options::find(path).is_some_and(|option| !option.is_editable)
+    options::find(STREAM, path).is_some_and(|option| !option.is_editable)
 }
 
 fn normalise_sources(name: &str, sources: &[StreamSource]) -> Result<Vec<StreamSource>, SpecError> {
@@ -364,12 +380,6 @@ pub fn changes(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
         .collect()
 }
 
-/// The first cluster version in which an update can change `dedicated`.
-pub const DEDICATED_EDITABLE_FROM: u32 = 4;
-
-/// The first cluster version in which an update can change `max_per_subject`.
-pub const HISTORY_EDITABLE_FROM: u32 = 4;
-
 /// Returns whether the `new` value of `max_per_subject` keeps fewer messages than the `old` one. 0 means no limit.
 pub fn is_history_lowered(old: u32, new: u32) -> bool {
     new != 0 && (old == 0 || new < old)
@@ -379,8 +389,8 @@ pub fn is_history_lowered(old: u32, new: u32) -> bool {
 pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec, version: u32) -> Option<String> {
     differing(current, requested, |path| {
         is_fixed(path)
-            || (path == "dedicated" && version < DEDICATED_EDITABLE_FROM)
-            || (path == "max_per_subject" && version < HISTORY_EDITABLE_FROM)
+            || (path == "dedicated" && !Feature::DedicatedEdits.is_active(version))
+            || (path == "max_per_subject" && !Feature::HistoryEdits.is_active(version))
     })
 }
 
@@ -391,17 +401,32 @@ pub fn apply_mask<S: AsRef<str>>(
     wanted: &StreamSpec,
     paths: impl IntoIterator<Item = S>,
 ) -> Result<StreamSpec, SpecError> {
+    apply_mask_with(STREAM, current, wanted, &Vec::from_iter(paths))
+}
+
+fn apply_mask_with(
+    table: &[SpecOption<StreamSpec>],
+    current: &StreamSpec,
+    wanted: &StreamSpec,
+    paths: &[impl AsRef<str>],
+) -> Result<StreamSpec, SpecError> {
+    let rejection = |field: &str, why: &str| {
+        SpecError::new(
+            field,
+            format!("{why}; {} may be changed", editable_paths(UPDATABLE, table)),
+        )
+    };
+    if paths.is_empty() {
+        return Err(rejection("update_mask", "no field is named"));
+    }
+    let is_named = |name: &str| paths.iter().any(|path| path.as_ref() == name);
     let mut spec = current.clone();
     let wanted_limits = wanted.limits.unwrap_or_default();
-    let mut named = false;
-    let mut names_sources = false;
     // Older clients do not know `discard_new_per_subject`. Changing the discard policy therefore clears that field,
     // unless the update names it too.
     let mut keeps_discard = false;
     for path in paths {
-        named = true;
-        names_sources |= path.as_ref() == "sources";
-        match (path.as_ref(), stream_options::find(path.as_ref())) {
+        match (path.as_ref(), options::find(table, path.as_ref())) {
             ("limits", _) => {
                 spec.limits = Some(wanted_limits);
                 spec.discard_new_per_subject &= keeps_discard || wanted_limits.discard() == DiscardPolicy::New;
@@ -419,20 +444,13 @@ pub fn apply_mask<S: AsRef<str>>(
                 } else {
                     "there is no such field"
                 };
-                return Err(SpecError::new(
-                    other,
-                    format!("{why}; {} may be changed", UPDATABLE.join(", ")),
-                ));
+                return Err(rejection(other, why));
             }
         }
     }
-    if !named {
-        return Err(SpecError::new(
-            "update_mask",
-            format!("no field is named; {} may be changed", UPDATABLE.join(", ")),
-        ));
-    }
-    if !names_sources {
+    // The paths `limits`, `placement` and `sources` replace whole messages, with fields that the client may not know.
+    options::inherit(table, &mut spec, current, |option| is_named(option.path));
+    if !is_named("sources") {
         // Replacing the metadata must not change how the sources are copied.
         super::jetstream::inherit(&mut spec, current);
     }

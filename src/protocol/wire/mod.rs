@@ -5,12 +5,12 @@ mod code;
 mod codec;
 mod convert_partition;
 pub mod jetstream_keys;
-pub mod stream_options;
+pub mod options;
 mod version;
 
 pub use code::code_name;
 pub use codec::ProtobufCodec;
-pub use version::{VERSION_2, VERSION_3, newer_settings};
+pub use version::{Requirement, VERSION_2, VERSION_3, newer_settings, option_features, requirement, version_feature};
 
 use crate::model::access::ApiKey;
 

@@ -1,7 +1,9 @@
 //! Features added after cluster version 1. Older servers ignore unknown fields and execute the rest of the request, so
 //! clients must check for these features first.
 
-use super::stream_options::OPTIONS;
+use std::collections::BTreeSet;
+
+use super::options::{BASE_VERSION, CONSUMER, STREAM, SpecOption};
 use super::v1::StreamSpec;
 
 /// The feature reported by servers that support the requests added in cluster version 2. They reject those requests
@@ -11,10 +13,85 @@ pub const VERSION_2: &str = "cluster-version-2";
 /// The feature reported by servers that support the requests added in cluster version 3.
 pub const VERSION_3: &str = "cluster-version-3";
 
-/// Returns the names of the settings in `spec` that require cluster version 2.
-pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
-    let newer = OPTIONS
+/// Returns the feature that servers report if they support the requests added in a cluster version.
+pub fn version_feature(version: u32) -> String {
+    format!("cluster-version-{version}")
+}
+
+/// Returns the features that a server reports for the options that were added after [`BASE_VERSION`].
+pub fn option_features() -> impl Iterator<Item = String> {
+    let versions = STREAM.iter().filter_map(|option| option.since);
+    let versions: BTreeSet<u32> = versions.chain(CONSUMER.iter().filter_map(|o| o.since)).collect();
+    let added = versions.into_iter().filter(|version| *version > BASE_VERSION);
+    added.map(version_feature)
+}
+
+/// The settings of a request that not every server knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Requirement {
+    /// The first cluster version that has all of the settings.
+    pub version: u32,
+    pub settings: Vec<&'static str>,
+}
+
+/// Returns what a server must support to create `spec`, or to apply an update with a `mask`.
+///
+/// An update is checked only for added options, which a mask such as `limits` can include without naming them.
+pub fn requirement<S>(table: &[SpecOption<S>], spec: &S, mask: Option<&[String]>) -> Option<Requirement> {
+    let is_sent = |option: &SpecOption<S>| {
+        let parent = option.path.split('.').next();
+        let includes = |path: &String| path == option.path || Some(path.as_str()) == parent;
+        mask.is_none_or(|paths| option.is_added() && paths.iter().any(includes))
+    };
+    let newer = table
         .iter()
-        .filter(|option| option.since >= 2 && option.value(spec).is_set());
-    newer.map(|option| option.path).collect()
+        .filter(|option| option.since.is_some() && option.value(spec).is_set() && is_sent(option));
+    Some(Requirement {
+        version: newer.clone().filter_map(|option| option.since).max()?,
+        settings: newer.map(|option| option.path).collect(),
+    })
+}
+
+/// Returns the names of the settings in `spec` that cluster version 1 does not have.
+pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
+    requirement(STREAM, spec, None).map_or_else(Vec::new, |required| required.settings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::feature::Feature;
+    use crate::wire::v1::Limits;
+
+    #[test]
+    fn request_requires_the_version_of_its_newest_option() {
+        let (added, mut table) = (BASE_VERSION + 1, STREAM.to_vec());
+        let row = table.iter_mut().find(|option| option.path == "limits.max_bytes");
+        row.expect("the option exists").since = Some(added);
+        let required = |spec: &StreamSpec, mask: Option<&str>| {
+            let mask = mask.map(|path| vec![path.to_owned()]);
+            requirement(&table, spec, mask.as_deref()).map(|required| (required.version, required.settings.join(" ")))
+        };
+        let mut spec = StreamSpec::default();
+        assert_eq!(required(&spec, None), None);
+        spec.allow_ttl = true;
+        let extended = Feature::ExtendedStreamOptions.version();
+        assert_eq!(required(&spec, None), Some((extended, "allow_ttl".into())));
+        assert_eq!(version_feature(extended), VERSION_2);
+        spec.limits = Some(Limits {
+            max_bytes: Some(1),
+            ..Limits::default()
+        });
+        assert_eq!(
+            required(&spec, None),
+            Some((added, "limits.max_bytes allow_ttl".into()))
+        );
+        for path in ["limits", "limits.max_bytes"] {
+            assert_eq!(required(&spec, Some(path)), Some((added, "limits.max_bytes".into())));
+        }
+        for path in ["limits.max_age_us", "allow_ttl"] {
+            assert_eq!(required(&spec, Some(path)), None);
+        }
+    }
 }

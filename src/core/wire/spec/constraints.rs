@@ -3,8 +3,8 @@
 use super::SpecError;
 use crate::model::Filter;
 use crate::model::transform::Transform;
+use crate::wire::options::Value;
 use crate::wire::raised_limits::check_total_length;
-use crate::wire::stream_options::Value;
 use crate::wire::v1::partitioning::By;
 use crate::wire::v1::{DiscardPolicy, RetentionPolicy, StreamSpec, SubjectTransform};
 

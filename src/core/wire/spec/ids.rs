@@ -4,10 +4,13 @@
 //! contained the default value, a cluster at an earlier version would reject it as too high and could not mirror the
 //! stream.
 
-use super::SpecError;
+use mainstem_protocol::feature::Feature;
+
+use super::{SpecError, check_active};
 use crate::model::limits::{
     DUPLICATE_IDS_DEFAULT, DUPLICATE_IDS_DEFAULT_LEVEL_2, DUPLICATE_IDS_MAX, DUPLICATE_IDS_MAX_LEVEL_2,
 };
+use crate::wire::options::{self, STREAM};
 use crate::wire::raised_limits;
 use crate::wire::v1::StreamSpec;
 
@@ -25,14 +28,17 @@ const PER_SUBJECT_MAX_LEVEL_2: u32 = 64;
 /// are lower, because shards keep the full text of each message ID in memory. So is the maximum of
 /// `max_per_subject`.
 pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecError> {
+    check_active(STREAM, &spec, level)?;
     crate::wire::jetstream::check_version(&spec, level)?;
-    if level < 3 && *spec.duplicate_ids_max.get_or_insert(DUPLICATE_IDS_DEFAULT_LEVEL_2) > DUPLICATE_IDS_MAX_LEVEL_2 {
+    if !Feature::IdFingerprints.is_active(level)
+        && *spec.duplicate_ids_max.get_or_insert(DUPLICATE_IDS_DEFAULT_LEVEL_2) > DUPLICATE_IDS_MAX_LEVEL_2
+    {
         let why = format!(
             "a value above {DUPLICATE_IDS_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`"
         );
         return Err(SpecError::new("duplicate_ids_max", why));
     }
-    if level < 3 && spec.max_per_subject > PER_SUBJECT_MAX_LEVEL_2 {
+    if !Feature::LongHistory.is_active(level) && spec.max_per_subject > PER_SUBJECT_MAX_LEVEL_2 {
         let why =
             format!("a value above {PER_SUBJECT_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`");
         return Err(SpecError::new("max_per_subject", why));
@@ -44,13 +50,14 @@ pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecErr
 /// Returns the spec to compare with the `current` one when a client asks to create a stream that already exists.
 ///
 /// A request that leaves `duplicate_ids_max` unset also matches a stream that has the default of cluster version 2. An
-/// application that creates its streams on every start therefore keeps working after an upgrade.
+/// application that creates its streams on every start therefore keeps working after an upgrade. For the same reason,
+/// an added option that the request leaves unset matches any value.
 pub fn keeping_ids_max(requested: &StreamSpec, current: &StreamSpec) -> StreamSpec {
     let earlier_default = current
         .duplicate_ids_max
         .filter(|max| *max == DUPLICATE_IDS_DEFAULT_LEVEL_2);
-    StreamSpec {
-        duplicate_ids_max: requested.duplicate_ids_max.or(earlier_default),
-        ..requested.clone()
-    }
+    let mut spec = requested.clone();
+    spec.duplicate_ids_max = requested.duplicate_ids_max.or(earlier_default);
+    options::inherit(STREAM, &mut spec, current, |_| false);
+    spec
 }

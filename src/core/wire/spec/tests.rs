@@ -249,3 +249,11 @@ fn update_mask_selects_fields() {
         assert!(apply_mask(&current, &wanted, [path]).is_ok(), "{path}");
     }
 }
+
+/// The catalog rejects a log entry that changes a fixed option, so all versions must agree on which options are fixed.
+#[test]
+fn released_options_keep_their_mutability() {
+    for option in STREAM.iter().filter(|option| !option.is_added()) {
+        assert_eq!(option.is_editable, UPDATABLE.contains(&option.path), "{}", option.path);
+    }
+}

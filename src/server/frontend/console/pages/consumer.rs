@@ -12,8 +12,8 @@ use super::super::view::{Tone, format};
 use super::stream::Selected;
 use super::{consumers, messages, settings};
 use crate::base::RetryClass;
-use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::service::{Availability, ConsumerOverview, ServiceError};
+use crate::wire::options::{CONSUMER, Section};
 use crate::wire::v1::{self, Action};
 
 /// Number of dead letters on a page.
@@ -239,7 +239,6 @@ pub async fn replay(call: &Call) -> Outcome {
 
 fn settings_card(consumer: &v1::Consumer) -> Markup {
     let spec = consumer.spec.clone().unwrap_or_default();
-    let positive = |value: u64| Some(value).filter(|value| *value > 0);
     let backlog: Option<u64> = consumer.shards.iter().map(|shard| shard.backlog).sum();
     let is_exact = consumer.shards.iter().all(|shard| !shard.backlog_is_upper_bound);
     let holder = consumer.shards.first().map_or("", |shard| &shard.holder);
@@ -258,20 +257,7 @@ fn settings_card(consumer: &v1::Consumer) -> Markup {
             }
             (property("Sharing", format::words(spec.sharing().as_str_name(), "CONSUMER_SHARING_", "shared")))
             @if !holder.is_empty() { (property("Active client", holder)) }
-            (property("Ack policy", format::words(spec.ack().as_str_name(), "ACK_POLICY_", "explicit")))
-            (property("Ack wait", format::exact_duration(spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US))))
-            @if !spec.backoff_us.is_empty() {
-                (property("Backoff", format::durations(&spec.backoff_us)))
-            }
-            (property("Delivery limit", settings::limit(positive(spec.max_deliver.into()), format::count)))
-            (property("Unacknowledged limit", format::count(positive(spec.max_ack_pending.into()).unwrap_or(ACK_PENDING_DEFAULT))))
-            @if let Some(rate) = positive(spec.bytes_per_second) {
-                (property("Rate limit", format::bytes(rate) + "/s"))
-            }
-            @if spec.headers_only { (property("Payloads", "not delivered")) }
-            @if let Some(timeout) = spec.inactive_us {
-                (property("Deleted when inactive for", format::exact_duration(timeout)))
-            }
+            (settings::properties(CONSUMER, &spec, Section::ConsoleDelivery))
             @if let Some(until) = spec.paused_until_us { (property("Paused until", format::time(until) + " UTC")) }
             @if !spec.metadata.is_empty() { (property("Metadata", settings::pairs(&spec.metadata))) }
             (property("Created", format::time(consumer.created_us) + " UTC"))

@@ -8,7 +8,7 @@ use super::super::call::{Call, Outcome};
 use super::super::view::format;
 use super::super::view::ui::{self, property};
 use super::stream::{Selected, Tab};
-use crate::wire::stream_options::{self, Section, Unit};
+use crate::wire::options::{self, STREAM, Section, SpecOption, Unit};
 use crate::wire::v1::{self, partitioning::By};
 
 pub async fn show(call: &Call) -> Outcome {
@@ -63,8 +63,8 @@ pub fn limit(value: Option<u64>, format: fn(u64) -> String) -> String {
     value.map_or_else(|| "unlimited".to_owned(), format)
 }
 
-fn options(spec: &v1::StreamSpec, section: Section) -> Markup {
-    let lines = stream_options::lines(spec, section, |number, unit| match unit {
+pub fn properties<S>(table: &[SpecOption<S>], spec: &S, section: Section) -> Markup {
+    let lines = options::lines(table, spec, section, |number, unit| match unit {
         Unit::Plain | Unit::Messages => format::count(number),
         Unit::Bytes => format::bytes(number),
         Unit::Micros => format::exact_duration(number),
@@ -107,18 +107,18 @@ fn retention(spec: &v1::StreamSpec) -> Markup {
     };
     html! {
         (property("Policy", format::words(spec.retention().as_str_name(), "RETENTION_POLICY_", "limits")))
-        (options(spec, Section::ConsoleLimits))
+        (properties(STREAM, spec, Section::ConsoleLimits))
         (property("Messages per subject", html! {
             (limit(per_subject, format::count)) @if spec.discard_new_per_subject { ", then reject" }
         }))
         (property("At a limit", if rejects { "reject new messages" } else { "delete the oldest messages" }))
-        (options(&effective, Section::ConsoleRemoval))
+        (properties(STREAM, &effective, Section::ConsoleRemoval))
     }
 }
 
 fn publishing(spec: &v1::StreamSpec) -> Markup {
     html! {
-        (options(spec, Section::ConsolePublishing))
+        (properties(STREAM, spec, Section::ConsolePublishing))
         @if let Some(transform) = &spec.transform {
             (property("Subject transform", html! {
                 code {

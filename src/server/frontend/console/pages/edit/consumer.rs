@@ -2,7 +2,6 @@
 
 use maud::{Markup, html};
 
-use super::fields::Value::{Choice, Count, Duration, Durations, List, Name, Start, Switch, Text, Time};
 use super::fields::{self, Field, field};
 use super::form::Form;
 use crate::console::bad_request;
@@ -11,33 +10,14 @@ use crate::console::pages::position;
 use crate::console::pages::stream::Selected;
 use crate::console::view::format;
 use crate::service::ServiceError;
+use crate::wire::options::{CONSUMER, Slot};
 use crate::wire::v1::{self, Action, ConsumerSpec, start_position::At};
 
-const START_HINT: &str = "beginning, end, a sequence, a UTC time such as 2026-12-24 18:00, or an age such as 15m";
+const NAME: Field<ConsumerSpec> = field("name", "Name", "Letters, digits, - and _", |s| Slot::Name(&mut s.name));
 
-#[rustfmt::skip]
-const FIXED: &[Field<ConsumerSpec>] = &[
-    field("name", "Name", "Letters, digits, - and _", |s| Name(&mut s.name)),
-    field("sharing", "Sharing", "Cannot be changed later",
-        |s| Choice(&mut s.sharing, &["shared", "exclusive", "keyed"])),
-    field("ack", "Ack policy", "Cannot be changed later", |s| Choice(&mut s.ack, &["explicit", "all", "none"])),
-    field("start", "Start at (default: beginning)", START_HINT, |s| Start(&mut s.start)),
-];
-
-#[rustfmt::skip]
-const EDITABLE: &[Field<ConsumerSpec>] = &[
-    field("filters", "Filters", "Separated by spaces. Empty: all subjects", |s| List(&mut s.filters)),
-    field("description", "Description", "", |s| Text(&mut s.description)),
-    field("ack_wait_us", "Ack wait", "Default: 30s", |s| Duration(&mut s.ack_wait_us)),
-    field("backoff_us", "Backoff", "Such as 1s, 10s, 1m", |s| Durations(&mut s.backoff_us)),
-    field("max_deliver", "Delivery limit", "Empty: unlimited", |s| Count(&mut s.max_deliver)),
-    field("max_ack_pending", "Unacknowledged limit", "Default: 10,000", |s| Count(&mut s.max_ack_pending)),
-    field("paused_until_us", "Paused until (UTC)", "Such as 2026-12-24 18:00", |s| Time(&mut s.paused_until_us)),
-    field("inactive_us", "Delete when inactive for", "Empty: never", |s| Duration(&mut s.inactive_us)),
-    field("headers_only", "Headers only", "", |s| Switch(&mut s.headers_only)),
-];
-
-const RESET: &[Field<v1::ResetConsumerRequest>] = &[field("start", "Restart at", START_HINT, |r| Start(&mut r.start))];
+const RESET: &[Field<v1::ResetConsumerRequest>] = &[field("start", "Restart at", Slot::START_HINT, |r| {
+    Slot::Start(&mut r.start)
+})];
 
 async fn load(call: &Call) -> Result<(Selected, v1::Consumer), ServiceError> {
     let selected = Selected::for_any_of(call, &[Action::Manage]).await?;
@@ -89,12 +69,15 @@ pub async fn create(call: &Call) -> Outcome {
         stream: selected.spec().name.clone(),
         ..ConsumerSpec::default()
     };
-    let inputs = html! { @for group in [FIXED, EDITABLE] { (fields::render(group, &spec, &call.form)) } };
+    let mut groups = [false, true].map(|is_editable| fields::of_options(CONSUMER, is_editable));
+    groups[0].insert(0, NAME);
+    let inputs = html! { @for group in &groups { (fields::render(group, &spec, &call.form)) } };
     let form = Form::create(call, "Create consumer", inputs, format!("{}/consumers", selected.url));
     let change = async {
         form.require_submitted()?;
-        fields::apply(FIXED, &mut spec, &call.form)?;
-        fields::apply(EDITABLE, &mut spec, &call.form)?;
+        for group in &groups {
+            fields::apply(group, &mut spec, &call.form)?;
+        }
         let name = spec.name.clone();
         let request = v1::CreateConsumerRequest { spec: Some(spec) };
         let response = call.service().consumers.create_consumer(&call.context, request).await?;
@@ -108,8 +91,9 @@ pub async fn create(call: &Call) -> Outcome {
 pub async fn edit(call: &Call) -> Outcome {
     let (selected, consumer) = load(call).await?;
     let current = consumer.spec.clone().unwrap_or_default();
+    let editable = fields::of_options(CONSUMER, true);
     let form = Form {
-        fields: fields::render(EDITABLE, &current, &call.form),
+        fields: fields::render(&editable, &current, &call.form),
         button: "Save",
         ..form(call, &selected, &consumer, "Edit consumer")
     };
@@ -120,7 +104,7 @@ pub async fn edit(call: &Call) -> Outcome {
             stream: selected.spec().name.clone(),
             ..current.clone()
         };
-        let paths = fields::apply(EDITABLE, &mut spec, &call.form)?;
+        let paths = fields::apply(&editable, &mut spec, &call.form)?;
         if paths.is_empty() {
             return Ok(form.cancel_url.clone());
         }

@@ -4,7 +4,6 @@ use base64::Engine as _;
 use mainstem_protocol::kv::BucketName;
 use maud::{Markup, html};
 
-use super::fields::Value::{Count, Duration, Name};
 use super::fields::{self, Field, field};
 use super::form::Form;
 use crate::base::reason;
@@ -17,6 +16,7 @@ use crate::console::view::payload::Payload;
 use crate::console::{FORM_BYTES_MAX, bad_request};
 use crate::model::{Subject, instruction};
 use crate::service::ServiceError;
+use crate::wire::options::Slot::{Count, Duration, Name};
 use crate::wire::v1::{self, Action};
 
 /// The largest value that always fits in a form, where a line break takes six bytes.

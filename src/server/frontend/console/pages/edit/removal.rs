@@ -1,6 +1,6 @@
 //! Deletes streams and their messages.
 
-use super::fields::{self, Field, Value, field};
+use super::fields::{self, Field, field};
 use super::form::Form;
 use super::stream::{contents, form, load};
 use crate::console::bad_request;
@@ -9,6 +9,7 @@ use crate::console::pages::settings::namespace_flag;
 use crate::console::pages::stream::Selected;
 use crate::console::view::format;
 use crate::model::Filter;
+use crate::wire::options::Slot;
 use crate::wire::v1::{self, purge_stream_request::Upto};
 
 /// Time for which a deleted stream can be restored.
@@ -18,7 +19,7 @@ const PURGE: &[Field<v1::PurgeStreamRequest>] = &[field(
     "filter",
     "Subject filter",
     "Enter > to purge all messages",
-    |r| Value::Name(&mut r.filter),
+    |r| Slot::Name(&mut r.filter),
 )];
 
 pub async fn delete_stream(call: &Call) -> Outcome {

@@ -2,8 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::fields::Value::{Choice, Count, Duration, Limit, List, Name, Size, SmallSize, Switch, Text};
-use super::fields::{self, Field, field};
+use super::fields;
 use super::form::Form;
 use crate::console::bad_request;
 use crate::console::call::{Call, Outcome};
@@ -12,40 +11,8 @@ use crate::console::pages::stream::Selected;
 use crate::console::view::format;
 use crate::console::view::layout::{Page, Section};
 use crate::service::ServiceError;
+use crate::wire::options::STREAM;
 use crate::wire::v1::{self, Action, StreamSpec};
-
-#[rustfmt::skip]
-const FIXED: &[Field<StreamSpec>] = &[
-    field("name", "Name", "Letters, digits, - and _", |s| Name(&mut s.name)),
-    field("namespace", "Namespace", "", |s| Name(&mut s.namespace)),
-    field("shards", "Shards", "Cannot be changed later", |s| Count(&mut s.shards)),
-    field("retention", "Retention policy", "Cannot be changed later",
-        |s| Choice(&mut s.retention, &["limits", "interest", "work queue"])),
-];
-
-/// The subjects must be first, because the form of a bucket omits them.
-#[rustfmt::skip]
-const EDITABLE: &[Field<StreamSpec>] = &[
-    field("subjects", "Subjects", "Separated by spaces. Default: NAME and NAME.>", |s| List(&mut s.subjects)),
-    field("description", "Description", "", |s| Text(&mut s.description)),
-    field("limits.max_age_us", "Maximum age", "Such as 7d. Empty: unlimited", |s| Duration(&mut limits(s).max_age_us)),
-    field("limits.max_bytes", "Size per shard", "Such as 1GiB. Empty: unlimited", |s| Size(&mut limits(s).max_bytes)),
-    field("limits.max_messages", "Messages per shard", "Empty: unlimited", |s| Limit(&mut limits(s).max_messages)),
-    field("max_per_subject", "Messages per subject", "Empty: unlimited", |s| Count(&mut s.max_per_subject)),
-    field("limits.discard", "At a limit", "",
-        |s| Choice(&mut limits(s).discard, &["delete the oldest", "reject new messages"])),
-    field("replicas", "Replicas", "1 to 7", |s| Count(&mut s.replicas)),
-    field("limits.max_message_bytes", "Maximum message size", "Empty: the server's limit",
-        |s| SmallSize(&mut limits(s).max_message_bytes)),
-    field("duplicate_window_us", "Deduplication window", "Default: 2m", |s| Duration(&mut s.duplicate_window_us)),
-    field("allow_ttl", "Allow message TTLs", "", |s| Switch(&mut s.allow_ttl)),
-    field("allow_rollup", "Allow rollups", "", |s| Switch(&mut s.allow_rollup)),
-    field("allow_schedules", "Allow schedules", "", |s| Switch(&mut s.allow_schedules)),
-];
-
-fn limits(spec: &mut StreamSpec) -> &mut v1::Limits {
-    spec.limits.get_or_insert_default()
-}
 
 /// Returns the stream to change. Its state comes from the leaders, because the snapshot can be seconds old.
 pub(super) async fn load(call: &Call) -> Result<(Selected, v1::Stream), ServiceError> {
@@ -86,12 +53,14 @@ pub async fn create(call: &Call) -> Outcome {
         shards: 1,
         ..StreamSpec::default()
     };
-    let inputs = html! { @for group in [FIXED, EDITABLE] { (fields::render(group, &spec, &call.form)) } };
+    let groups = [false, true].map(|is_editable| fields::of_options(STREAM, is_editable));
+    let inputs = html! { @for group in &groups { (fields::render(group, &spec, &call.form)) } };
     let form = Form::create(call, "Create stream", inputs, "/streams".to_owned());
     let change = async {
         form.require_submitted()?;
-        fields::apply(FIXED, &mut spec, &call.form)?;
-        fields::apply(EDITABLE, &mut spec, &call.form)?;
+        for group in &groups {
+            fields::apply(group, &mut spec, &call.form)?;
+        }
         let request = v1::CreateStreamRequest {
             spec: Some(spec),
             ..Default::default()
@@ -108,20 +77,19 @@ pub async fn create(call: &Call) -> Outcome {
 pub async fn edit(call: &Call) -> Outcome {
     let (selected, stream) = load(call).await?;
     let current = stream.spec.clone().unwrap_or_default();
-    let editable = if buckets::require_name(&selected).is_ok() {
-        &EDITABLE[1..]
-    } else {
-        EDITABLE
-    };
+    let mut editable = fields::of_options(STREAM, true);
+    if buckets::require_name(&selected).is_ok() {
+        editable.retain(|field| field.path != "subjects");
+    }
     let form = Form {
-        fields: fields::render(editable, &current, &call.form),
+        fields: fields::render(&editable, &current, &call.form),
         button: "Save",
         ..form(call, &selected, &stream, "Edit stream")
     };
     let change = async {
         form.require_submitted()?;
         let mut spec = current.clone();
-        let paths = fields::apply(editable, &mut spec, &call.form)?;
+        let paths = fields::apply(&editable, &mut spec, &call.form)?;
         if paths.is_empty() {
             return Ok(form.cancel_url.clone());
         }

@@ -1,0 +1,141 @@
+//! The table of stream options.
+
+use super::Section::{ConsoleLimits, ConsolePublishing, ConsoleRemoval, InfoFeatures, InfoLimits};
+use super::Unit::{Bytes, Messages, Micros, Plain};
+use super::display::line;
+use super::value::{nonzero, number, optional};
+use super::{Slot, SpecOption, Value};
+use crate::feature::Feature::{self, ExtendedStreamOptions};
+use crate::model::limits::DUPLICATE_IDS_DEFAULT;
+use crate::wire::v1::{Limits, StreamSpec};
+
+type Row = SpecOption<StreamSpec>;
+
+/// All options of a stream. Errors list them in this order, so add new rows at the end. Lines that combine several
+/// options, such as "4, by key", or that list several values are written by the command line and the console.
+#[rustfmt::skip]
+pub const STREAM: &[Row] = &[
+    option!(namespace, |s| Value::Text(&s.namespace)).slot(|s| Slot::Name(&mut s.namespace)).form(2, "Namespace", ""),
+    option!(name, |s| Value::Text(&s.name))
+        .slot(|s| Slot::Name(&mut s.name)).form(1, "Name", "Letters, digits, - and _"),
+    option!(description, |s| Value::Text(&s.description)).editable().flag("description")
+        .slot(|s| Slot::Text(&mut s.description)).form(2, "Description", ""),
+    option!(subjects, |s| Value::Subjects(&s.subjects)).editable().flag("subject")
+        .slot(|s| Slot::List(&mut s.subjects)).form(1, "Subjects", "Separated by spaces. Default: NAME and NAME.>"),
+    option!(partitioning, |s| Value::Partitioning(s.partitioning.as_ref())).flag("partition-by"),
+    // In JSON output, the key `shards` holds the list of shards instead of their number.
+    option!(shards, |s| number(s.shards, s.shards > 1)).without_json().flag("shards")
+        .slot(|s| Slot::Count(&mut s.shards)).form(3, "Shards", "Cannot be changed later"),
+    option!(replicas, |s| number(s.replicas, s.replicas > 1)).editable().flag("replicas")
+        .slot(|s| Slot::Count(&mut s.replicas)).form(8, "Replicas", "1 to 7"),
+    option!(limits.max_age_us, |s| optional(limits(s).max_age_us, Micros)).editable().flag("max-age")
+        .slot(|s| Slot::Duration(&mut limits_mut(s).max_age_us)).form(3, "Maximum age", "Such as 7d. Empty: unlimited")
+        .lines(&[
+            line(InfoLimits, 1, "max age", "{}").or("no limit"),
+            line(ConsoleLimits, 1, "Maximum age", "{}").or("unlimited"),
+        ]),
+    option!(limits.max_bytes, |s| optional(limits(s).max_bytes, Bytes)).editable().flag("max-bytes")
+        .slot(|s| Slot::Size(&mut limits_mut(s).max_bytes)).form(4, "Size per shard", "Such as 1GiB. Empty: unlimited")
+        .lines(&[
+            line(InfoLimits, 2, "max bytes", "{} per shard").or("no limit"),
+            line(ConsoleLimits, 2, "Size per shard", "{}").or("unlimited"),
+        ]),
+    option!(limits.max_messages, |s| optional(limits(s).max_messages, Messages)).editable().flag("max-messages")
+        .slot(|s| Slot::Limit(&mut limits_mut(s).max_messages)).form(5, "Messages per shard", "Empty: unlimited")
+        .lines(&[
+            line(InfoLimits, 3, "max messages", "{} per shard").or("no limit"),
+            line(ConsoleLimits, 3, "Messages per shard", "{}").or("unlimited"),
+        ]),
+    option!(limits.max_message_bytes, |s| optional(limits(s).max_message_bytes, Bytes))
+        .editable().flag("max-message-size")
+        .slot(|s| Slot::SmallSize(&mut limits_mut(s).max_message_bytes))
+        .form(9, "Maximum message size", "Empty: the server's limit")
+        .lines(&[
+            line(InfoLimits, 4, "max message size", "{}").or("the server's limit"),
+            line(ConsolePublishing, 1, "Maximum message size", "{}").or("the server's limit"),
+        ]),
+    option!(limits.discard, |s| Value::Discard(limits(s).discard())).editable().flag("discard")
+        .slot(|s| Slot::Choice(&mut limits_mut(s).discard, &["delete the oldest", "reject new messages"]))
+        .form(7, "At a limit", ""),
+    option!(duplicate_window_us, |s| optional(s.duplicate_window_us, Micros)).editable().flag("duplicate-window")
+        .slot(|s| Slot::Duration(&mut s.duplicate_window_us)).form(10, "Deduplication window", "Default: 2m")
+        .lines(&[line(ConsolePublishing, 2, "Deduplication window", "{}")]),
+    option!(duplicate_ids_max, |s| {
+        number(s.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT), s.duplicate_ids_max.is_some())
+    }).editable().flag("duplicate-ids"),
+    option!(metadata, |s| Value::Pairs(&s.metadata)).editable().flag("metadata"),
+    option!(durability, |s| Value::Durability(s.durability())),
+    option!(dedicated).editable().flag("dedicated"),
+    option!(placement, |s| Value::Placement(s.placement.as_ref())).editable().flag("placement"),
+    option!(sources, |s| Value::Sources(&s.sources)).since(Feature::Sources).editable().flag("source"),
+    option!(retention, |s| Value::Retention(s.retention())).since(ExtendedStreamOptions).flag("retention")
+        .slot(|s| Slot::Choice(&mut s.retention, &["limits", "interest", "work queue"]))
+        .form(4, "Retention policy", "Cannot be changed later"),
+    option!(max_per_subject, |s| nonzero(s.max_per_subject, Plain))
+        .since(ExtendedStreamOptions).editable().flag("max-per-subject")
+        .slot(|s| Slot::Count(&mut s.max_per_subject)).form(6, "Messages per subject", "Empty: unlimited")
+        .lines(&[line(InfoFeatures, 1, "max per subject", "{} messages")]),
+    // Set by `mainstem stream seal`.
+    option!(sealed).since(ExtendedStreamOptions).editable().lines(&[
+        line(InfoFeatures, 5, "sealed", "no message is added or removed; the limits have no effect"),
+    ]),
+    option!(deny_delete).since(ExtendedStreamOptions).editable().flag("deny-delete").lines(&[
+        line(InfoFeatures, 7, "not allowed", "deleting single messages"),
+        line(ConsoleRemoval, 2, "Deleting messages", "not allowed").or("allowed"),
+    ]),
+    option!(deny_purge).since(ExtendedStreamOptions).editable().flag("deny-purge").lines(&[
+        line(InfoFeatures, 6, "not allowed", "purges"),
+        line(ConsoleRemoval, 1, "Purging", "not allowed").or("allowed"),
+    ]),
+    // Set by `--discard new-per-subject`.
+    option!(discard_new_per_subject).since(ExtendedStreamOptions).editable(),
+    option!(first_sequence, |s| number(s.first_sequence.max(1), s.first_sequence > 1))
+        .since(ExtendedStreamOptions).flag("first-sequence")
+        .lines(&[line(ConsolePublishing, 8, "First sequence", "{}")]),
+    option!(counters).since(ExtendedStreamOptions).flag("counters").lines(&[
+        line(InfoFeatures, 3, "counters", "each message adds to the total of its subject"),
+        line(ConsolePublishing, 7, "Counters", "each subject is a counter"),
+    ]),
+    option!(transform, |s| Value::Transform(s.transform.as_ref()))
+        .since(ExtendedStreamOptions).flag("subject-transform")
+        .lines(&[line(InfoFeatures, 2, "subject transform", "{}")]),
+    option!(allow_ttl).since(ExtendedStreamOptions).editable().flag("allow-ttl").alias("allow-msg-ttl")
+        .help("Allow per-message TTLs (`mainstem pub --ttl`). `false` does not affect stored messages")
+        .form(11, "Allow message TTLs", "")
+        .lines(&[
+            line(InfoFeatures, 8, "per-message TTL", "allowed"),
+            line(ConsolePublishing, 3, "Message TTLs", "allowed").or("not allowed"),
+        ]),
+    // Requires `allow_ttl`, so it needs no version check of its own.
+    option!(delete_marker_ttl_us, |s| optional(s.delete_marker_ttl_us, Micros))
+        .editable().flag("delete-marker-ttl").alias("subject-del-markers-ttl")
+        .help("When the last message of a subject expires, store a delete marker for this long so that readers \
+               notice; `none` disables markers")
+        .slot(|s| Slot::Duration(&mut s.delete_marker_ttl_us))
+        .lines(&[
+            line(InfoFeatures, 9, "delete markers", "kept for {}"),
+            line(ConsolePublishing, 4, "Delete marker TTL", "{}"),
+        ]),
+    option!(allow_rollup).since(ExtendedStreamOptions).editable().flag("allow-rollup").form(12, "Allow rollups", "")
+        .lines(&[
+            line(InfoFeatures, 4, "roll-ups", "messages may replace earlier ones"),
+            line(ConsolePublishing, 5, "Rollups", "allowed").or("not allowed"),
+        ]),
+    option!(allow_schedules)
+        .since(ExtendedStreamOptions).editable().flag("allow-schedules").alias("allow-msg-schedules")
+        .help("Allow scheduled messages (`mainstem pub --delay`, `--at` and `--every`). `false` does not cancel \
+               existing schedules")
+        .form(13, "Allow schedules", "")
+        .lines(&[
+            line(InfoFeatures, 10, "schedules", "allowed"),
+            line(ConsolePublishing, 6, "Schedules", "allowed").or("not allowed"),
+        ]),
+];
+
+fn limits(spec: &StreamSpec) -> Limits {
+    spec.limits.unwrap_or_default()
+}
+
+fn limits_mut(spec: &mut StreamSpec) -> &mut Limits {
+    spec.limits.get_or_insert_default()
+}
