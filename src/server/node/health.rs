@@ -4,13 +4,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
-use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_server};
 use tonic_health::server::{HealthReporter, HealthService};
 
+use super::descriptors;
 use crate::wire::DESCRIPTOR_SET;
 
 /// The state of the gRPC health service. Clones share it.
@@ -26,12 +26,10 @@ pub struct Health {
 impl Health {
     pub(super) fn new() -> Self {
         let reporter = HealthReporter::new();
-        let files = prost_types::FileDescriptorSet::decode(DESCRIPTOR_SET)
-            .unwrap_or_default()
-            .file;
+        let files = descriptors::files(DESCRIPTOR_SET);
         let services = files.iter().flat_map(|file| {
-            let services = file.service.iter();
-            services.map(|service| format!("{}.{}", file.package(), service.name()))
+            let services = file.services.iter();
+            services.map(|service| format!("{}.{}", file.package, service.name))
         });
         Self {
             service: Arc::new(HealthService::from_health_reporter(reporter.clone())),

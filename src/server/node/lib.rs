@@ -10,6 +10,7 @@ pub mod build_info;
 pub mod cluster;
 pub mod command;
 pub mod config;
+mod descriptors;
 mod dev_cluster;
 mod discovery;
 pub mod engine;

@@ -24,6 +24,7 @@ use self::idle::IdleLimited;
 use self::web_layer::WebLayer;
 use super::accept::Incoming;
 use super::config::{Config, LimitsSection};
+use super::descriptors::add_reflection;
 use super::health::Health;
 use super::request_layer::RequestLayer;
 use super::tls::{Acceptor, Callers, Certificates};
@@ -171,16 +172,7 @@ impl ClientListener {
         let health = HealthServer::new(self.health)
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Deflate);
-        let reflection = || {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(DESCRIPTOR_SET)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        };
-
-        let routes = routes
-            .add_service(health)
-            .add_service(reflection().build_v1()?)
-            .add_service(reflection().build_v1alpha()?);
+        let routes = add_reflection(routes.add_service(health));
         let incoming = Incoming::new(self.listener, self.tls).stream();
         self.server
             .layer(WebLayer(web.unwrap_or_default()))
@@ -263,8 +255,6 @@ impl BindError {
 /// The client listener stopped serving.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("invalid built-in protocol descriptors: {0}")]
-    Descriptors(#[from] tonic_reflection::server::Error),
     #[error("the client listener failed: {}", error_chain(.0))]
     Transport(#[from] tonic::transport::Error),
 }

@@ -9,7 +9,6 @@ use std::time::Instant;
 
 use http::{HeaderMap, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
@@ -73,13 +72,12 @@ impl Method {
 
 impl Methods {
     fn new(descriptors: &[u8]) -> Self {
-        let set = prost_types::FileDescriptorSet::decode(descriptors).unwrap_or_default();
         let mut known = HashMap::new();
-        for file in &set.file {
-            for service in &file.service {
-                for method in &service.method {
-                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    known.insert(path, Method::new(format!("{}/{}", service.name(), method.name())));
+        for file in super::descriptors::files(descriptors) {
+            for service in &file.services {
+                for method in &service.methods {
+                    let path = format!("/{}.{}/{}", file.package, service.name, method.name);
+                    known.insert(path, Method::new(format!("{}/{}", service.name, method.name)));
                 }
             }
         }
