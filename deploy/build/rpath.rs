@@ -23,4 +23,10 @@ pub fn main() {
     if let Some(directory) = installed_library() {
         println!("cargo:rustc-link-arg=-Wl,-rpath,{directory}");
     }
+    // A position-independent debug binary applies half a million relocations at every start, and the tests start it
+    // thousands of times.
+    let is = |name: &str, value: &str| std::env::var(name).is_ok_and(|found| found == value);
+    if is("CARGO_PKG_NAME", "mainstem") && is("PROFILE", "debug") && is("TARGET", "x86_64-unknown-linux-gnu") {
+        println!("cargo:rustc-link-arg-bins=-no-pie");
+    }
 }

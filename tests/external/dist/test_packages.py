@@ -239,6 +239,9 @@ def test_deb_follows_debian_policy(dist: Path, program: Path) -> None:
     exceptions = ["--dont-check-part=binaries/spelling,documentation/manual"]
     if shared:
         exceptions.append("--suppress-tags=custom-library-search-path")
+    # Only the unoptimised binary is linked at a fixed address.
+    if program.parent.name == "debug":
+        exceptions.append("--suppress-tags=hardening-no-pie")
     run("lintian", "--allow-root", "--fail-on", "error,warning", *exceptions, deb)
     depends = run("dpkg-deb", "--field", deb, "Depends")
     assert re.match(r"libc6 \(>= [\d.]+\), ", depends)
