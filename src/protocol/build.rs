@@ -3,9 +3,9 @@
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // The repository keeps the files at its root, and a packaged crate contains a copy. Try the root first, because the
-    // `proto` symlink is checked out as a plain file on Windows.
-    let proto = ["../../proto", "proto"].map(Path::new);
+    // `proto` is a copy in a packaged crate, and otherwise a symlink to the repository's files. Windows checks the
+    // symlink out as a plain file. The copy comes first, because `../../proto` of a vendored crate is the user's.
+    let proto = ["proto", "../../proto"].map(Path::new);
     let proto = proto.iter().find(|dir| dir.join("mainstem/v1/types.proto").is_file());
     let proto = proto.ok_or("cannot find the .proto files")?;
     println!("cargo:rerun-if-changed={}", proto.join("mainstem/v1").display());
