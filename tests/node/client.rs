@@ -6,6 +6,7 @@ mod calls;
 mod error_details;
 pub(super) mod python_example;
 mod released_api;
+mod typed_settings;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -43,6 +43,16 @@ fn structs_have_their_released_fields() {
         WaitReport { reason, waited, timeout }
         proto::Ack { shard, sequence, count, kind, delay_us, session, attempt, reason }
         proto::BySubjectTokens { positions }
+        proto::ConsumerSpec {
+            namespace, stream, name, description, start, filters, ack, ack_wait_us, backoff_us, max_deliver, max_ack_pending,
+            sharing, headers_only, inactive_us, paused_until_us, metadata, last_per_subject, bytes_per_second, replay
+        }
+        mainstem::wire::v1::StreamSpec {
+            namespace, name, description, subjects, partitioning, shards, replicas, limits, duplicate_window_us,
+            duplicate_ids_max, metadata, durability, dedicated, placement, sources, retention, max_per_subject, sealed,
+            deny_delete, deny_purge, discard_new_per_subject, first_sequence, counters, transform, allow_ttl,
+            delete_marker_ttl_us, allow_rollup, allow_schedules
+        }
         proto::CreateMirrorRequest { namespace, name, cluster, replicas, placement, request_id }
         proto::Expectation { last_sequence, subject, subjects }
         proto::GetBySequence { shard, sequence }

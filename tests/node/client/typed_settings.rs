@@ -1,0 +1,65 @@
+//! JetStream's settings as typed fields, beside clients that know them only as metadata.
+
+use mainstem::client::current::{Client, proto};
+use mainstem::client::{self as released, StreamConfig};
+
+use crate::harness::{Node, Options};
+
+fn mirror_of_orders() -> proto::StreamSpec {
+    proto::StreamSpec {
+        name: "copy".into(),
+        sources: vec![proto::StreamSource {
+            stream: "orders".into(),
+            ..Default::default()
+        }],
+        jetstream: Some(proto::JetStreamSettings {
+            mirror: true,
+            starts: vec![proto::SourceStart {
+                stream: "orders".into(),
+                sequence: 7,
+                ..Default::default()
+            }],
+        }),
+        republish: Some(proto::Republish {
+            source: "orders.>".into(),
+            destination: "seen.>".into(),
+            headers_only: true,
+        }),
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn released_client_keeps_typed_settings() {
+    let node = Node::start(Options::plain()).await;
+    let client = Client::connect(&node.client_addr()).await.unwrap();
+    let old = released::Client::from(client.clone());
+    old.create_stream(StreamConfig::new("orders").build()).await.unwrap();
+    let declared = mirror_of_orders();
+    client.create_stream(declared.clone()).await.unwrap();
+
+    let edit = StreamConfig::new("copy").description("edited");
+    let seen_by_old = old.edit_stream(edit).await.unwrap().spec.unwrap();
+    assert_eq!(seen_by_old.metadata["mainstem.jetstream.seq.:orders:"], "7");
+    assert!(
+        old.create_stream(seen_by_old).await.unwrap().1,
+        "the declaration matches"
+    );
+
+    let mut seen = client.get_stream("copy").await.unwrap().spec.unwrap();
+    assert_eq!(
+        (&seen.jetstream, &seen.republish),
+        (&declared.jetstream, &declared.republish)
+    );
+    assert!(
+        client.create_stream(seen.clone()).await.unwrap().1,
+        "both forms are accepted together"
+    );
+
+    seen.jetstream = Some(proto::JetStreamSettings::default());
+    let error = client.create_stream(seen).await.unwrap_err();
+    assert!(
+        error.reason == "BAD_SPEC" && error.message.starts_with("jetstream: it differs"),
+        "{error}"
+    );
+}
