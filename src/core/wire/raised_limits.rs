@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use mainstem_protocol::feature::Feature;
 
-use super::spec::SpecError;
+use super::options::CONSUMER;
+use super::spec::{SpecError, check_active};
 use super::v1::{ConsumerSpec, StreamSpec};
 use crate::model::batch::{BatchView, has_long_subjects};
 use crate::model::limits::{ACK_PENDING_MAX, FILTERS_BYTES_MAX, SHORT_SUBJECT_BYTES_MAX};
@@ -94,6 +95,7 @@ pub fn check_stream(spec: &StreamSpec, level: u32) -> Result<(), SpecError> {
 
 /// Checks that a consumer's settings are allowed at a feature level.
 pub fn check_consumer(spec: &ConsumerSpec, level: u32) -> Result<(), SpecError> {
+    check_active(CONSUMER, spec, level)?;
     let is_short = |wait: &u64| *wait < ACK_WAIT_MIN_US_LEVEL_3;
     let has_long_name = spec.name.len() > CONSUMER_NAME_BYTES_MAX_LEVEL_3;
     let has_many_steps = spec.backoff_us.len() > BACKOFF_MAX_LEVEL_3;

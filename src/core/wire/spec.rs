@@ -30,7 +30,7 @@ pub(super) use added::editable_paths;
 pub use added::{check_active, is_echo};
 pub use constraints::{changes_rules, permanent_setting_error, transform_text};
 pub use details::{create_details, update_details};
-pub use ids::{for_level, ids_max, keeping_ids_max};
+pub use ids::{as_declared, for_level, ids_max};
 pub use mainstem_protocol::wire::newer_settings;
 
 /// The mask of an update that replaces all settings. Options that are added later are not listed, so that such an

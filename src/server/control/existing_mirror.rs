@@ -53,7 +53,7 @@ impl StreamAdmin {
             replicas: current.replicas,
             placement: current.placement.clone(),
             dedicated: current.dedicated,
-            ..spec::keeping_ids_max(requested, current)
+            ..spec::as_declared(requested, current)
         };
         if comparable.sources != current.sources {
             // The program may name its sources as seen from the writer.

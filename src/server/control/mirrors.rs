@@ -11,6 +11,7 @@ use super::{AdminError, Origin, unexpected_response};
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
+use crate::wire::options::{self, STREAM};
 use crate::wire::v1;
 use pb::meta_command::Op;
 
@@ -164,18 +165,21 @@ impl StreamAdmin {
         &self,
         stream: &StreamView,
         theirs: &v1::StreamSpec,
+        their_level: u32,
         clusters: (&str, &str),
     ) -> Result<(), AdminError> {
         if let Some(what) = stream.unconfirmed_mirror() {
             return Err(AdminError::Refused(MetaRejection::InFlight { what }));
         }
-        let spec = v1::StreamSpec {
+        let mut spec = v1::StreamSpec {
             replicas: stream.spec.replicas,
             placement: stream.spec.placement.clone(),
             dedicated: stream.spec.dedicated,
             sources: localize_sources(theirs, clusters),
             ..theirs.clone()
         };
+        let own = (&stream.spec, self.local.view.feature_level());
+        options::merge_from_cluster(STREAM, (&mut spec, their_level), own);
         if spec == stream.spec {
             return Ok(());
         }

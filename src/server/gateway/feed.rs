@@ -365,6 +365,7 @@ impl Feed {
             return Ok(false);
         };
         let update = frame.consumers.insert(consumers.next_update(self.sent)?);
+        update.feature_level = self.broker.view().feature_level();
         Ok(!update.changes.is_empty())
     }
 

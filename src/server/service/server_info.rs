@@ -1,7 +1,7 @@
 //! Information about the server and the features that it supports.
 
 use crate::model::limits::LIMITS;
-use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
+use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, option_features, v1};
 use crate::{Permission, RequestContext, Service, ServiceError};
 
 impl Service {
@@ -18,7 +18,11 @@ impl Service {
             incarnation: node.incarnation,
             started_us: node.started_us,
             time_us: self.broker.clock().now_us(),
-            features: FEATURES.iter().map(|f| (*f).to_owned()).collect(),
+            features: FEATURES
+                .iter()
+                .map(|f| (*f).to_owned())
+                .chain(option_features())
+                .collect(),
             limits: LIMITS.iter().map(|l| (l.name.to_owned(), l.value)).collect(),
             alarms: self.admission.alarms.names().into_iter().map(str::to_owned).collect(),
             nodes: self.topology.nodes(),

@@ -54,7 +54,7 @@ impl MetaMachine {
                     ..current.clone()
                 }
             } else {
-                spec::keeping_ids_max(spec, current)
+                spec::as_declared(spec, current)
             };
             return match spec::difference(current, &requested) {
                 None => Ok(Commit::Done(MetaOutcome::StreamExisted(stream.clone()))),

@@ -1,7 +1,7 @@
 //! The bounds of a stream's numeric fields, and the error details of a rejected stream spec.
 
 use super::timed::MARKER_TTL_MIN_US;
-use super::{apply_mask, fields, for_level, is_fixed, keeping_ids_max, normalise, permanent_setting_error};
+use super::{apply_mask, as_declared, fields, for_level, is_fixed, normalise, permanent_setting_error};
 use crate::model::limits::{
     DUPLICATE_IDS_MAX, DUPLICATE_WINDOW_MAX_US, FIRST_SEQUENCE_MAX, MAX_AGE_MIN_US, MESSAGE_BYTES_MAX, PER_SUBJECT_MAX,
     REPLICAS_MAX, SHARDS_MAX,
@@ -50,7 +50,7 @@ pub fn create_details(current: Option<&StreamSpec>, requested: &StreamSpec, leve
             if requested.replicas == 0 {
                 spec.replicas = current?.replicas;
             }
-            let requested = keeping_ids_max(&spec, current?);
+            let requested = as_declared(&spec, current?);
             differences(fields(current?), fields(&requested), |_| true, is_fixed)
         }
     })

@@ -52,7 +52,7 @@ pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecErr
 /// A request that leaves `duplicate_ids_max` unset also matches a stream that has the default of cluster version 2. An
 /// application that creates its streams on every start therefore keeps working after an upgrade. For the same reason,
 /// an added option that the request leaves unset matches any value.
-pub fn keeping_ids_max(requested: &StreamSpec, current: &StreamSpec) -> StreamSpec {
+pub fn as_declared(requested: &StreamSpec, current: &StreamSpec) -> StreamSpec {
     let earlier_default = current
         .duplicate_ids_max
         .filter(|max| *max == DUPLICATE_IDS_DEFAULT_LEVEL_2);

@@ -29,6 +29,8 @@ use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::{CallError, PeerMethod};
 use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
+use crate::wire::options::STREAM;
+use crate::wire::spec::check_active;
 use crate::wire::{jetstream, raised_limits};
 
 /// Maximum time a catalog request waits for a catalog leader to be elected.
@@ -157,6 +159,7 @@ impl Catalog {
         if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. })
         | pb::meta_command::Op::UpdateStream(pb::UpdateStream { spec: Some(spec), .. }) = op
             && let Err(error) = raised_limits::check_stream_filters(spec, view.feature_level())
+                .and_then(|()| check_active(STREAM, spec, view.feature_level()))
         {
             return Err(MetaRejection::BadSpec { why: error.to_string() });
         }

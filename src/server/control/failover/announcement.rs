@@ -51,7 +51,8 @@ pub(super) fn start(context: &Context<'_>, announced: Box<Announcement>) -> Next
             match &announced.state.spec {
                 Some(spec) if follows && announced.state.exists => {
                     let spec = Box::new(spec.clone());
-                    let apply = Operation::ApplySettings { cluster, spec };
+                    let level = announced.state.feature_level;
+                    let apply = Operation::ApplySettings { cluster, spec, level };
                     wait(AnnouncementFlow::ApplyingSettings(announced), apply)
                 }
                 Some(_) | None => Next::Stop,
@@ -103,7 +104,8 @@ impl AnnouncementFlow {
                     subjects: context.spec.subjects.clone(),
                     ..state.spec.unwrap_or_default()
                 });
-                wait(Self::Finishing, Operation::ApplySettings { cluster, spec })
+                let level = state.feature_level;
+                wait(Self::Finishing, Operation::ApplySettings { cluster, spec, level })
             }
             Self::Fencing(announced) if fenced_by(context, &announced).is_some() => {
                 wait(Self::RetryingFence(announced), Operation::Sleep(COMMIT_RETRY_DELAY))

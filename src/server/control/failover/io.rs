@@ -81,6 +81,8 @@ pub enum Operation {
     ApplySettings {
         cluster: String,
         spec: Box<StreamSpec>,
+        /// The feature level of `cluster`.
+        level: u32,
     },
     /// Yields the `Position` of the local shards, without consumer digests.
     ReadPosition,

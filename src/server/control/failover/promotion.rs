@@ -75,6 +75,7 @@ impl Promotion {
                         let apply = Operation::ApplySettings {
                             cluster: writer.clone(),
                             spec: Box::new(sealed.spec.clone().unwrap_or_default()),
+                            level: sealed.feature_level,
                         };
                         self.wait(Stage::ApplyingSettings(Box::new(sealed)), apply)
                     }
@@ -113,8 +114,9 @@ impl Promotion {
     /// includes its settings.
     fn send(self, context: &Context<'_>, stage: Stage, ends: Vec<ShardEnd>, reached: SealedEnds) -> Next {
         let request = Box::new(HandOverRequest {
-            // The driver sets the id.
+            // The driver sets the id and the level.
             stream_id: String::new(),
+            feature_level: 0,
             mark: self.mark,
             epoch: context.copy.epoch,
             mirrors_consumers: context.mirrors_consumers,

@@ -6,6 +6,7 @@ use super::io::{Action, Context, Operation, Outcome, Position};
 use super::machine::{Flow, Next};
 use crate::wire::internal::hand_over_response::Result as HandOverResult;
 use crate::wire::internal::{HandOverRequest, Preparing, SealedEnds};
+use crate::wire::spec::is_echo;
 
 /// The operation that a request waits for.
 #[derive(Debug, Clone, Copy)]
@@ -87,7 +88,10 @@ impl InboundRequest {
         let theirs = &self.request;
         if theirs.ends == ends
             && theirs.consumer_digests == consumer_digests
-            && theirs.spec.as_ref() == Some(context.spec)
+            && theirs
+                .spec
+                .as_ref()
+                .is_some_and(|spec| is_echo(spec, theirs.feature_level, context.spec))
         {
             let grant = Change::Grant(self.candidate.clone());
             return self.wait(Stage::Granting, Operation::Commit(grant));
@@ -96,6 +100,8 @@ impl InboundRequest {
             ends,
             spec: Some(context.spec.clone()),
             consumer_digests,
+            // The driver sets the level.
+            feature_level: 0,
         }))
     }
 

@@ -160,7 +160,10 @@ impl Gateway {
         self.local.control.catch_up().await?;
         let stream = self.local.active_stream(&request.stream_id).await?;
         let (cluster, request) = (caller.to_owned(), Box::new(request));
-        let result = self.handle(stream.id, Event::Requested { cluster, request }).await;
+        let mut result = self.handle(stream.id, Event::Requested { cluster, request }).await;
+        if let Some(HandOverResult::Sealed(sealed)) = &mut result {
+            sealed.feature_level = self.local.broker.view().feature_level();
+        }
         Ok(pb::HandOverResponse {
             result: Some(result.unwrap_or(HandOverResult::Preparing(pb::Preparing {}))),
         })

@@ -56,10 +56,10 @@ impl Gateway {
                 };
                 allowed.map_or_else(|why| Outcome::Refused(why.to_string()), |()| Outcome::Done)
             }
-            Operation::ApplySettings { cluster, spec } => {
+            Operation::ApplySettings { cluster, spec, level } => {
                 let clusters = (cluster.as_str(), self.local.cluster_name.as_str());
                 let streams = self.local.control.streams();
-                match streams.sync_mirror_spec(stream, &spec, clusters).await {
+                match streams.sync_mirror_spec(stream, &spec, level, clusters).await {
                     Ok(()) => Outcome::Done,
                     Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => Outcome::Failed,
                     Err(AdminError::Refused(why)) => {
@@ -141,6 +141,7 @@ impl Gateway {
         mut request: pb::HandOverRequest,
     ) -> Result<Outcome, CallError> {
         request.stream_id = stream.id.to_string();
+        request.feature_level = self.local.broker.view().feature_level();
         let mut client = self.links.client(cluster)?;
         let response = timeout(RESPONSE_TIMEOUT, client.hand_over(self.local.as_cluster(request))).await;
         match response.map_err(|_| CallError::TimedOut)? {

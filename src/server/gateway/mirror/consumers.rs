@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::error::MirrorError;
 use super::store::ShardWriter;
+use crate::wire::options::{self, CONSUMER};
 use crate::wire::{internal as pb, v1};
 
 /// Minimum interval between queries for the shard's standby consumers and name conflicts.
@@ -48,7 +49,8 @@ impl<'a> ConsumerImport<'a> {
     /// Stores an update. If it has changes, all earlier messages of the feed must have been stored.
     pub(super) async fn store(&mut self, update: pb::ConsumerUpdate) -> Result<(), MirrorError> {
         let known = self.received.len();
-        for changes in update.changes {
+        for mut changes in update.changes {
+            self.merge_options(&mut changes, update.feature_level);
             if let Some(existing) = &changes.existing {
                 let existing: HashSet<u64> = existing.ids.iter().copied().collect();
                 self.received.retain(|id| existing.contains(id));
@@ -79,6 +81,21 @@ impl<'a> ConsumerImport<'a> {
             self.refresh_summary()?;
         }
         Ok(())
+    }
+
+    /// Applies the rule for options that the origin or this cluster does not know.
+    fn merge_options(&self, changes: &mut pb::ConsumerChanges, their_level: u32) {
+        let level = self.writer.local.broker.view().feature_level();
+        if !CONSUMER.iter().any(|option| option.is_inactive(level.min(their_level))) {
+            return;
+        }
+        for record in changes.checkpoints.iter_mut().filter_map(|part| part.consumer.as_mut()) {
+            let own = self.writer.shard.consumer(record.id);
+            let own = own.and_then(|status| status.consumer.spec.clone()).unwrap_or_default();
+            if let Some(theirs) = &mut record.spec {
+                options::merge_from_cluster(CONSUMER, (theirs, their_level), (&own, level));
+            }
+        }
     }
 
     /// Proposes one Raft log entry. Retries if the shard's settings change concurrently and the origin stays the same.
