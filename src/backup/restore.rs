@@ -3,6 +3,7 @@
 use futures_util::{StreamExt as _, future, stream};
 use mainstem_client::current::Client;
 use mainstem_client::current::proto::{BeginRestoreRequest, RestoredShard, Stream, StreamSpec};
+use mainstem_protocol::feature::Feature;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -14,9 +15,6 @@ use super::progress::Progress;
 use super::store::Store;
 use super::upload::ShardUpload;
 use super::{CONCURRENCY, retrying};
-
-/// The cluster version from which the server accepts state pieces before the messages, and in a dry run.
-const EARLY_STATE_VERSION: u32 = 4;
 
 /// Settings of a restore.
 #[derive(Debug, Default)]
@@ -125,7 +123,7 @@ impl<'a> Restorer<'a> {
         plan.objects().try_for_each(|object| inventory.check(object))?;
         let spec = self.options.target_spec(plan);
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
-        let early_state = self.client.server_info().await?.cluster_version >= EARLY_STATE_VERSION;
+        let early_state = Feature::EarlyRestoreState.is_active(self.client.server_info().await?.cluster_version);
         if early_state {
             self.check_permissions(plan).await?;
         }

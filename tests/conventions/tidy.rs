@@ -61,6 +61,9 @@ const SPAWNS: &[(&str, &str)] = &[
     ),
 ];
 
+/// Constants that look like a feature level, but number something else.
+const OTHER_VERSIONS: &[&str] = &["API_LEVEL", "FORMAT_VERSION"];
+
 struct Source {
     path: String,
     /// The layer that the file belongs to.
@@ -184,6 +187,37 @@ fn layer_dependencies() -> Vec<(&'static str, String)> {
         found.extend(names.map(|name| (layer, name.clone())));
     }
     found
+}
+
+/// Whether a formatted line compares a feature level or cluster version with a number, or sets it to one.
+///
+/// 0 stands for a missing level. 1 has no features, so it may be assigned, and a plain `version` may be compared with it.
+fn has_literal_level(line: &str) -> bool {
+    let line = line.replace("()", "").replace(": u32 ", " ").replace(": ", " = ");
+    let line = line
+        .replace(".max(", " = ")
+        .replace(".min(", " = ")
+        .replace(".since(", ".since = ");
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+    let is_literal_level = |name: &str, number: &str, is_comparison: bool| {
+        let endings = ["level", "version", "version_max", "since", "LEVEL", "VERSION", "_FROM"];
+        let lowest = if is_comparison && name != "version" { 1 } else { 2 };
+        endings.iter().any(|ending| name.ends_with(ending))
+            && !OTHER_VERSIONS.contains(&name)
+            && number.parse().is_ok_and(|number: u32| number >= lowest)
+    };
+    let words: Vec<&str> = line.split_whitespace().collect();
+    words.windows(3).any(|words| {
+        let last = |word| {
+            str::rsplit(word, is_separator)
+                .find(|part| !part.is_empty())
+                .unwrap_or("")
+        };
+        let first = words[2].split(is_separator).next().unwrap_or("");
+        let is_comparison = ["<", "<=", "==", "!=", ">=", ">"].contains(&words[1]);
+        (is_comparison || words[1] == "=") && is_literal_level(last(words[0]), first, is_comparison)
+            || is_comparison && is_literal_level(last(words[2]), words[0].trim_start_matches('('), true)
+    })
 }
 
 fn report(what: &str, found: Vec<String>) {
@@ -334,6 +368,19 @@ fn every_task_has_an_owner() {
 }
 
 #[test]
+fn feature_levels_are_named() {
+    let mut found = Vec::new();
+    for s in sources() {
+        for (number, line) in s.code.iter().filter(|(n, _)| *n < s.tests_from) {
+            if has_literal_level(line) {
+                found.push(format!("{}:{number}: {}", s.path, line.trim()));
+            }
+        }
+    }
+    report("literal feature levels (use a `Feature`)", found);
+}
+
+#[test]
 fn nothing_is_left_unfinished() {
     let mut found = Vec::new();
     for path in ["src", "tests", "bench"].iter().flat_map(|d| rust_files(d)) {
@@ -361,4 +408,31 @@ fn the_rules_detect_violations() {
         ["raft", "base"]
     );
     assert_eq!(names_after("$crate::raft mycrate::raft", "crate::"), [""; 0]);
+}
+
+#[test]
+fn literal_levels_are_detected() {
+    for line in [
+        "if entry.level >= 4 {",
+        "let is_old = self.view.feature_level() < 2;",
+        "if 3 <= cluster.cluster_version {",
+        "(level > 1).then_some(x)",
+        "if set.version == 4 {",
+        "pub const BUNDLE_LEVEL: u32 = 4;",
+        "const LIMITED_FROM: u32 = 3;",
+        "self.level = self.level.max(3);",
+        "GroupCommand { feature_level: 4, op }",
+        "option!(sealed).since(2),",
+    ] {
+        assert!(has_literal_level(line), "{line}");
+    }
+    for line in [
+        "if Feature::Bundles.is_active(level) && shards > 2 {",
+        "if command.feature_level == 0 {",
+        "let active = cluster.cluster_version.max(1);",
+        "const ZSTD_LEVEL: i32 = 3;",
+        "pub const FORMAT_VERSION: u32 = 2;",
+    ] {
+        assert!(!has_literal_level(line), "{line}");
+    }
 }

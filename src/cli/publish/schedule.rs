@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use mainstem_protocol::feature::Feature;
 
 use super::PubArgs;
 use crate::client::model::schedule;
@@ -143,7 +144,7 @@ impl PubArgs {
     /// count the intervals from the publish.
     pub(super) async fn check_start_time(&self, client: &Client) -> Result<(), Failure> {
         let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());
-        if has_start && client.server_info().await?.cluster_version < 3 {
+        if has_start && !Feature::ScheduleStart.is_active(client.server_info().await?.cluster_version) {
             let failure = Failure::new(Exit::Failed, "--every with --at or --delay requires cluster version 3");
             return Err(failure.hint("upgrade every node; `mainstem cluster upgrade` shows the active version"));
         }

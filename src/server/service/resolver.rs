@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use super::{Input, ServiceError};
@@ -137,13 +138,13 @@ impl StreamResolver {
         Ok(self.control.catch_up().await?)
     }
 
-    /// Rejects a request that needs cluster version 2 while older nodes, which would ignore part of it, are still
-    /// present.
-    pub fn require_version_2(&self, what: &str) -> Result<(), ServiceError> {
-        if self.broker.view().feature_level() >= 2 {
+    /// Rejects a request that needs a feature while older nodes, which would ignore part of it, are still present.
+    pub fn require(&self, feature: Feature, what: &str) -> Result<(), ServiceError> {
+        if feature.is_active(self.broker.view().feature_level()) {
             return Ok(());
         }
-        let message = format!("{what} needs cluster version 2; see `mainstem cluster upgrade`");
+        let version = feature.version();
+        let message = format!("{what} needs cluster version {version}; see `mainstem cluster upgrade`");
         Err(ServiceError::new(reason::NOT_READY, message))
     }
 

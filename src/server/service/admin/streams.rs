@@ -269,7 +269,8 @@ impl StreamHandler {
             Some(Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
         };
         if matches!(upto, PurgeUpto::Only(_)) {
-            self.resolver.require_version_2("removing a single message")?;
+            self.resolver
+                .require(Feature::MessageDeletion, "removing a single message")?;
         }
         let shards = self.shards_to_purge(context, &request).await?;
         if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {

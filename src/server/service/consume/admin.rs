@@ -59,7 +59,7 @@ impl ConsumerHandler {
             permission = Permission::on(Action::Consume, &spec.namespace, &spec.stream, subjects);
         }
         self.admission.ensure_accepting_changes(context, permission)?;
-        self.resolver.require_version_2("a consumer")?;
+        self.resolver.require(Feature::Consumers, "a consumer")?;
         let spec =
             consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         crate::wire::raised_limits::check_consumer(&spec, self.broker.view().feature_level())

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -214,7 +215,9 @@ impl<R: Receipt> Appender<R> {
         append: &Append<R>,
     ) -> Result<u32, ServiceError> {
         if append.has(|unit| unit.is_atomic) {
-            self.handler.resolver.require_version_2("an atomic publish")?;
+            self.handler
+                .resolver
+                .require(Feature::AtomicPublish, "an atomic publish")?;
         }
         if append.messages().any(|message| rights.must_check(message)) {
             let messages: Vec<_> = append.messages().collect();

@@ -11,6 +11,7 @@ mod validated;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mainstem_protocol::feature::Feature;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -187,8 +188,10 @@ impl PublishHandler {
         let deadline = retry_deadline(&stream, request, received)?;
         let parts = split(&stream, request.messages.iter())?;
         if request.atomic || has_new_expectations(request.expect.as_ref()) {
-            self.resolver
-                .require_version_2("an atomic publish, or one that expects several subjects")?;
+            self.resolver.require(
+                Feature::AtomicPublish,
+                "an atomic publish, or one that expects several subjects",
+            )?;
         }
         if request.atomic && parts.len() > 1 {
             let what = format!(

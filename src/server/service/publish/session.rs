@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mainstem_protocol::feature::Feature;
 use tokio::sync::mpsc;
 
 use self::open::open;
@@ -385,9 +386,10 @@ impl Session {
             broker.publishes().admit(place.group)?;
         }
         if has_new_expectations(batch.expect.as_ref()) {
-            self.handler
-                .resolver
-                .require_version_2("a publish that expects several subjects")?;
+            self.handler.resolver.require(
+                Feature::MultiSubjectConditions,
+                "a publish that expects several subjects",
+            )?;
         }
         if batch.producer_sequence == 0 {
             return Err(ServiceError::new(
