@@ -15,6 +15,7 @@ use super::reader::{Fetched, Start};
 use crate::current::Client;
 use crate::message;
 use crate::model::counter::INCREMENT;
+use crate::wire::JETSTREAM_SETTINGS;
 use crate::wire::options::STREAM;
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::read_service_client::ReadServiceClient;
@@ -84,6 +85,7 @@ impl Client {
             spec.namespace = self.namespace();
         }
         let newer = requirement(STREAM, &spec, None);
+        let has_jetstream_settings = spec.jetstream.is_some() || spec.republish.is_some();
         let request = message!(v1::CreateStreamRequest {
             spec: Some(spec),
             request_id: request_id(),
@@ -92,6 +94,10 @@ impl Client {
             .connection
             .call(Idempotency::Safe, async |c| {
                 self.connection.require_settings(&c, newer.as_ref()).await?;
+                if has_jetstream_settings {
+                    let what = "the fields jetstream and republish";
+                    self.connection.require_feature(&c, JETSTREAM_SETTINGS, what).await?;
+                }
                 streams(c).create_stream(self.request(request.clone())).await
             })
             .await?;

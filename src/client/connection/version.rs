@@ -22,19 +22,24 @@ impl Connection {
 
     /// Fails if the server does not support a cluster version. Otherwise returns whether that version is active.
     pub(crate) async fn require_version(&self, channel: &Channel, version: u32, what: &str) -> Result<bool, Status> {
+        // Check the feature, not only the version. After a rollback, an old binary still reports the newer cluster
+        // version that is stored in its catalog.
+        Ok(self.require_feature(channel, &version_feature(version), what).await? >= version)
+    }
+
+    /// Fails if the server does not report a feature. Otherwise returns the active cluster version.
+    pub(crate) async fn require_feature(&self, channel: &Channel, feature: &str, what: &str) -> Result<u32, Status> {
         let mut request = tonic::Request::new(v1::GetServerInfoRequest::default());
         request.set_timeout(self.config.call_timeout);
         let mut server = ServerServiceClient::new(channel.clone());
         let info = server.get_server_info(request).await?.into_inner();
-        // Check the feature, not only the version. After a rollback, an old binary still reports the newer cluster
-        // version that is stored in its catalog.
-        if !info.features.contains(&version_feature(version)) {
+        if !info.features.iter().any(|reported| reported == feature) {
             let node = info.node_name;
             return Err(Status::unimplemented(format!(
                 "node {node:?} is too old for {what}, so the request was not sent: upgrade every node first"
             )));
         }
-        Ok(info.cluster_version >= version)
+        Ok(info.cluster_version)
     }
 
     /// Requires cluster version 2, but skips the check once that version is known to be active. Used for publishes,
@@ -55,7 +60,7 @@ mod tests {
 
     /// The mock server reports no features, like a version 1 server.
     #[tokio::test]
-    async fn version_2_requests_are_not_sent_to_old_server() {
+    async fn newer_requests_are_not_sent_to_old_server() {
         let server = MockServer::start(1).await;
         let mut client = server.client();
         client.pinned_stream_id = Some("its id".into());
@@ -64,10 +69,16 @@ mod tests {
             retention: proto::RetentionPolicy::WorkQueue.into(),
             ..proto::StreamSpec::default()
         };
+        let republishing = proto::StreamSpec {
+            name: "r".into(),
+            republish: Some(proto::Republish::default()),
+            ..proto::StreamSpec::default()
+        };
         let atomic = client.publish_atomic("s", vec![Message::new("s", "1")], Expectations::new());
         for result in [
             client.delete_message("s", 0, 1).await.map(drop),
             client.create_stream(queue).await.map(drop),
+            client.create_stream(republishing).await.map(drop),
             atomic.await.map(drop),
             client.increment("s", "s", 1).await.map(drop),
         ] {

@@ -34,6 +34,8 @@ pub const TLS_REQUIRED_HEADER: &str = "mainstem-tls-required";
 /// The feature reported by servers that can forward requests to linked clusters. Other servers would execute such
 /// requests locally.
 pub const LINKED_CLUSTERS: &str = "linked-clusters";
+/// The feature reported by servers that read the fields `jetstream` and `republish` of a stream's spec.
+pub const JETSTREAM_SETTINGS: &str = "jetstream-settings";
 
 /// Returns whether the host part of an address names the loopback interface. An IPv6 address may be in brackets.
 pub fn is_loopback_host(host: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Information about the server and the features that it supports.
 
 use crate::model::limits::LIMITS;
-use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, option_features, v1};
+use crate::wire::{JETSTREAM_SETTINGS, LINKED_CLUSTERS, VERSION_2, VERSION_3, option_features, v1};
 use crate::{Permission, RequestContext, Service, ServiceError};
 
 impl Service {
@@ -51,4 +51,5 @@ const FEATURES: &[&str] = &[
     LINKED_CLUSTERS,
     VERSION_2,
     VERSION_3,
+    JETSTREAM_SETTINGS,
 ];

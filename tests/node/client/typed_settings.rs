@@ -63,3 +63,22 @@ async fn released_client_keeps_typed_settings() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn restore_keeps_typed_settings() {
+    let node = Node::start(Options::plain()).await;
+    let client = Client::connect(&node.client_addr()).await.unwrap();
+    let declared = mirror_of_orders();
+    let request = proto::BeginRestoreRequest {
+        spec: Some(declared.clone()),
+        restore_key: "run".into(),
+        keep_settings: true,
+        ..Default::default()
+    };
+    client.begin_restore(request).await.unwrap();
+    let seen = client.get_stream("copy").await.unwrap().spec.unwrap();
+    assert_eq!(
+        (seen.jetstream, seen.republish),
+        (declared.jetstream, declared.republish)
+    );
+}

@@ -126,9 +126,11 @@ macro_rules! grpc {
 // Declared after the macros that it uses.
 mod kv;
 
-fn fill_defaults(stream: &mut v1::Stream) {
+fn fill_defaults(stream: &mut v1::Stream, is_from_client: bool) {
     if let Some(spec) = &mut stream.spec {
-        spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
+        if is_from_client {
+            spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
+        }
         crate::wire::jetstream::expose(spec);
     }
 }
@@ -158,9 +160,7 @@ macro_rules! stream_service {
                     $($route!(self.0, request);)?
                     let is_from_client = !request.metadata().contains_key(crate::wire::PASSED_ON_HEADER);
                     let mut response = call!(self.0.streams, $call, request $(, $details)?);
-                    if is_from_client {
-                        response.$streams.iter_mut().for_each(fill_defaults);
-                    }
+                    response.$streams.iter_mut().for_each(|stream| fill_defaults(stream, is_from_client));
                     Ok(Response::new(response))
                 }
             )*

@@ -272,7 +272,7 @@ routable! {
         |r, _| named(&r.namespace, &r.name, Usage::AnyCopy),
         |response, _, cluster| {
             if let Some(stream) = &mut response.stream {
-                super::fill_defaults(stream);
+                super::fill_defaults(stream, true);
                 if stream.written_in.is_empty() {
                     cluster.clone_into(&mut stream.written_in);
                 }

@@ -125,7 +125,12 @@ impl LinkSet {
             name: name.to_owned(),
         });
         let response = client.get_stream(request).await?;
-        response.into_inner().stream.ok_or(CallError::MissingStream)
+        let mut stream = response.into_inner().stream.ok_or(CallError::MissingStream)?;
+        if let Some(spec) = &mut stream.spec {
+            // A mirror stores this spec, and the metadata has the same settings.
+            (spec.jetstream, spec.republish) = (None, None);
+        }
+        Ok(stream)
     }
 
     /// Starts streaming the messages and deletions of a shard in another cluster.

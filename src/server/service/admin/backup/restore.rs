@@ -22,6 +22,7 @@ use crate::broker::{Consistency, ShardAccess, namespace_or_default};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, StreamId};
 use crate::raft::Positions;
+use crate::wire::jetstream;
 use crate::wire::{internal as pb, raised_limits, spec, v1};
 use crate::{Permission, RequestContext, ServiceError, Subjects, fencing_epoch};
 
@@ -190,6 +191,7 @@ impl BackupHandler {
                 "`restore_key` must have 1-{RESTORE_KEY_BYTES_MAX} bytes"
             )));
         }
+        jetstream::adopt(&mut wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
         // Clients receive the default limit as an explicit value, which an older cluster could not mirror.
         let default_ids_max = spec::ids_max(&v1::StreamSpec::default());
         wanted.duplicate_ids_max.take_if(|max| *max == default_ids_max);
