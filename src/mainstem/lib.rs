@@ -21,6 +21,8 @@
 //! | [`base`] | Tasks, budgets, the clock, error reasons and metric names |
 //!
 //! The command line, [`cli`], depends only on the Rust client, [`client`].
+//!
+//! [`client`], [`protocol`], [`model`] and [`wire::v1`] are for applications. The other items can change in any release.
 
 pub use mainstem_broker as broker;
 pub use mainstem_bus as bus;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::convert::Convert;
 use super::*;
-use crate::model::micros;
+use crate::model::{micros, partition};
 use crate::wire::v1;
 
 /// The generated messages and stubs of release 0.2.0. They work with every later server, and omit later fields.
@@ -119,6 +119,26 @@ macro_rules! get_by {
     };
 }
 get_by!(Sequence LastBySubject FirstAtTime NextBySubject);
+
+/// Converts between a released message and the model's type of the same name.
+macro_rules! model {
+    ($($name:ident: $error:ident),*) => {$(
+        impl TryFrom<&proto::$name> for partition::$name {
+            type Error = partition::$error;
+
+            fn try_from(message: &proto::$name) -> Result<Self, Self::Error> {
+                Self::try_from(&transcode::<v1::$name>(message))
+            }
+        }
+
+        impl From<&partition::$name> for proto::$name {
+            fn from(model: &partition::$name) -> Self {
+                transcode(&v1::$name::from(model))
+            }
+        }
+    )*};
+}
+model!(Partitioning: PartitionError, ShardMap: ShardMapError);
 
 impl fmt::Display for proto::StreamSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -112,7 +112,9 @@ async fn a_program_for_the_first_release_runs() -> Result<(), ClientError> {
         retention: proto::RetentionPolicy::WorkQueue.into(),
         ..Default::default()
     };
-    let (_, _existed): (proto::Stream, bool) = client.create_stream(stream).await?;
+    let (created, _existed): (proto::Stream, bool) = client.create_stream(stream).await?;
+    let map = mainstem::model::ShardMap::try_from(created.map.as_ref().unwrap()).unwrap();
+    assert_eq!(Some(proto::ShardMap::from(&map)), created.map);
     let consumer = proto::ConsumerSpec {
         name: "w".into(),
         ack_wait_us: Some(5_000_000),
