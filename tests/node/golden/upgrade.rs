@@ -1,10 +1,9 @@
 //! A data directory of an earlier release keeps its cluster version until the upgrade is finished.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use mainstem::client::{Client, ClientConfig};
 use mainstem::machine::CLUSTER_VERSION;
-use mainstem::model::micros;
 use mainstem::wire::v1::{Upgrade, UpgradeAction};
 
 use super::data::unpack;
@@ -36,7 +35,8 @@ async fn standalone_node_keeps_its_version_until_the_delay_has_passed() {
     node.restart().await;
     let pending = upgrade(&node).await;
     assert_eq!((pending.cluster_version, pending.newest_version), (2, CLUSTER_VERSION));
-    let now_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
+    // The node continues from the time of its data, once that is more than a week old.
+    let now_us = node.api().await.info().await.unwrap().time_us;
     let hours = (pending.activates_us.unwrap() - now_us + HOUR_US / 2) / HOUR_US;
     assert_eq!(hours, 72);
     let refused = node.cli_output("user create anna");
