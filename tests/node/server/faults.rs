@@ -117,8 +117,21 @@ async fn full_disk_rejects_publishes_serves_reads_and_recovers() {
         assert!(n > 0);
         // Sessions are rejected too, while reads still work.
         let mut session = api.session_on("s").await.unwrap();
-        let batch = harness::batch::encode(&[harness::batch::Record::new("s", "x")], harness::batch::Codec::None);
-        let e = session.ask(1, batch).await.unwrap_err();
+        // A log purge can free space at any time, which the session then fills.
+        let first = n;
+        let e = loop {
+            let record = harness::batch::Record::new("s", payload(n + 1, SIZE));
+            let batch = harness::batch::encode(&[record], harness::batch::Codec::None);
+            match session.ask(n - first + 1, batch).await {
+                Ok(_) => n += 1,
+                Err(e) => break e,
+            }
+            assert!(
+                n - first < 1_000,
+                "the session is not rejected: {}",
+                node.faults("stats")
+            );
+        };
         assert_eq!(
             (e.reason.as_str(), e.retry.as_str()),
             ("DISK_LOW", "did_not_happen"),
