@@ -50,7 +50,7 @@ fn metrics_reference_is_up_to_date() {
 fn limits_reference_is_up_to_date() {
     let mut page = String::from(
         "# Limits\n\nThe server's fixed limits, as reported by `GetServerInfo` and `mainstem info --limits`. \
-         Generated from `src/client/model/limits.rs`.\n\n| name | value | description |\n|---|---|---|\n",
+         Generated from `src/protocol/model/limits.rs`.\n\n| name | value | description |\n|---|---|---|\n",
     );
     for Limit { name, value, why } in LIMITS {
         page += &format!("| `{name}` | {value} | {why} |\n");
