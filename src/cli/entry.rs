@@ -85,7 +85,12 @@ mod tests {
         assert!(!help.contains("Server commands:") && !help.contains("Start with"));
 
         assert!(require_available(&tree, "stream").is_ok());
-        assert_eq!(require_available(&tree, "dev").unwrap_err().exit, Exit::Usage);
+        assert_eq!(
+            require_available(&tree, "dev")
+                .expect_err("the command needs the full binary")
+                .exit,
+            Exit::Usage
+        );
         let full = tree.subcommand(clap::Command::new("server"));
         assert!(require_available(&full, "deploy").is_ok());
     }

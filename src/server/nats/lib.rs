@@ -1,4 +1,4 @@
-//! The NATS frontend. Core messages go to the [bus](crate::bus), and JetStream requests to the [`Service`]. It stores
+//! The NATS frontend. Core messages go to the [bus], and JetStream requests to the [`Service`]. It stores
 //! nothing itself. See `docs/internals/nats.md`.
 
 // Computing the layout of deeply nested futures exceeds the default limit.

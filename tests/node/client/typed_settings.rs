@@ -73,7 +73,6 @@ async fn restore_keeps_typed_settings() {
         spec: Some(declared.clone()),
         restore_key: "run".into(),
         keep_settings: true,
-        ..Default::default()
     };
     client.begin_restore(request).await.unwrap();
     let seen = client.get_stream("copy").await.unwrap().spec.unwrap();

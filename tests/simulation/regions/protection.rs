@@ -55,7 +55,6 @@ pub async fn fail_back(api: Api) -> Verdict {
 async fn check(api: &Api, writer: Region) -> Verdict {
     let request = v1::GetProtectionRequest {
         cluster: writer.other().to_string(),
-        ..Default::default()
     };
     let listed = api.get_protection(writer, request).await?.streams;
     for stream in [EARLY, LATE] {
