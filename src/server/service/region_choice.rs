@@ -19,7 +19,7 @@ pub enum LocalConsumer {
     Absent,
 }
 
-/// What a request needs from its stream.
+/// The kind of access that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
     /// The writer.
