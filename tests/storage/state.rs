@@ -398,11 +398,16 @@ fn blob_files_with_mixed_retention_are_collected() {
         });
         state.flush().unwrap();
         store.reclaim_now().unwrap();
+        // Closing waits for the deletions, which can continue after the compaction has returned.
+        store.close().unwrap();
+        drop(store);
         let live = (count + 3 * (count / 10)) * (bytes as u64 + 60);
         let after = state_bytes(dir.path());
         println!("{bytes}: before {before}, after {after}, live {live}");
         assert!(before > live * 2);
         assert!(after as f64 <= live as f64 * 1.3, "{bytes}: {after} of {live} live");
+        let store = open(dir.path());
+        let state = store.state();
         for shard in 1..=4 {
             let expect = if shard == 4 { count } else { count - count * 9 / 10 };
             let mut seen = 0;
@@ -413,10 +418,6 @@ fn blob_files_with_mixed_retention_are_collected() {
             }
             assert_eq!(seen, expect);
         }
-        store.close().unwrap();
-        drop(store);
-        let store = open(dir.path());
-        assert_eq!(store.state().batches(s(4), q(0)).count() as u64, count);
     }
 }
 
