@@ -39,7 +39,7 @@ jobs:
         with:
           cache: simulation
       # The log ends with the commands that replay the failing seeds.
-      - run: make torture PART=simulation MINUTES=60
+      - run: make torture PART='simulation properties schedules crashes' MINUTES=100
 
   fuzz:
     runs-on: ubuntu-24.04

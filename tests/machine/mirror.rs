@@ -213,7 +213,7 @@ fn is_duplicate(copy: &mut Copy, time: u64, id: &str) -> bool {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 400,
+        cases: crate::support::cases(400),
         failure_persistence: Some(Box::new(FileFailurePersistence::Off)),
         ..ProptestConfig::default()
     })]

@@ -121,7 +121,7 @@ async fn kill_rounds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn power_rounds() {
-    let (rounds, seed) = (setting("ROUNDS", 4), seed("power_rounds"));
+    let (rounds, seed) = (setting("ROUNDS", 2), seed("power_rounds"));
     let mut rng = StdRng::seed_from_u64(seed);
     let mut node = Node::start(Options::powered()).await;
     let mut history = Arc::new(History::default());

@@ -216,7 +216,7 @@ fn last_lines(trace: &str) -> String {
 /// Scenarios that run every seed twice, to check that the simulation is deterministic. The larger ones would take
 /// minutes in a debug build.
 const REPLAYED: &[&str] = if cfg!(debug_assertions) {
-    &["one_group", "changing_groups"]
+    &["one_group"]
 } else {
     &["one_group", "changing_groups", "moving_everything", "whole_cluster"]
 };

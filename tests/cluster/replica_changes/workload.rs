@@ -15,7 +15,7 @@ use crate::harness::api::{Event, Read};
 use crate::harness::{Api, Cluster, Node, TIMEOUT, until};
 
 /// Delay between two publishes.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(4);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(if cfg!(debug_assertions) { 25 } else { 4 });
 
 pub fn client(cluster: &Cluster) -> Client {
     Client::new(ClientConfig::new(cluster.addresses())).unwrap()

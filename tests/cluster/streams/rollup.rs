@@ -79,6 +79,7 @@ async fn readers_see_a_rollup_or_its_parts_during_crashes() {
         while !ends.load(Ordering::Relaxed) {
             check(&reads).await;
             times += 1;
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
         times
     });

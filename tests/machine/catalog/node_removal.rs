@@ -207,7 +207,7 @@ fn run_history(seed: u64, reports_voters: bool) -> Result<(), String> {
 
 #[test]
 fn removals_always_leave_a_majority() {
-    for seed in 1..=1_500 {
+    for seed in crate::support::seeds(1_500) {
         if let Err(what) = run_history(seed, true) {
             panic!("{what}");
         }

@@ -469,7 +469,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: std::env::var("MACHINE_CASES").map_or(400, |text| text.parse().expect("a number")),
+        cases: crate::support::cases(400),
         failure_persistence: None,
         ..ProptestConfig::default()
     })]

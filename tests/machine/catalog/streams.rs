@@ -227,7 +227,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: std::env::var("MACHINE_CASES").map_or(300, |text| text.parse().expect("a number")),
+        cases: crate::support::cases(300),
         failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
         ..ProptestConfig::default()
     })]

@@ -276,7 +276,7 @@ fn check_retained(replica: &Replica, models: &[Model], (retention, purged): (Ret
 
 #[test]
 fn consumers_match_the_model() {
-    for seed in 0..30 {
+    for seed in crate::support::seeds(30) {
         for retention in [
             RetentionPolicy::Limits,
             RetentionPolicy::Interest,
@@ -432,7 +432,7 @@ fn first_shard_rejects_conflicting_consumers() {
 /// order.
 #[test]
 fn key_is_held_by_one_session_at_a_time() {
-    for seed in 0..30 {
+    for seed in crate::support::seeds(30) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut replica = Replica::keeping(RetentionPolicy::Limits);
         let keyed = ConsumerSpec {

@@ -1,7 +1,7 @@
 //! Runs the planner over random clusters and random faults. It must converge, preserve quorums, spread replicas, avoid
 //! oscillation, empty drained nodes, and be deterministic. Injected bugs must be detected.
 //!
-//! A failure prints its input; `PLACEMENT_CASES=n` runs more.
+//! A failure prints its input; `MACHINE_CASES=n` runs more.
 
 mod faults;
 mod leaders;
@@ -18,13 +18,9 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::FileFailurePersistence;
 
-use crate::support::cpu_time;
+use crate::support::{cases, cpu_time};
 use world::scenario::{ZONES, run_scenario, scenario};
 use world::{Change, World};
-
-fn cases(default: u32) -> u32 {
-    std::env::var("PLACEMENT_CASES").map_or(default, |text| text.parse().expect("a number"))
-}
 
 proptest! {
     #![proptest_config(ProptestConfig {

@@ -122,7 +122,7 @@ fn run_history(seed: u64) {
 
 #[test]
 fn each_message_adds_to_its_subject_once() {
-    for seed in 0..200 {
+    for seed in crate::support::seeds(200) {
         run_history(seed);
     }
 }

@@ -217,7 +217,7 @@ fn run_history(seed: u64) {
 
 #[test]
 fn full_subject_rejects_until_a_message_is_deleted() {
-    for seed in 0..200 {
+    for seed in crate::support::seeds(200) {
         run_history(seed);
     }
 }

@@ -149,7 +149,7 @@ fn run_history(seed: u64) {
 
 #[test]
 fn messages_replace_earlier_ones() {
-    for seed in 0..200 {
+    for seed in crate::support::seeds(200) {
         run_history(seed);
     }
 }

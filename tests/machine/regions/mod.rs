@@ -34,10 +34,14 @@ fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
+fn usual_seeds() -> u64 {
+    crate::support::seeds(SEEDS as u32).end
+}
+
 /// Returns the seeds of search number `part`.
 fn seeds(part: u64) -> Range<u64> {
     let first = number_in("SEED");
-    let count = number_in("SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
+    let count = number_in("SEEDS").unwrap_or(if first.is_some() { 1 } else { usual_seeds() });
     let first = first.unwrap_or(1) + if count > 1 { part * count } else { 0 };
     first..first + count
 }
@@ -78,7 +82,7 @@ fn search(promotions: Promotions, part: u64) {
         failed.len(),
         failed.join("\n")
     );
-    if count < SEEDS {
+    if count < usual_seeds() {
         return;
     }
     let by_force: &[_] = match promotions {

@@ -98,7 +98,7 @@ fn run_history(seed: u64) {
 
 #[test]
 fn each_subject_keeps_its_newest_messages() {
-    for seed in 0..200 {
+    for seed in crate::support::seeds(200) {
         run_history(seed);
     }
 }

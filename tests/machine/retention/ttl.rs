@@ -199,7 +199,7 @@ impl Scenario {
 
 #[test]
 fn messages_expire_at_their_deadline() {
-    for seed in 0..300 {
+    for seed in crate::support::seeds(300) {
         let mut story = Scenario::new(seed);
         for _ in 0..60 {
             story.now += story.rng.random_range(0..15);

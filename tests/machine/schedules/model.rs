@@ -209,7 +209,7 @@ impl Scenario {
 
 #[test]
 fn each_message_is_delivered_once_when_due() {
-    for seed in 0..300 {
+    for seed in crate::support::seeds(300) {
         let mut story = Scenario::new(seed);
         for _ in 0..60 {
             story.now += story.rng.random_range(0..15);

@@ -467,9 +467,8 @@ impl Trio {
 
 /// Set `MACHINE_CASES=20000` for a longer run. The seed of a failure is printed and saved next to this file.
 fn proptest_config(cases: u32) -> ProptestConfig {
-    let cases = std::env::var("MACHINE_CASES").map_or(cases, |text| text.parse().expect("a number"));
     ProptestConfig {
-        cases,
+        cases: crate::support::cases(cases),
         max_shrink_iters: 20_000,
         failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
         ..ProptestConfig::default()

@@ -23,6 +23,18 @@ use mainstem_core::wire::internal::v1::DeliveryAdvisory;
 pub const SHARD: ShardId = ShardId::new(7);
 pub const GROUP: GroupId = GroupId::new(3);
 
+/// Returns the number of random cases to run: `MACHINE_CASES` if set, and otherwise `usual`. A debug build is ten times
+/// slower, and runs a fifth of them.
+pub fn cases(usual: u32) -> u32 {
+    let usual = if cfg!(debug_assertions) { usual.div_ceil(5) } else { usual };
+    std::env::var("MACHINE_CASES").map_or(usual, |text| text.parse().expect("MACHINE_CASES is a number"))
+}
+
+/// Returns one seed for each of the [`cases`].
+pub fn seeds(usual: u32) -> std::ops::Range<u64> {
+    0..cases(usual).into()
+}
+
 #[derive(Debug, Default, Clone)]
 pub struct State {
     /// Whether the store keeps batches that may be dropped. A machine must behave the same either way.

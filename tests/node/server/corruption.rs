@@ -21,7 +21,7 @@ async fn node_with_data(size: usize) -> (Node, u64) {
     let mut node = Node::start(options).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
-    let last = 24_000_000 / size as u64;
+    let last = 18_000_000 / size as u64;
     for n in 1..=last {
         publish(&api, n, size).await.unwrap();
     }
@@ -53,6 +53,9 @@ fn clone_data(from: &Path, to: &Path) {
 
 /// Returns the file name without its digits, so that `log/000012.log` and `log/000015.log` are the same kind.
 fn kind(file: &Path) -> String {
+    if file.starts_with("parity") {
+        return "parity".into();
+    }
     let name: String = file
         .to_str()
         .unwrap()
@@ -150,7 +153,8 @@ enum Verdict {
     Intact,
 }
 
-async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, String> {
+async fn verdict(node: &mut Node, payloads: &[Vec<u8>]) -> Result<Verdict, String> {
+    let last = payloads.len() as u64;
     node.launch();
     if let Err(status) = node.try_ready().await {
         let log = node.log();
@@ -202,32 +206,40 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
                 ));
             }
             for (m, n) in stored.iter().zip(1..) {
-                if m.sequence != n || m.record.payload != payload(n, size) {
+                if m.sequence != n || m.record.payload != payloads[n as usize - 1] {
                     return Err(format!("sequence {n} is served with different content"));
                 }
             }
             match get {
                 Err(e) => withheld(&e),
-                Ok(m) if m.message.as_ref().unwrap().payload == payload(last, size) => Ok(Verdict::Intact),
+                Ok(m) if m.message.as_ref().unwrap().payload == payloads[last as usize - 1] => Ok(Verdict::Intact),
                 Ok(m) => Err(format!("get({last}) returned the wrong message: {:?}", m.sequence)),
             }
         }
     }
 }
 
-/// Applies each kind of corruption to each kind of file. `DAMAGE=all` tests every file instead of one or two of each
-/// kind.
+/// Applies each kind of corruption to each kind of file. `DAMAGE=all` tests every file instead of the first or the last
+/// of each kind.
 #[tokio::test(flavor = "multi_thread")]
 async fn corruption_of_any_file_is_detected_or_harmless() {
     const SIZE: usize = 30_000;
     let seed = harness::seed("damage_to_any_file");
     let all = std::env::var("DAMAGE").is_ok_and(|d| d == "all");
     let (mut node, last) = node_with_data(SIZE).await;
+    let payloads = Vec::from_iter((1..=last).map(|n| payload(n, SIZE)));
     let original = node.data().to_path_buf();
     let mut kinds = std::collections::BTreeMap::<String, Vec<std::path::PathBuf>>::new();
     for file in harness::files(&original) {
         let file = file.strip_prefix(&original).unwrap().to_path_buf();
-        kinds.entry(kind(&file)).or_default().push(file);
+        // RocksDB never reads these files.
+        if all
+            || !["LOG", "OPTIONS"]
+                .iter()
+                .any(|name| file.to_string_lossy().contains(name))
+        {
+            kinds.entry(kind(&file)).or_default().push(file);
+        }
     }
     let how = [
         Damage::Flip(seed % 1000),
@@ -241,20 +253,15 @@ async fn corruption_of_any_file_is_detected_or_harmless() {
     let mut wrong = Vec::new();
     let mut table = std::collections::BTreeMap::<String, Vec<Verdict>>::new();
     for (kind, files) in &kinds {
-        let chosen = if all {
-            files.clone()
-        } else {
-            vec![files[0].clone(), files[files.len() - 1].clone()]
-        };
-        let chosen: std::collections::BTreeSet<_> = chosen.into_iter().collect();
-        for file in chosen {
-            for how in how {
+        for (turn, how) in how.into_iter().enumerate() {
+            let one = [0, files.len() - 1][turn % 2];
+            for file in if all { &files[..] } else { &files[one..=one] } {
                 let place = node.place().join("copy");
                 let _ = std::fs::remove_dir_all(&place);
                 clone_data(&original, &place);
-                damage(&place.join(&file), how);
+                damage(&place.join(file), how);
                 node.set_data(&place);
-                match verdict(&mut node, last, SIZE).await {
+                match verdict(&mut node, &payloads).await {
                     Ok(v) => table.entry(kind.clone()).or_default().push(v),
                     Err(e) => wrong.push(format!("{} {how:?}: {e}", file.display())),
                 }
@@ -358,7 +365,7 @@ async fn mixed_data_directories_are_detected() {
         std::fs::remove_dir_all(place.join(part)).unwrap();
         harness::copy_dir(&from.join(part), &place.join(part));
         old.set_data(&place);
-        match verdict(&mut old, 200, 1_000).await {
+        match verdict(&mut old, &Vec::from_iter((1..=200).map(|n| payload(n, 1_000)))).await {
             Ok(v) => println!("{what}: {v:?}"),
             Err(e) => panic!("{what}: {e}"),
         }

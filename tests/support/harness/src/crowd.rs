@@ -24,6 +24,8 @@ use super::{History, TIMEOUT};
 /// Name of the stream that receives only compare-and-set publishes.
 pub const CONTENDED: &str = "contended";
 const CONTENDERS: u64 = 2;
+/// Delay between a publisher's batches. Unoptimised servers would use all cores at the higher rate.
+const PACE: Duration = Duration::from_millis(if cfg!(debug_assertions) { 80 } else { 5 });
 /// Delay before a client retries.
 const RETRY_DELAY: Duration = Duration::from_millis(60);
 
@@ -123,7 +125,7 @@ impl Crowd {
             counts: counts.clone(),
             manner: Pacing {
                 window: 8,
-                pace: Duration::from_millis(5),
+                pace: PACE,
                 timeout: TIMEOUT,
                 cluster: true,
             },
