@@ -126,6 +126,9 @@ impl Shared {
     }
 
     pub fn record_damage(&self, area: Area, what: String) {
+        if self.salvage.repair(&what) {
+            return;
+        }
         metrics::counter!(metric_names::DAMAGE_FOUND, "area" => area.as_str()).increment(1);
         if matches!(area, Area::State) && self.salvage.request(&what) {
             return;

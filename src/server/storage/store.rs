@@ -9,6 +9,7 @@ use rocksdb::Cache;
 use tokio::sync::watch;
 
 use super::background::{self, StopSignal};
+use super::damage::parity::{CLOSE_BYTES, Parity};
 use super::datadir::create;
 use super::datadir::identity::{self, IDENTITY_FILE, Identity};
 use super::datadir::lock::DirLock;
@@ -41,6 +42,7 @@ pub struct Store {
     state: StateDb,
     shared: Arc<Shared>,
     meter: Arc<SpaceMeter>,
+    parity: Arc<Parity>,
     opts: StoreOptions,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// The log writer, for `commit_waiting`. Set only if the store runs without background threads.
@@ -52,15 +54,39 @@ impl Store {
     /// Opens a data directory, creating it if it is missing or empty.
     ///
     /// Everything that can be verified without reading all batches is verified first. A corrupt directory is left
-    /// unchanged.
+    /// unchanged, except for the pages that its parity restores.
     pub fn open(opts: StoreOptions, expected_node: Option<NodeId>) -> Result<Arc<Store>, OpenError> {
+        create::make_dir(&opts.dir).map_err(|e| OpenError::Io {
+            dir: opts.dir.clone(),
+            what: "creating the directory",
+            detail: e.to_string(),
+        })?;
+        let lock = Arc::new(DirLock::take(&opts.dir)?);
+        let parity = Arc::new(Parity::new(&opts.dir));
+        parity.repair_at_start();
+        loop {
+            let before = parity.repaired_tables();
+            let opened = Self::open_locked(opts.clone(), expected_node, lock.clone(), parity.clone());
+            if let Err(error) = &opened {
+                parity.repair_table(&error.to_string());
+            }
+            if parity.repaired_tables() == before {
+                return opened;
+            }
+        }
+    }
+
+    fn open_locked(
+        opts: StoreOptions,
+        expected_node: Option<NodeId>,
+        lock: Arc<DirLock>,
+        parity: Arc<Parity>,
+    ) -> Result<Arc<Store>, OpenError> {
         let io = |what, e: std::io::Error| OpenError::Io {
             dir: opts.dir.clone(),
             what,
             detail: e.to_string(),
         };
-        create::make_dir(&opts.dir).map_err(|e| io("creating the directory", e))?;
-        let lock = Arc::new(DirLock::take(&opts.dir)?);
         super::datadir::manifest_check::check(&opts.dir)?;
         let cache = Cache::new_lru_cache(opts.block_cache_bytes);
         let mut identity = match create::read_identity(&opts.dir)? {
@@ -77,6 +103,7 @@ impl Store {
             });
         }
         let shared = Arc::new(Shared::new());
+        shared.salvage.parity.get_or_init(|| parity.clone());
         let (mut witness, contents) = Witness::open(&opts.dir, identity.store_id).map_err(|fault| match fault {
             WitnessFault::Io(detail) => OpenError::Io {
                 dir: opts.dir.clone(),
@@ -105,6 +132,7 @@ impl Store {
             .map_err(|e| io("measuring free space", e))?;
         let blob_files = super::blobs::files_on_disk(&opts.dir);
         let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &payload, &lock)?;
+        opened.check_bodies(&opts.dir, &state)?;
         state.delete_orphaned_blob_files(blob_files);
         witness.persist(opened.mark).map_err(|e| io("writing the witness", e))?;
         identity.record_start(rand::random());
@@ -129,6 +157,7 @@ impl Store {
             state,
             shared,
             meter,
+            parity,
             opts,
             threads: Mutex::new(Vec::new()),
             committer: OnceLock::new(),
@@ -185,6 +214,8 @@ impl Store {
             Box::new(move || background::run_flusher(&state, flush_interval, flush_min)),
         )?;
         spawn("reclaim", Box::new(move || reclaim.run(&meter)))?;
+        let (parity, stop) = (self.parity.clone(), self.stop.clone());
+        spawn("parity", Box::new(move || parity.run(&stop)))?;
         let log_db = self.log.0.db.clone();
         spawn(
             "space",
@@ -275,7 +306,13 @@ impl Store {
             .db
             .flush_wal(true)
             .map_err(|e| self.shared.poison("syncing the log", e))?;
+        self.update_parity();
         flushed
+    }
+
+    /// Protects the files as they are now. The store does this periodically, unless `StoreOptions::threads` is disabled.
+    pub fn update_parity(&self) {
+        self.parity.update(CLOSE_BYTES);
     }
 
     /// Returns whether any log requests are queued.

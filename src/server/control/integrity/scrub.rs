@@ -147,6 +147,13 @@ impl Integrity {
             Ok(())
         });
         let mut result = begun.await.and(self.scrub_log(pace).await);
+        // A table that is repaired before its records are read needs no restart.
+        for table in self.with_state(|state| state.tables()).await? {
+            match self.with_state(move |state| state.scrub_table(&table)).await {
+                Ok(work) => self.account(pace, work, 0.0).await,
+                Err(error) => result = result.and(Err(error)),
+            }
+        }
         let handles = self.local.groups.directory().all();
         let mut shards: Vec<_> = handles
             .into_iter()
@@ -173,12 +180,6 @@ impl Integrity {
             self.account(pace, work, batches.verified as f64 / total as f64).await;
         }
         result = result.and(batches.first_error.map_or(Ok(()), Err));
-        for table in self.with_state(|state| state.tables()).await? {
-            match self.with_state(move |state| state.scrub_table(&table)).await {
-                Ok(work) => self.account(pace, work, 1.0).await,
-                Err(error) => result = result.and(Err(error)),
-            }
-        }
         let mut position = Some(Vec::new());
         while let Some(from) = position {
             let (work, next) = self.with_state(move |state| state.scrub_index(&from)).await?;

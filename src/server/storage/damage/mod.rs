@@ -5,6 +5,7 @@
 //! hint, so that a restarted node checks those batches first.
 
 pub(super) mod copies;
+pub(super) mod parity;
 pub(super) mod scrub;
 pub(super) mod tables;
 

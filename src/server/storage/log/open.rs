@@ -27,6 +27,21 @@ pub(crate) struct OpenedLog {
     pub db: DB,
     pub groups: BTreeMap<GroupId, LogState>,
     pub mark: WriteMark,
+    /// The last entry of each group whose body is corrupt.
+    pub corrupt_bodies: CorruptBodies,
+}
+
+type CorruptBodies = BTreeMap<GroupId, (LogIndex, StorageError)>;
+
+impl OpenedLog {
+    /// Fails if an entry with a corrupt body still has to be applied. Any other such entry only waits to be purged.
+    pub fn check_bodies(&self, dir: &Path, state: &crate::StateDb) -> Result<(), OpenError> {
+        let mut bodies = self.corrupt_bodies.iter();
+        match bodies.find(|(group, (index, _))| state.applied_index(**group) < Some(*index)) {
+            Some((_, (_, error))) => Err(damaged(&dir.join(Area::Log.as_str()), error)),
+            None => Ok(()),
+        }
+    }
 }
 
 pub(crate) fn open(
@@ -74,12 +89,18 @@ pub(crate) fn open(
             format!("write {} does not match the digest in the witness file", mark.number),
         ));
     }
-    let groups = walk(&db, files).map_err(|e| {
+    let mut corrupt_bodies = CorruptBodies::new();
+    let groups = walk(&db, files, &mut corrupt_bodies).map_err(|e| {
         files
             .explain(&e)
             .unwrap_or_else(|| failed("reading log/", e.fault(), &e))
     })?;
-    Ok(OpenedLog { db, groups, mark })
+    Ok(OpenedLog {
+        db,
+        groups,
+        mark,
+        corrupt_bodies,
+    })
 }
 
 fn damaged(file: &Path, what: impl std::fmt::Display) -> OpenError {
@@ -110,7 +131,11 @@ fn last_mark(db: &DB) -> Result<WriteMark, StorageError> {
 }
 
 /// Reads every record and rebuilds the state of each group's log.
-fn walk(db: &DB, files: &PayloadFiles) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
+fn walk(
+    db: &DB,
+    files: &PayloadFiles,
+    corrupt_bodies: &mut CorruptBodies,
+) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
     let mut groups: BTreeMap<GroupId, LogState> = BTreeMap::new();
     // Read the per-group records, such as purge markers, first, because they define where each group's entries must
     // start. Their keys sort after all entry keys.
@@ -146,7 +171,7 @@ fn walk(db: &DB, files: &PayloadFiles) -> Result<BTreeMap<GroupId, LogState>, St
     }
     iter.status()
         .map_err(|e| read_error(Area::Log, "reading markers", &e))?;
-    walk_entries(db, files, &mut groups)?;
+    walk_entries(db, files, &mut groups, corrupt_bodies)?;
     for log in groups.values_mut() {
         let purged = log.purged.as_ref().map(|(i, _)| *i);
         log.last = log.last.max(purged);
@@ -154,7 +179,12 @@ fn walk(db: &DB, files: &PayloadFiles) -> Result<BTreeMap<GroupId, LogState>, St
     Ok(groups)
 }
 
-fn walk_entries(db: &DB, files: &PayloadFiles, groups: &mut BTreeMap<GroupId, LogState>) -> Result<(), StorageError> {
+fn walk_entries(
+    db: &DB,
+    files: &PayloadFiles,
+    groups: &mut BTreeMap<GroupId, LogState>,
+    corrupt_bodies: &mut CorruptBodies,
+) -> Result<(), StorageError> {
     let reader = files.reader(Area::Log);
     let mut iter = scan(db, (vec![], keys::all_entries().1));
     while let Some((key, value)) = iter.item() {
@@ -175,7 +205,10 @@ fn walk_entries(db: &DB, files: &PayloadFiles, groups: &mut BTreeMap<GroupId, Lo
         if let Some(pointer) = &record.pointer {
             let missing = || payload::file::damaged(Area::Log, pointer.file, "the file is missing");
             log.bodies.push(index, files.pin(pointer).ok_or_else(missing)?);
-            record.read(&reader)?;
+            match record.read(&reader) {
+                Err(error) if error.fault() == Fault::Damage => drop(corrupt_bodies.insert(group, (index, error))),
+                read => drop(read?),
+            }
         }
         log.last = Some(index);
         iter.next();

@@ -16,11 +16,12 @@ mod records;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
+use super::parity::{self, Parity};
 use super::scrub::Scrubbed;
 use crate::datadir::identity::sync_dir;
 use crate::error::{Area, StorageError};
@@ -39,12 +40,27 @@ const EXTRA_TABLES_MAX: usize = 64;
 pub(crate) struct Salvage {
     /// The path of `state/`.
     pub dir: OnceLock<PathBuf>,
+    pub parity: OnceLock<Arc<Parity>>,
     /// The number of errors that the pending salvage will resolve.
     pub errors: AtomicU64,
     is_needed: watch::Sender<bool>,
 }
 
 impl Salvage {
+    /// Repairs the table that an error message names from its parity, and returns whether that succeeded. The store must
+    /// then be reopened, because the error may have stopped a replica or a compaction.
+    pub fn repair(&self, error: &str) -> bool {
+        let is_repaired = self.parity.get().is_some_and(|parity| parity.repair_table(error));
+        self.errors.fetch_add(is_repaired.into(), Ordering::Relaxed);
+        if is_repaired && !self.is_needed.send_replace(true) {
+            tracing::error!(
+                error,
+                "a damaged table was read before its repair; the node will restart"
+            );
+        }
+        is_repaired
+    }
+
     /// Requests a salvage of the table that an error message names. Returns `false` if that cannot help.
     pub fn request(&self, error: &str) -> bool {
         let (Some(dir), Some((before, _))) = (self.dir.get(), error.rsplit_once(".sst")) else {
@@ -131,6 +147,7 @@ fn prepare_table(dir: &Path, number: &str) -> io::Result<()> {
     }
     sync_dir(&dir.join(SALVAGE_DIR))?;
     sync_dir(dir)?;
+    parity::forget(&path)?;
     Table::open(&original)?.clear_damaged_blocks(&File::options().write(true).open(path)?)
 }
 
@@ -198,7 +215,7 @@ impl StateDb {
         Ok(self.live_tables()?.into_iter().map(|table| table.name).collect())
     }
 
-    /// Verifies every block of a table, bypassing the block cache.
+    /// Verifies every block of a table, bypassing the block cache, and repairs it from its parity if necessary.
     pub fn scrub_table(&self, name: &str) -> Result<Scrubbed, StorageError> {
         let path = self.0.db.path().join(name.trim_start_matches('/'));
         let verify = || -> io::Result<u64> {
@@ -207,7 +224,9 @@ impl StateDb {
             }
             Ok(fs::metadata(&path)?.len())
         };
-        match verify() {
+        let parity = self.0.shared.salvage.parity.get();
+        let repair = || parity.is_some_and(|parity| parity.repair_table(&path.to_string_lossy()));
+        match verify().or_else(|error| if repair() { verify() } else { Err(error) }) {
             Ok(bytes) => Ok(Scrubbed { bytes, cost: bytes }),
             // A compaction has replaced the table.
             Err(_) if !self.tables()?.iter().any(|live| live == name) => Ok(Scrubbed::default()),
