@@ -180,7 +180,7 @@ impl Control {
         self.found_cluster(uuid::Uuid::now_v7().simple().to_string(), None, key_file)
             .await?;
         self.register_as_leader().await?;
-        self.start_groups(true).await?;
+        self.start_groups().await?;
         for group in self.local.groups.all() {
             group.wait_ready(START_TIMEOUT).await?;
         }
@@ -244,7 +244,7 @@ impl Control {
                 "this node has not received the catalog from its cluster yet and serves no requests until it does"
             );
         }
-        self.start_groups(true).await?;
+        self.start_groups().await?;
         let all = self.local.groups.all();
         let leaders_known = futures_util::future::join_all(all.iter().map(|group| async move {
             let mut leader = group.watch_leader();
@@ -350,39 +350,32 @@ impl Control {
         }
     }
 
-    /// Starts every group that has a replica on this node and is not running. If `start` is true, the node itself is
-    /// starting, and corrupt data is a fatal error.
-    pub(super) async fn start_groups(&self, start: bool) -> Result<(), ProposeError> {
+    /// Starts every group that has a replica on this node and is not running. A replica with damaged data does not keep
+    /// the others from starting.
+    pub(super) async fn start_groups(&self) -> Result<(), ProposeError> {
+        let groups = &self.local.groups;
         for place in self.local.view.groups() {
             for (replica, node) in &place.replicas {
-                if *node != self.local.facts.node || !self.local.groups.may_start(place.group) {
+                if *node != self.local.facts.node || !groups.may_start(place.group) {
                     continue;
                 }
-                if self.local.peers.is_none() {
-                    self.local.groups.start(place.group, *replica).await?;
-                } else if self.local.groups.has_foreign_data(place.group, *replica) {
+                let (damage, is_standalone) = (groups.damage_found(), self.local.peers.is_none());
+                let started = if is_standalone {
+                    groups.start(place.group, *replica).await
+                } else if groups.has_foreign_data(place.group, *replica) {
                     // The reconciler deletes the previous replica's data once the catalog shows its removal.
                     tracing::debug!(group = %place.group, %replica, "waiting for the previous replica's data to be deleted");
+                    continue;
                 } else {
+                    let record = self.local.view.group_record(place.group);
+                    let floor = LogIndex::new(record.map_or(0, |record| record.log_floor));
                     let origin = self.origin(place.group, *replica);
-                    let floor = self
-                        .local
-                        .view
-                        .group_record(place.group)
-                        .map_or(0, |record| record.log_floor);
-                    let damage = self.local.groups.damage_found();
-                    let started = self
-                        .local
-                        .groups
-                        .start_at(place.group, *replica, origin, LogIndex::new(floor))
-                        .await;
-                    if let Err(error) = started {
-                        if start && self.local.groups.damage_found() > damage {
-                            return Err(error);
-                        }
-                        // Start the other groups anyway.
-                        tracing::error!(group = %place.group, %replica, %error, "cannot start a replica");
-                    }
+                    groups.start_at(place.group, *replica, origin, floor).await
+                };
+                match started {
+                    Ok(_) => {}
+                    Err(error) if is_standalone && groups.damage_found() == damage => return Err(error),
+                    Err(error) => tracing::error!(group = %place.group, %replica, %error, "cannot start a replica"),
                 }
             }
         }

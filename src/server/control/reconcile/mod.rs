@@ -125,7 +125,7 @@ async fn round(
     if control.local.peers.is_some() {
         resolve_sealed_shards(control, (!all).then_some(&*streams)).await;
     }
-    control.start_groups(false).await?;
+    control.start_groups().await?;
     delete_orphaned_shards(control).await;
     if control.local.peers.is_some() {
         purge_to_floors(control).await;
