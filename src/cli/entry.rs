@@ -63,7 +63,7 @@ pub(super) fn is_client_only(tree: &clap::Command) -> bool {
 /// Fails if a top-level command needs the server, and this build does not have it.
 pub(super) fn require_available(tree: &clap::Command, name: &str) -> Result<(), Failure> {
     // `deploy` validates the configurations that it generates with `mainstem server`.
-    if is_client_only(tree) && ["dev", "server", "rescue", "deploy"].contains(&name) {
+    if is_client_only(tree) && ["dev", "server", "rescue", "extract", "deploy"].contains(&name) {
         let message = format!("`mainstem {name}` needs the server, and this is the client-only build");
         return Err(Failure::usage(message).hint("use the full `mainstem` binary on Linux, or its container image"));
     }

@@ -16,7 +16,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Multi-region commands", &["gateway", "mirror", "region", "certs"]),
     (
         "Backup and recovery commands",
-        &["backup", "import", "rescue", "quarantine"],
+        &["backup", "import", "rescue", "extract", "quarantine"],
     ),
     (
         "Access control commands",
@@ -26,7 +26,7 @@ const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 const FOOTER: &str = "Start with `mainstem dev`. Run `mainstem COMMAND --help` for details.";
-const CLIENT_ONLY_FOOTER: &str = "This is the client-only build. `dev`, `server`, `deploy` and `rescue` need the full binary.\n\
+const CLIENT_ONLY_FOOTER: &str = "This is the client-only build. `dev`, `server`, `deploy`, `rescue` and `extract` need the full binary.\n\
     Run `mainstem COMMAND --help` for details.";
 
 const DEV_EXAMPLES: &str = "  \

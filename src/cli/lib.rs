@@ -55,6 +55,7 @@ pub use arguments::{report_parse_error, with_shorthands};
 pub use connect::Globals;
 pub use entry::main;
 pub use failure::{Exit, Failure};
+pub use quarantine::message_line;
 
 /// All commands except those that run a server.
 #[derive(Debug, Subcommand)]

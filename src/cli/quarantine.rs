@@ -191,7 +191,7 @@ async fn read(client: &Client, shard: u64, node: Option<&str>, from: u64) -> Res
         let page = client.read_quarantined(copy, from).await?;
         let mut lines = String::new();
         for message in page.messages {
-            lines += &output::message_json(&StoredMessage::from(message)).to_string();
+            lines += &message_line(message);
             lines.push('\n');
             count += 1;
         }
@@ -204,6 +204,11 @@ async fn read(client: &Client, shard: u64, node: Option<&str>, from: u64) -> Res
         copy.node_name
     ));
     Ok(())
+}
+
+/// Formats a message as a line of `mainstem sub --jsonl`.
+pub fn message_line(message: crate::client::proto::StoredMessage) -> String {
+    output::message_json(&StoredMessage::from(message)).to_string()
 }
 
 async fn drop_shard(client: &Client, shard: u64, yes: bool) -> Result<(), Failure> {

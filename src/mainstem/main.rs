@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use mainstem::cli;
-use mainstem::node::{self, DevArgs, RescueArgs, ServerArgs, build_info};
+use mainstem::node::{self, DevArgs, ExtractArgs, RescueArgs, ServerArgs, build_info};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -17,6 +17,8 @@ enum NodeCommand {
     Server(Box<ServerArgs>),
     /// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
     Rescue(RescueArgs),
+    /// Export the readable messages from the data directory of a node that cannot start
+    Extract(ExtractArgs),
 }
 
 fn main() -> ExitCode {
@@ -26,5 +28,6 @@ fn main() -> ExitCode {
         NodeCommand::Dev(args) => node::dev(&args, cli::default_server_is_overridden()),
         NodeCommand::Server(args) => node::server(&args),
         NodeCommand::Rescue(args) => node::rescue(&args).into(),
+        NodeCommand::Extract(args) => node::extract(&args, cli::message_line).into(),
     })
 }

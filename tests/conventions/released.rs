@@ -29,6 +29,7 @@ pub(super) fn command_tree() -> Command {
         DevArgs::augment_args(Command::new("dev")),
         ServerArgs::augment_args(Command::new("server")),
         RescueArgs::augment_args(Command::new("rescue")),
+        mainstem::node::ExtractArgs::augment_args(Command::new("extract")),
     ]);
     tree.build();
     tree

@@ -115,6 +115,8 @@ pub enum OpenMode {
     Open,
     /// Roll back to the newest state for which all files exist, discarding later changes.
     BestEffort,
+    /// Change nothing, and open each table only when it is read.
+    ReadOnly,
 }
 
 /// Opens `state/`.
@@ -138,6 +140,7 @@ fn open_state_once(
     let string = "avoid_flush_during_shutdown=true;force_consistency_checks=true";
     let mut db = base_options(match mode {
         OpenMode::Create | OpenMode::Open => string,
+        OpenMode::ReadOnly => "skip_stats_update_on_db_open=true",
         OpenMode::BestEffort => {
             "avoid_flush_during_shutdown=true;force_consistency_checks=true;best_efforts_recovery=true"
         }
@@ -173,14 +176,16 @@ fn open_state_once(
     batches.set_disable_auto_compactions(crate::damage::tables::requested(dir).is_ok_and(|all| !all.is_empty()));
     batches.set_block_based_table_factory(&table(cache));
 
-    DB::open_cf_descriptors(
-        &db,
-        dir,
-        [
-            ColumnFamilyDescriptor::new("default", index),
-            ColumnFamilyDescriptor::new(BATCHES, batches),
-        ],
-    )
+    let families = [
+        ColumnFamilyDescriptor::new("default", index),
+        ColumnFamilyDescriptor::new(BATCHES, batches),
+    ];
+    if mode == OpenMode::ReadOnly {
+        db.set_paranoid_checks(false);
+        db.set_max_open_files(256);
+        return DB::open_cf_descriptors_read_only(&db, dir, families, false);
+    }
+    DB::open_cf_descriptors(&db, dir, families)
 }
 
 /// Opens the index of `state/` read-only. Unlike a normal open, this does not delete files that are missing from the

@@ -4,7 +4,7 @@
 //! each node's reconciler then deletes its copy.
 
 mod local;
-mod read;
+pub mod read;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

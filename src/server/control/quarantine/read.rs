@@ -13,7 +13,8 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// A quarantined shard cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PageError {
+#[non_exhaustive]
+pub enum PageError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error("cannot read the batch at sequence {base}: {detail}")]
@@ -21,7 +22,7 @@ pub(super) enum PageError {
 }
 
 /// Reads a page of the retained messages from sequence `from`. Deleted messages are left out.
-pub(super) fn read_page(
+pub fn read_page(
     state: &StateDb,
     copy: &v1::QuarantinedShard,
     from: u64,
@@ -29,7 +30,7 @@ pub(super) fn read_page(
     let shard = ShardId::new(copy.shard_id);
     let from = Sequence::new(from.max(copy.floor));
     let (mut page, mut bytes) = (v1::ReadQuarantinedResponse::default(), 0);
-    for batch in state.read_batches(shard, from, PAGE_BYTES)? {
+    for batch in state.read_batches_in(shard, from..Sequence::new(copy.tail), PAGE_BYTES)? {
         let unreadable = |error: &dyn std::fmt::Display| PageError::Batch {
             base: batch.base,
             detail: error.to_string(),

@@ -77,7 +77,39 @@ pub(crate) fn open(
     let durable_floors = Arc::new(DurableFloors::default());
     let db = open_db(&dir, opts, cache, &durable_floors)
         .map_err(|e| failed("opening state/", fault::of_engine(&e), e.to_string()))?;
-    let state = StateDb(Arc::new(StateInner {
+    let state = assemble(db, durable_floors, opts, shared, meter, payload, lock);
+    let loaded = state.load().and_then(|()| state.recover_incoming());
+    let loaded = loaded.and_then(|()| state.check_installed());
+    let loaded = loaded.and_then(|()| state.salvage(&salvaged));
+    let loaded = loaded.and_then(|()| state.check_payload_files());
+    // Start over if loading has found another damaged table.
+    if let Err(error) = &loaded
+        && !shared.salvage.repair(&error.to_string())
+        && shared.salvage.request(&error.to_string())
+        && tables::requested(&dir).is_ok_and(|all| all.iter().any(|table| !salvaged.contains(table)))
+    {
+        drop(state);
+        return open(opts, logs, cache, shared, meter, payload, lock);
+    }
+    loaded.map_err(|e| {
+        payload
+            .explain(&e)
+            .unwrap_or_else(|| failed("reading state/", e.fault(), e.to_string()))
+    })?;
+    check(&state.applied_groups().into_iter().collect(), logs, opts)?;
+    Ok(state)
+}
+
+fn assemble(
+    db: DB,
+    durable_floors: Arc<DurableFloors>,
+    opts: &StoreOptions,
+    shared: &Arc<Shared>,
+    meter: &Arc<SpaceMeter>,
+    payload: &Arc<PayloadFiles>,
+    lock: &Arc<DirLock>,
+) -> StateDb {
+    StateDb(Arc::new(StateInner {
         db,
         shared: shared.clone(),
         floors: FloorTracker::new(durable_floors),
@@ -93,26 +125,35 @@ pub(crate) fn open(
         meter: meter.clone(),
         receiving: Mutex::default(),
         _lock: lock.clone(),
-    }));
-    let loaded = state.load().and_then(|()| state.recover_incoming());
-    let loaded = loaded.and_then(|()| state.check_installed());
-    let loaded = loaded.and_then(|()| state.salvage(&salvaged));
-    let loaded = loaded.and_then(|()| state.check_payload_files());
-    // Start over if loading has found another damaged table.
-    if let Err(error) = &loaded
-        && shared.salvage.request(&error.to_string())
-        && tables::requested(&dir).is_ok_and(|all| all.iter().any(|table| !salvaged.contains(table)))
-    {
-        drop(state);
-        return open(opts, logs, cache, shared, meter, payload, lock);
+    }))
+}
+
+impl StateDb {
+    /// Opens the flushed state of a stopped node for reading, regardless of its log.
+    pub fn open_read_only(data_dir: &Path) -> Result<Self, OpenError> {
+        let (opts, dir) = (StoreOptions::new(data_dir), data_dir.join(Area::State.as_str()));
+        let not_a_store = || OpenError::NotADataDir {
+            dir: data_dir.to_owned(),
+            why: "it has no state/".into(),
+        };
+        if !dir.is_dir() {
+            return Err(not_a_store());
+        }
+        let lock = Arc::new(DirLock::take(data_dir)?);
+        let identity = crate::datadir::create::read_identity(data_dir)?.ok_or_else(not_a_store)?;
+        let damaged = |what: String| OpenError::StateDamaged {
+            what,
+            file: dir.clone(),
+            groups: Vec::new(),
+        };
+        let (floors, cache) = (Arc::default(), Cache::new_lru_cache(opts.block_cache_bytes));
+        let db = engine::open_state(&dir, &opts, &cache, &floors, OpenMode::ReadOnly);
+        let db = db.map_err(|error| damaged(error.to_string()))?;
+        let (shared, payload) = (Arc::new(Shared::new()), PayloadFiles::open(&opts, &identity)?);
+        let state = assemble(db, floors, &opts, &shared, &Arc::default(), &payload, &lock);
+        state.load().map_err(|error| damaged(error.to_string()))?;
+        Ok(state)
     }
-    loaded.map_err(|e| {
-        payload
-            .explain(&e)
-            .unwrap_or_else(|| failed("reading state/", e.fault(), e.to_string()))
-    })?;
-    check(&state.applied_groups().into_iter().collect(), logs, opts)?;
-    Ok(state)
 }
 
 /// Reads the applied indexes without modifying the database. Returns `None` on any error, which the normal open will

@@ -1,0 +1,155 @@
+//! `mainstem extract`: exports the readable messages from the data directory of a node that cannot start.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use prost::Message as _;
+
+use super::run::Exit;
+use super::terminal::{print_error, print_line};
+use crate::control::quarantine::read::read_page;
+use crate::machine::port::MetaKind;
+use crate::model::{Sequence, ShardId};
+use crate::storage::{BatchId, OpenError, StateDb, StorageError};
+use crate::wire::{internal as pb, v1};
+
+/// Export the readable messages from the data directory of a node that cannot start
+#[derive(Debug, Args)]
+pub struct ExtractArgs {
+    /// Data directory of a stopped node; only its lock file is changed
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// New directory that receives one file of JSON lines per shard, for `mainstem pub --jsonl --file`
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+}
+
+/// Formats a message as one line of JSON.
+pub type Encode = fn(v1::StoredMessage) -> String;
+
+#[derive(Debug, thiserror::Error)]
+enum ExtractError {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error("cannot list the shards: {0}")]
+    Shards(#[from] StorageError),
+    #[error("cannot write {}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+}
+
+/// Runs `mainstem extract`. Exits with [`Exit::Damaged`] if any stored message is unreadable.
+pub fn extract(args: &ExtractArgs, encode: Encode) -> Exit {
+    match run(args, encode) {
+        Ok(true) => Exit::Done,
+        Ok(false) => Exit::Damaged,
+        Err(error) => {
+            print_error(error);
+            Exit::Failed
+        }
+    }
+}
+
+fn run(args: &ExtractArgs, encode: Encode) -> Result<bool, ExtractError> {
+    let failed = |path: &Path| {
+        let path = path.to_owned();
+        move |error| ExtractError::Write { path, error }
+    };
+    let state = StateDb::open_read_only(&args.data_dir)?;
+    let (names, shards, mut is_complete) = (shard_names(&state), state.shards()?, true);
+    fs::create_dir(&args.to).map_err(failed(&args.to))?;
+    for (shard, _, record) in shards {
+        let unknown = (format!("shard-{}", shard.get()), 0);
+        let (name, index) = names.get(&shard).unwrap_or(&unknown);
+        let Ok(record) = pb::ShardRecord::decode(record) else {
+            print_line(format!("{name}: the whole shard is unreadable"));
+            is_complete = false;
+            continue;
+        };
+        let copy = v1::QuarantinedShard {
+            shard_id: shard.get(),
+            index: *index,
+            floor: record.floor,
+            tail: record.tail,
+            ..Default::default()
+        };
+        let path = args.to.join(format!("{name}.jsonl"));
+        let (count, missing) = export(&state, &copy, &path, encode).map_err(failed(&path))?;
+        let last = record.tail.saturating_sub(1);
+        print_line(format!("{}: {count} messages, up to sequence {last}", path.display()));
+        for gap in &missing {
+            print_line(format!("  sequences {} to {} are unreadable", gap.start, gap.end - 1));
+        }
+        is_complete &= missing.is_empty();
+    }
+    print_line("Later messages and newer streams may exist only in the node's log, which was not read.");
+    Ok(is_complete)
+}
+
+/// Returns the file name and the index of each shard in the catalog, or nothing if the catalog is unreadable.
+fn shard_names(state: &StateDb) -> BTreeMap<ShardId, (String, u32)> {
+    let records = state.meta_records(MetaKind::Stream).unwrap_or_default();
+    let streams = records
+        .into_iter()
+        .filter_map(|(_, raw)| pb::StreamRecord::decode(raw).ok());
+    let mut names = BTreeMap::new();
+    for stream in streams {
+        let spec = stream.spec.unwrap_or_default();
+        for place in stream.shards {
+            // A removed stream and its successor have the same name.
+            let name = format!(
+                "{}.{:.100}.{}.id{}",
+                spec.namespace, spec.name, place.index, place.shard_id
+            );
+            names.insert(ShardId::new(place.shard_id), (name.replace('/', "_"), place.index));
+        }
+    }
+    names
+}
+
+/// Writes a shard's readable messages. Returns their number, and the sequences that are unreadable.
+fn export(
+    state: &StateDb,
+    copy: &v1::QuarantinedShard,
+    path: &Path,
+    encode: Encode,
+) -> io::Result<(u64, Vec<Range<u64>>)> {
+    let (mut file, shard) = (BufWriter::new(File::create_new(path)?), ShardId::new(copy.shard_id));
+    let (mut next, mut count, mut missing) = (copy.floor, 0, Vec::<Range<u64>>::new());
+    while next < copy.tail {
+        // Read one batch at a time, so that an error costs no other batch.
+        let base = Sequence::new(next);
+        let end = state
+            .batch_end(BatchId { shard, base })
+            .map_or(copy.tail, Sequence::get);
+        let end = end.clamp(next + 1, copy.tail);
+        let stored = state.read_batches_in(shard, base..base.plus(1), 0).unwrap_or_default();
+        // If the batch is missing, a read returns the next one.
+        let is_present = stored.first().is_some_and(|batch| batch.base <= base);
+        let part = v1::QuarantinedShard {
+            tail: end,
+            ..copy.clone()
+        };
+        match read_page(state, &part, next).ok().filter(|_| is_present) {
+            Some(page) => {
+                for message in page.messages {
+                    writeln!(file, "{}", encode(message))?;
+                    count += 1;
+                }
+                next = page.next_sequence.unwrap_or(end);
+            }
+            None => {
+                match missing.last_mut() {
+                    Some(gap) if gap.end == next => gap.end = end,
+                    Some(_) | None => missing.push(next..end),
+                }
+                next = end;
+            }
+        }
+    }
+    file.into_inner()?.sync_all()?;
+    Ok((count, missing))
+}
