@@ -387,6 +387,16 @@ fn two_regions_are_reproducible() {
     });
 }
 
+#[test]
+fn client_sessions() {
+    run_seeds("client_sessions", &seeds(20));
+}
+
+#[test]
+fn damaged_files() {
+    run_seeds("damaged_files", &seeds(20));
+}
+
 /// Maximum number of seeds within which a planted bug must be caught.
 const CAUGHT_WITHIN: u64 = 40;
 

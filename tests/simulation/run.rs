@@ -92,6 +92,9 @@ pub fn child(scenario: fn(&str) -> Scenario) {
     let name = name.to_owned();
     let outcome = PathBuf::from(outcome);
     let dir = outcome.parent().expect("the result path has a parent").to_owned();
+    // The exporter calibrates its clock, which never ends in simulated time. Recording metrics would only cost time.
+    let _ = metrics::set_global_recorder(metrics::NoopRecorder);
+    mainstem::frontend::http::Recorder::install();
     // Use a new thread, because this one may already have seeded its random state.
     let thread = std::thread::Builder::new().name("simulation".into()).spawn(move || {
         host::enter(seed);

@@ -19,6 +19,7 @@ use super::config::{Config, Discovery};
 use super::discovery::{Announcer, DiscoveryError};
 use super::engine::Context;
 use super::tls::{Acceptor, Callers, Certificates};
+use crate::base::blocking::run_blocking;
 use crate::base::net::BoundedListener;
 use crate::base::{Backoff, Tasks};
 use crate::control::membership::{
@@ -523,7 +524,7 @@ async fn record(
     node: NodeId,
 ) -> Result<(), MembershipError> {
     let store = store.clone();
-    let recorded = tokio::task::spawn_blocking(move || {
+    let recorded = run_blocking(move || {
         hints.store(&store.options().dir)?;
         store.join_cluster(&cluster_id, node)
     });

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::cluster;
 use super::engine::{Context, StartError};
 use super::start::{LEADERSHIP_TRANSFER_TIMEOUT, STORE_CHECK_INTERVAL, facts};
+use crate::base::blocking::run_blocking;
 use crate::base::{AlarmKind, Backoff};
 use crate::control::Control;
 use crate::storage::{self, Identity, Rebuild, Store, held_and_free, recorded_damage};
@@ -53,7 +54,7 @@ pub(super) async fn resume(context: &Context) -> Result<Option<String>, StartErr
         return Ok(None);
     }
     let dir = context.config.node.data_dir.clone();
-    let recorded = tokio::task::spawn_blocking(move || recorded_damage(&dir)).await;
+    let recorded = run_blocking(move || recorded_damage(&dir)).await;
     let Some(why) = recorded.map_err(|e| StartError::Failed(e.to_string()))? else {
         return Ok(None);
     };
@@ -138,7 +139,7 @@ async fn record_and_request(context: &Context, why: &str) -> Result<(), RebuildE
 async fn check_free_space(context: &Context) -> Result<(), RebuildError> {
     let config = &context.config;
     let dir = config.node.data_dir.clone();
-    let sizes = tokio::task::spawn_blocking(move || held_and_free(&dir)).await;
+    let sizes = run_blocking(move || held_and_free(&dir)).await;
     let (held, free) = sizes?.map_err(RebuildError::MeasureSize)?;
     let needed = held.saturating_add(config.storage.min_free.0);
     if free < needed {
@@ -150,7 +151,7 @@ async fn check_free_space(context: &Context) -> Result<(), RebuildError> {
 /// Writes a description of the damage to the data directory, so that the next start requests a rebuild.
 pub(super) async fn record_damage(context: &Context, what: String) -> Result<(), RebuildError> {
     let dir = context.config.node.data_dir.clone();
-    let recorded = tokio::task::spawn_blocking(move || storage::record_damage(&dir, &what)).await;
+    let recorded = run_blocking(move || storage::record_damage(&dir, &what)).await;
     recorded?.map_err(RebuildError::RecordDamage)
 }
 
@@ -210,7 +211,7 @@ fn plan(context: &Context) -> Option<Rebuild> {
 async fn preflight(context: &Context, rebuild: &Rebuild) -> Result<(), RebuildError> {
     check_free_space(context).await?;
     let (rebuild, dir) = (rebuild.clone(), context.config.node.data_dir.clone());
-    let checked = tokio::task::spawn_blocking(move || rebuild.preflight(&dir)).await;
+    let checked = run_blocking(move || rebuild.preflight(&dir)).await;
     checked?.map_err(RebuildError::MoveFiles)
 }
 
@@ -228,14 +229,14 @@ async fn request_new_identity(context: &Context, rebuild: &Rebuild) -> Result<()
 
 async fn begin(context: &Context, rebuild: Rebuild) -> Result<(), StartError> {
     let dir = context.config.node.data_dir.clone();
-    let recorded = tokio::task::spawn_blocking(move || rebuild.begin(&dir)).await;
+    let recorded = run_blocking(move || rebuild.begin(&dir)).await;
     let recorded = recorded.map_err(|e| StartError::Failed(e.to_string()))?;
     recorded.map_err(|e| StartError::Failed(format!("cannot record the rebuild: {e}")))
 }
 
 async fn quarantine(context: &Context, rebuild: Rebuild) -> Result<(), StartError> {
     let dir = context.config.node.data_dir.clone();
-    let aside = tokio::task::spawn_blocking(move || rebuild.quarantine(&dir)).await;
+    let aside = run_blocking(move || rebuild.quarantine(&dir)).await;
     let aside = aside.map_err(|e| StartError::Failed(e.to_string()))?;
     let aside =
         aside.map_err(|e| StartError::Failed(format!("cannot quarantine the damaged data: {e}; restart the node")))?;

@@ -116,6 +116,12 @@ struct Node {
     nats: Arc<NatsListeners>,
 }
 
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.monitor.clear_source();
+    }
+}
+
 impl Node {
     /// Binds all listeners before the store is opened, and starts the monitor so that startup can be observed.
     async fn prepare(mut config: Config) -> Result<(Self, ClientListener), PrepareError> {

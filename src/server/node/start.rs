@@ -14,6 +14,7 @@ use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, ClusterDial, GatewayTlsError, with_other_clusters};
 use super::store_options::store_options;
 use super::{access, build_info, rebuild};
+use crate::base::blocking::run_blocking;
 use crate::base::clock::Corrections;
 use crate::base::{AlarmKind, Alarms, Clock, Tasks};
 use crate::broker::Broker;
@@ -44,14 +45,22 @@ const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens the store, and starts Raft, the control plane, the broker and the API on it.
 pub fn start(context: Context) -> BoxFuture<'static, Result<Arc<dyn Engine>, StartError>> {
+    start_with(context, Arc::new(|options| Store::open(options, None)))
+}
+
+/// A function that opens the store.
+pub type OpenStore = Arc<dyn Fn(StoreOptions) -> Result<Arc<Store>, OpenError> + Send + Sync>;
+
+/// Like [`start`], but opens the store with `open`. A simulation uses this to drive the store's writes itself.
+pub fn start_with(context: Context, open: OpenStore) -> BoxFuture<'static, Result<Arc<dyn Engine>, StartError>> {
     Box::pin(async move {
-        let engine = RunningEngine::start(context).await?;
+        let engine = RunningEngine::start(context, open).await?;
         Ok(engine as Arc<dyn Engine>)
     })
 }
 
-async fn open_store(options: StoreOptions) -> Result<Arc<Store>, (StartError, DamagePhase)> {
-    let opened = tokio::task::spawn_blocking(move || Store::open(options, None))
+async fn open_store(options: StoreOptions, open: OpenStore) -> Result<Arc<Store>, (StartError, DamagePhase)> {
+    let opened = run_blocking(move || open(options))
         .await
         .map_err(|e| (StartError::Failed(e.to_string()), DamagePhase::Nothing))?;
     opened.map_err(|error: OpenError| {
@@ -121,9 +130,9 @@ struct RunningEngine {
 }
 
 impl RunningEngine {
-    async fn start(context: Context) -> Result<Arc<Self>, StartError> {
+    async fn start(context: Context, open: OpenStore) -> Result<Arc<Self>, StartError> {
         let known_damage = rebuild::resume(&context).await?;
-        let (error, found) = match Self::start_once(&context).await {
+        let (error, found) = match Self::start_once(&context, &open).await {
             Ok(running) => {
                 return Ok(Arc::new(Self {
                     known_damage,
@@ -139,7 +148,7 @@ impl RunningEngine {
             DamagePhase::Opening => {
                 rebuild::request_rebuild(&context, why).await?;
                 rebuild::complete(&context).await?;
-                let running = Self::start_once(&context).await.map_err(|(error, _)| error)?;
+                let running = Self::start_once(&context, &open).await.map_err(|(error, _)| error)?;
                 Ok(Arc::new(running))
             }
             DamagePhase::Running => {
@@ -155,8 +164,8 @@ impl RunningEngine {
         }
     }
 
-    async fn start_once(context: &Context) -> Result<Self, (StartError, DamagePhase)> {
-        let store = open_store(store_options(&context.config)).await?;
+    async fn start_once(context: &Context, open: &OpenStore) -> Result<Self, (StartError, DamagePhase)> {
+        let store = open_store(store_options(&context.config), open.clone()).await?;
         let started = std::time::Instant::now();
         match Self::start_on(store.clone(), context).await {
             Ok(running) => {
@@ -181,7 +190,7 @@ impl RunningEngine {
                     }
                     None => (StartError::Failed(e.to_string()), DamagePhase::Nothing),
                 };
-                let _ = tokio::task::spawn_blocking(move || store.close()).await;
+                let _ = run_blocking(move || store.close()).await;
                 Err(error)
             }
         }
@@ -212,6 +221,13 @@ impl RunningEngine {
         };
         let groups = match &cluster {
             Some(cluster) => {
+                // The services refer back to the transport. If the runtime ends without a shutdown, that cycle would
+                // keep the store open.
+                let guard = cluster.peers.close_on_drop();
+                context.tasks.spawn_cancellable("peer services", async move {
+                    let _guard = guard;
+                    std::future::pending::<()>().await;
+                });
                 let options = GroupsOptions {
                     recent_bytes: RECENT_BYTES,
                     timings: RaftTimings {
@@ -424,7 +440,7 @@ impl RunningEngine {
                 .await
                 .unwrap_or_else(|error| tracing::warn!(error = error.to_string()));
         }
-        tokio::task::spawn_blocking(move || store.close()).await??;
+        run_blocking(move || store.close()).await??;
         Ok(work?)
     }
 }
@@ -495,7 +511,7 @@ fn start_clock_file(
                 _ = states.changed() => {}
             }
             let (time_us, past) = (clock.now_us(), clock.corrections());
-            let recorded = tokio::task::spawn_blocking(move || {
+            let recorded = run_blocking(move || {
                 let result = record(time_us, past);
                 (record, result)
             });

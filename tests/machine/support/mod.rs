@@ -26,7 +26,11 @@ pub const GROUP: GroupId = GroupId::new(3);
 /// Returns the number of random cases to run: `MACHINE_CASES` if set, and otherwise `usual`. A debug build is ten times
 /// slower, and runs a fifth of them.
 pub fn cases(usual: u32) -> u32 {
-    let usual = if cfg!(debug_assertions) { usual.div_ceil(5) } else { usual };
+    let usual = if cfg!(debug_assertions) {
+        usual.div_ceil(5)
+    } else {
+        usual
+    };
     std::env::var("MACHINE_CASES").map_or(usual, |text| text.parse().expect("MACHINE_CASES is a number"))
 }
 

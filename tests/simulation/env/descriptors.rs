@@ -49,6 +49,7 @@ pub unsafe extern "C" fn close(fd: c_int) -> c_int {
     if let Some(slot) = slot(fd) {
         *slot.lock() = None;
     }
+    super::sockets::forget(fd);
     // SAFETY: forwards the caller's argument to the system call.
     unsafe { libc::syscall(libc::SYS_close, c_long::from(fd)) as c_int }
 }

@@ -91,6 +91,11 @@ pub fn enter(seed: u64) {
     mainstem::base::blocking::run_in_place_on_this_thread();
 }
 
+/// Returns whether the current thread is the simulation thread.
+pub fn is_inside() -> bool {
+    INSIDE.get()
+}
+
 /// Makes the kernel kill this process after `seconds` of CPU time. Simulated timeouts cannot end a busy loop, because
 /// the simulated time stands still while a node runs.
 pub fn limit_cpu_time(seconds: u64) {
@@ -241,9 +246,10 @@ pub unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event
         // SAFETY: forwards the caller's arguments to the system call.
         return unsafe { libc::syscall(libc::SYS_epoll_wait, epoll, events, max, timeout) } as c_int;
     }
-    // There are never any events, because the sockets are simulated and wake-ups are discarded.
-    if timeout == 0 {
-        return 0;
+    // SAFETY: the caller passes space for `max` events.
+    let ready = super::sockets::take_events(unsafe { std::slice::from_raw_parts_mut(events, max as usize) });
+    if ready > 0 || timeout == 0 {
+        return ready as c_int;
     }
     // The runtime is idle until the timeout, so return control to the simulation.
     let until = u64::try_from(timeout).ok().map(|ms| NOW_NS.get() + ms * 1_000_000);
@@ -356,12 +362,23 @@ pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
 }
 
 fn sync_result(synced: bool) -> c_int {
-    if synced {
-        return 0;
+    if synced { 0 } else { super::sockets::fail(libc::EIO) }
+}
+
+/// Fails, so that a node that would restart its process exits instead. The simulation then starts it again.
+///
+/// # Safety
+/// Same contract as the libc function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn execvp(file: *const libc::c_char, argv: *const *const libc::c_char) -> c_int {
+    if INSIDE.get() {
+        return super::sockets::fail(libc::ENOSYS);
     }
-    // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
-    unsafe { *libc::__errno_location() = libc::EIO };
-    -1
+    unsafe extern "C" {
+        static environ: *const *const libc::c_char;
+    }
+    // SAFETY: forwards the caller's arguments, and the environment of the process.
+    unsafe { libc::execvpe(file, argv.cast(), environ.cast()) }
 }
 
 /// Overwrites a file from its beginning.

@@ -4,3 +4,4 @@ mod descriptors;
 pub(super) mod disk;
 pub(super) mod host;
 pub(super) mod net;
+pub(super) mod sockets;

@@ -350,6 +350,12 @@ impl Net {
 
     /// Opens the peer listener of a starting node, and resets its old connections.
     pub fn listen(&self, node: NodeNo) -> Incoming {
+        self.power_on(node);
+        self.listen_on(node, PEER_PORT)
+    }
+
+    /// Connects a starting node, and resets its old connections.
+    pub fn power_on(&self, node: NodeNo) {
         let mut inner = self.0.lock();
         inner.powered_off.remove(&node);
         let old: Vec<(u64, usize)> = (inner.conns.iter())
@@ -359,11 +365,9 @@ impl Net {
             let at = inner.now + inner.delay();
             inner.at(at, Event::Reset(id, side));
         }
-        drop(inner);
-        self.listen_on(node, PEER_PORT)
     }
 
-    /// Opens a further listener of a running node.
+    /// Opens a listener of a running node.
     pub fn listen_on(&self, node: NodeNo, port: u16) -> Incoming {
         self.0.lock().listeners.insert((node, port), Listener::default());
         Incoming {
@@ -408,6 +412,14 @@ pub struct Socket {
     net: Net,
     conn: u64,
     side: usize,
+}
+
+impl Socket {
+    /// Returns the node at the other end.
+    pub fn remote(&self) -> NodeNo {
+        let inner = self.net.0.lock();
+        inner.conns.get(&self.conn).map_or(0, |conn| conn.ends[1 - self.side])
+    }
 }
 
 impl tonic::transport::server::Connected for Socket {

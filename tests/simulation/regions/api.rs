@@ -4,11 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryFutureExt as _;
-use hyper_util::rt::TokioIo;
 use mainstem::base::RetryClass;
 use mainstem::client::ApiKey;
-use mainstem::raft::transport::Dial as _;
 use mainstem_core::wire::v1;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::{Channel, Endpoint};
@@ -27,7 +24,8 @@ use v1::stream_service_client::StreamServiceClient;
 use super::Scenario;
 use super::history::History;
 use super::node::{CLIENT_PORT, Node};
-use crate::env::net::{Dialer, Net, NodeNo};
+use crate::env::net::NodeNo;
+use crate::env::sockets::address;
 use crate::rng::Rng;
 
 /// The clients' number in the network. They can reach every running node.
@@ -115,15 +113,10 @@ macro_rules! calls {
 
 impl Api {
     /// Must be called within the clients' runtime.
-    pub fn new(seed: u64, scenario: Scenario, net: &Net, nodes: &[Node]) -> Self {
+    pub fn new(seed: u64, scenario: Scenario, nodes: &[Node]) -> Self {
         let connect = |node: &Node| {
-            let address = format!("node-{}:{CLIENT_PORT}", node.no);
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("the address is valid");
-            let dialer = Dialer {
-                net: net.clone(),
-                from: CLIENT_HOST,
-            };
-            endpoint.connect_with_connector_lazy(tower::service_fn(move |_| dialer.dial(&address).map_ok(TokioIo::new)))
+            let endpoint = Endpoint::from_shared(format!("http://{}", address(node.no, CLIENT_PORT)));
+            endpoint.expect("the address is valid").connect_lazy()
         };
         let channels =
             Region::BOTH.map(|region| nodes.iter().filter(|node| node.region == region).map(connect).collect());

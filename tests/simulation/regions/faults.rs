@@ -57,7 +57,8 @@ impl World {
     }
 
     fn inject_fault(&mut self) -> Verdict {
-        let region = *self.rng.pick(&Region::BOTH);
+        let regions = 1 + usize::from(self.scenario.nodes[1] > 0);
+        let region = *self.rng.pick(&Region::BOTH[..regions]);
         let (local, remote) = (self.nodes_of(region), self.nodes_of(region.other()));
         let no = *self.rng.pick(&local);
         let (power, downtime) = (self.rng.one_in(2), self.rng.range(100, 4_000) * MS);
@@ -88,6 +89,9 @@ impl World {
                 self.count("connection resets");
                 self.note(format_args!("the connections of n{no} to {} are reset", region.other()));
                 remote.iter().for_each(|to| self.net.reset(no, *to));
+                if remote.is_empty() {
+                    self.net.reset(no, super::api::CLIENT_HOST);
+                }
             }
             7 if local.len() > 1 => {
                 self.count("partitions within a region");
@@ -97,7 +101,7 @@ impl World {
                     self.net.cut(other, no);
                 }
             }
-            8 => {
+            8 if !remote.is_empty() => {
                 self.jump_clock(local[0], local.len() > 1);
                 if self.rng.one_in(2) {
                     return self.crash(local[0], power, downtime);

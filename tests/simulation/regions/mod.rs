@@ -1,4 +1,4 @@
-//! Two linked regions with the real broker, service and gateway.
+//! Whole nodes, started as in production: two linked regions, or one cluster with the client libraries.
 //!
 //! Publishers, workers and an operator use the public gRPC API over the simulated network, while nodes crash, links
 //! fail and clocks jump. The invariants are checked against the history that these clients record.
@@ -6,6 +6,7 @@
 mod api;
 mod checks;
 mod clients;
+mod damage;
 mod faults;
 mod history;
 mod lifecycle;
@@ -16,6 +17,7 @@ mod operator;
 mod protection;
 mod rescue;
 mod retention;
+mod sessions;
 mod users;
 mod world;
 
@@ -61,10 +63,12 @@ pub struct Scenario {
     rescue: bool,
     /// The link shares names and users. The seed decides this.
     shared: bool,
+    /// Damages a file of each node.
+    damage: bool,
 }
 
 impl Scenario {
-    /// Returns the scenario with this name, if it is a scenario with two regions.
+    /// Returns the scenario with this name, if it is a scenario with whole nodes.
     pub fn named(name: &str) -> Option<Self> {
         let (nodes, forced, rescue) = match name {
             "planned_promotions" => ([1, 1], false, false),
@@ -72,6 +76,7 @@ impl Scenario {
             "rescued_region" => ([3, 1], true, true),
             "replicated_planned" => ([1, 3], false, false),
             "replicated_forced" => ([3, 3], true, false),
+            "client_sessions" | "damaged_files" => ([3, 0], false, false),
             _ => return None,
         };
         Some(Self {
@@ -80,6 +85,7 @@ impl Scenario {
             forced,
             rescue,
             shared: false,
+            damage: name == "damaged_files",
         })
     }
 }
@@ -88,9 +94,10 @@ impl Scenario {
 pub fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
     host::limit_cpu_time(CPU_SECONDS_MAX);
     // The period is coprime with that of the rotation, so every scenario runs with both kinds of link.
-    let shared = seed % 7 < 3;
+    let has_link = scenario.nodes[1] > 0;
+    let shared = has_link && seed % 7 < 3;
     let mut world = World::new(seed, Scenario { shared, ..scenario }, dir);
-    let verdict = world.run();
+    let verdict = if has_link { world.run() } else { world.run_sessions() };
     world.stop();
     let mut history = world.api.history();
     if let Err(violation) = &verdict {

@@ -87,7 +87,7 @@ pub async fn set_link(api: &Api, region: Region, rights: &[RemoteRight]) -> Resu
     let request = v1::SetRemoteRequest {
         remote: Some(v1::Remote {
             name: region.other().to_string(),
-            addresses: vec![format!("node-{first_node}:{GATEWAY_PORT}")],
+            addresses: vec![crate::env::sockets::address(first_node, GATEWAY_PORT).to_string()],
             rights: rights.iter().copied().map(i32::from).collect(),
             ..v1::Remote::default()
         }),

@@ -68,6 +68,11 @@ impl World {
         self.complete("recovery after the rescue", recover(self.api.clone()))
     }
 
+    fn survivor_store(&self) -> &Store {
+        let run = self.nodes[SURVIVOR - 1].run.as_ref();
+        run.and_then(|run| run.store.as_deref()).expect("the survivor runs")
+    }
+
     /// Lets the survivor's catalog and shards fall behind.
     fn isolate_survivor(&mut self, lag: u64) -> Verdict {
         for no in LOST {
@@ -85,10 +90,10 @@ impl World {
             self.run_for(100 * MS)?;
         }
         self.run_for(1_000 * MS)?;
-        let earlier = catalog_records(&self.node(SURVIVOR).run.as_ref().expect("the survivor runs").store);
+        let earlier = catalog_records(self.survivor_store());
         self.note(format_args!("the catalog changes from now on will be lost"));
         self.run_for(lag)?;
-        let store = &self.node(SURVIVOR).run.as_ref().expect("the survivor runs").store;
+        let store = self.survivor_store();
         let mut batch = store.state().batch();
         for (kind, key, _) in catalog_records(store) {
             batch.drop_meta(kind, &key);

@@ -3,27 +3,21 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use mainstem::model::{NodeId, ReplicaId};
-use mainstem::raft::transport::PeerMethod;
-use mainstem::storage::{ClusterHints, PeerHint};
-use mainstem_core::wire::internal as pb;
-use prost::Message as _;
+use mainstem::node::Exit;
 use tokio::runtime::Runtime;
 
 use super::api::{Api, CLIENT_HOST, Region};
 use super::node::{Node, new_runtime};
 use super::{Scenario, checks, clients, lifecycle, names, operator, protection, rescue, retention, users};
-use crate::control_plane::founder;
 use crate::env::host::{self, UntilIdle};
 use crate::env::net::{MS, Net, NodeNo};
+use crate::env::sockets;
 use crate::invariants::{Verdict, violation};
 use crate::rng::Rng;
 
 /// One-way latency between the regions.
 const LINK_LATENCY: u64 = 20 * MS;
-const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Simulated time within which each phase must finish.
 const PHASE_TIMEOUT: u64 = 180_000 * MS;
 
@@ -34,8 +28,8 @@ pub struct World {
     pub nodes: Vec<Node>,
     pub api: Api,
     /// The runtime of all clients, and the time of its next timer.
-    clients: Runtime,
-    clients_deadline: Option<u64>,
+    pub clients: Runtime,
+    pub clients_deadline: Option<u64>,
 }
 
 impl World {
@@ -43,22 +37,18 @@ impl World {
         let net = Net::new(Rng::new(seed, 2));
         let mut nodes: Vec<Node> = Vec::new();
         for region in Region::BOTH {
-            for id in 1..=scenario.nodes[region as usize] {
+            let founder = nodes.len() + 1;
+            for _ in 0..scenario.nodes[region as usize] {
                 let no = nodes.len() + 1;
                 for distant in nodes.iter().filter(|node| node.region != region) {
                     net.set_latency(no, distant.no, LINK_LATENCY);
                 }
-                nodes.push(Node::new(
-                    no,
-                    region,
-                    NodeId::new(id as u64),
-                    dir.join(format!("node-{no}")),
-                ));
+                nodes.push(Node::new(no, region, founder, dir.join(format!("node-{no}"))));
             }
         }
         let clients = new_runtime();
         let entered = clients.enter();
-        let api = Api::new(seed, scenario, &net, &nodes);
+        let api = Api::new(seed, scenario, &nodes);
         drop(entered);
         Self {
             scenario,
@@ -91,9 +81,7 @@ impl World {
     /// Runs all phases.
     pub fn run(&mut self) -> Verdict {
         self.skew_clocks();
-        for region in Region::BOTH {
-            self.bootstrap(region)?;
-        }
+        self.bootstrap()?;
         self.complete("setup", operator::set_up(self.api.clone()))?;
         let mut writers = clients::spawn(&self.api, &self.clients);
         writers.extend(operator::spawn(&self.api, &self.clients));
@@ -154,55 +142,20 @@ impl World {
         Ok(())
     }
 
-    /// Founds a region's cluster on its first node, and joins the other nodes one at a time.
-    fn bootstrap(&mut self, region: Region) -> Verdict {
-        let members = self.nodes_of(region);
-        let first = members[0];
-        drop(self.node(first).open()?);
-        founder().store(self.node(first).disk.dir()).unwrap();
-        self.start(first)?;
-        let run = self.node(first).run.as_ref().expect("the node was started");
-        let (view, peers, runtime) = (run.view.clone(), run.peers.clone(), run.runtime.handle().clone());
-        self.run_until("bootstrap", || !view.nodes().is_empty())?;
-        for &no in &members[1..] {
-            let node = self.node(no);
-            let (id, join) = (node.id, node.facts(&*node.open()?).join_node());
-            let command = pb::MetaCommand {
-                op: Some(pb::meta_command::Op::JoinNode(join)),
-                ..pb::MetaCommand::default()
-            };
-            let proposal = bytes::Bytes::from(pb::MetaProposal { command: Some(command) }.encode_to_vec());
-            let (peers, catalog) = (peers.clone(), view.clone());
-            runtime.spawn(async move {
-                while catalog.node(id).is_none() {
-                    // The founder leads the catalog. The loop repeats a failed request.
-                    let _ = peers
-                        .call(NodeId::new(1), PeerMethod::MetaPropose, proposal.clone(), JOIN_TIMEOUT)
-                        .await;
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-            });
-            self.run_until("join", || view.node(id).is_some())?;
-            let hint = |node: pb::NodeRecord| PeerHint {
-                node: NodeId::new(node.node_id),
-                address: node.peer_address,
-                meta_replica: Some(ReplicaId::new(node.meta_replica_id)),
-                seen: None,
-            };
-            let hints = ClusterHints {
-                founder: false,
-                meta_replica: ReplicaId::new(view.node(id).expect("the node has joined").meta_replica_id),
-                peers: view.nodes().into_iter().map(hint).collect(),
-            };
-            hints.store(self.node(no).disk.dir()).unwrap();
-            self.start(no)?;
+    /// Starts the nodes one at a time, so that their IDs follow their numbers.
+    pub fn bootstrap(&mut self) -> Verdict {
+        for no in 1..=self.nodes.len() {
+            self.start(no);
+            let ready = self.node(no).run.as_ref().expect("the node was started").ready.clone();
+            self.run_until("bootstrap", || ready.get().is_some())?;
         }
         Ok(())
     }
 
-    fn start(&mut self, no: NodeNo) -> Verdict {
+    fn start(&mut self, no: NodeNo) {
         self.note(format_args!("n{no} starts"));
-        self.nodes[no - 1].start(&self.net)
+        self.net.power_on(no);
+        self.node(no).start();
     }
 
     /// Kills a node, and starts it again after `downtime`. If `power` is set, unsynced data may be lost.
@@ -214,20 +167,32 @@ impl World {
             self.net.power_off(no);
         }
         self.net.close_listener(no);
-        let checkpoint = node.disk.checkpoint();
+        let checkpoint = run.store.as_ref().map(|_| node.disk.checkpoint());
         let is_interrupted = run.write_done_at.is_some() && self.rng.one_in(2);
-        let store = run.end();
-        if is_interrupted {
-            store.commit_waiting();
+        if let (Some(store), Some(checkpoint)) = (run.end(), checkpoint) {
+            if is_interrupted {
+                store.commit_waiting();
+            }
+            release(no, store)?;
+            node.disk.crash(&checkpoint, power, &mut self.rng);
         }
-        if Arc::into_inner(store).is_none() {
-            return Err(violation("a stopped node releases its store", format!("n{no}")));
-        }
-        node.disk.crash(&checkpoint, power, &mut self.rng);
         self.count(if power { "power failures" } else { "kills" });
         let how = if power { "loses power" } else { "is killed" };
         self.note(format_args!("n{no} {how} for {} ms", downtime / MS));
         Ok(())
+    }
+
+    /// Restarts a node whose process has ended, as a supervisor would.
+    fn exited(&mut self, no: NodeNo, exit: Exit) -> Verdict {
+        self.note(format_args!("n{no} exits: {exit:?}"));
+        self.net.close_listener(no);
+        let node = &mut self.nodes[no - 1];
+        if !(exit == Exit::Done || (exit == Exit::Failed && node.is_damaged)) {
+            return Err(violation("a node keeps running", format!("n{no} exited with {exit:?}")));
+        }
+        node.restart_at = Some(host::now() + 500 * MS);
+        let store = node.run.take().and_then(|run| run.end());
+        store.map_or(Ok(()), |store| release(no, store))
     }
 
     /// Stops all nodes.
@@ -247,7 +212,7 @@ impl World {
         verdict.expect("the task does not panic")
     }
 
-    fn run_until(&mut self, phase: &str, is_done: impl Fn() -> bool) -> Verdict {
+    pub fn run_until(&mut self, phase: &str, is_done: impl Fn() -> bool) -> Verdict {
         let end = host::now() + PHASE_TIMEOUT;
         while !is_done() {
             if host::now() > end {
@@ -286,6 +251,7 @@ impl World {
             for no in order {
                 if no == CLIENT_HOST {
                     host::set_wall_offset_ms(0);
+                    sockets::run_as(&self.net, no);
                     self.clients_deadline = self.clients.block_on(UntilIdle);
                 } else {
                     self.slice(no)?;
@@ -300,7 +266,7 @@ impl World {
     fn slice(&mut self, no: NodeNo) -> Verdict {
         let now = host::now();
         if self.node(no).restart_at.is_some_and(|at| at <= now) {
-            self.start(no)?;
+            self.start(no);
         }
         let node = &mut self.nodes[no - 1];
         let Some(run) = node.run.as_mut() else { return Ok(()) };
@@ -310,31 +276,36 @@ impl World {
             return Ok(());
         }
         host::set_wall_offset_ms(node.wall_offset_ms);
-        let entered = run.runtime.enter();
-        if run.write_done_at.take_if(|at| *at <= now).is_some() {
-            node.disk.commit(&run.store);
-        }
-        if run.flush_at <= now {
+        sockets::run_as(&self.net, no);
+        let is_flush_due = run.flush_at <= now;
+        if is_flush_due {
             run.flush_at = now + self.rng.range(2_000, 15_000) * MS;
-            run.store.state().flush().expect("the state can be flushed");
         }
-        drop(entered);
+        if let Some(store) = &run.store {
+            let _entered = run.runtime.enter();
+            if run.write_done_at.take_if(|at| *at <= now).is_some() {
+                node.disk.commit(store);
+            }
+            // A failed flush poisons the store, which stops the node.
+            if is_flush_due && store.state().flush().is_ok() {
+                store.update_parity();
+            }
+        }
         run.deadline = run.runtime.block_on(UntilIdle);
-        if run.write_done_at.is_none() && run.store.has_waiting() {
+        if run.has_opened_store() {
+            node.disk.opened();
+        }
+        if run.write_done_at.is_none() && run.store.as_ref().is_some_and(|store| store.has_waiting()) {
             let micros_max = if self.rng.one_in(30) { 30_000 } else { 500 };
             run.write_done_at = Some(now + self.rng.range(50, micros_max) * 1_000);
         }
-        if let Some(error) = run.start_error.get() {
-            return Err(violation("a node restarts after a crash", format!("n{no}: {error}")));
-        }
-        if let Some(failure) = run.tasks.failures().borrow().as_ref() {
-            return Err(violation("no task fails", format!("n{no}: {failure:?}")));
-        }
-        if let Some(poison) = run.store.poisoned().borrow().as_ref() {
-            return Err(violation("a store is not poisoned", format!("n{no}: {poison:?}")));
-        }
-        Ok(())
+        run.exit().map_or(Ok(()), |exit| self.exited(no, exit))
     }
+}
+
+fn release(no: NodeNo, store: Arc<mainstem::storage::Store>) -> Verdict {
+    let released = Arc::into_inner(store).map(drop);
+    released.ok_or_else(|| violation("a stopped node releases its store", format!("n{no}")))
 }
 
 fn next_at(node: &Node) -> Option<u64> {

@@ -102,6 +102,11 @@ impl Monitor {
         *self.inner.source.write() = Some(source);
     }
 
+    /// Drops the provider of status information, which may refer to this monitor.
+    pub fn clear_source(&self) {
+        self.inner.source.write().take();
+    }
+
     /// Sets the reason that `/readyz` reports in [`Phase::Starting`].
     pub fn set_start_status(&self, status: &str) {
         *self.inner.start_status.lock() = status.to_owned();

@@ -228,15 +228,30 @@ impl Peers {
 
     /// Closes every session and stops the transport's tasks.
     pub async fn shutdown(&self, timeout: Duration) {
+        self.close();
+        if let Err(e) = self.0.tasks.drain(timeout).await {
+            tracing::warn!(error = %e, "aborted peer tasks that did not stop in time");
+        }
+    }
+
+    /// Returns a guard that closes every session and unregisters all services when it is dropped.
+    pub fn close_on_drop(&self) -> impl Send + use<> {
+        struct Guard(Peers);
+        impl Drop for Guard {
+            fn drop(&mut self) {
+                self.0.close();
+            }
+        }
+        Guard(self.clone())
+    }
+
+    fn close(&self) {
         self.0.services.clear();
         self.0.tunnels.lock().take();
         for state in self.0.links.lock().values() {
             if let LinkState::Up(session) = &*state.borrow() {
                 session.end("this node is stopping");
             }
-        }
-        if let Err(e) = self.0.tasks.drain(timeout).await {
-            tracing::warn!(error = %e, "aborted peer tasks that did not stop in time");
         }
     }
 

@@ -121,6 +121,11 @@ impl StateDb {
             .put_opt(&key, value, &engine::unlogged())
             .and_then(|()| inner.db.flush_cfs_opt(&families, &rocksdb::FlushOptions::default()))
             .map_err(|e| inner.shared.poison("flushing state/", e))?;
+        if crate::base::blocking::runs_in_place() {
+            // The files of a simulation must not depend on the timing of RocksDB's threads.
+            let compacted = inner.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default());
+            compacted.map_err(|e| inner.shared.poison("compacting state/", e))?;
+        }
         inner.floors.mark_durable(floors);
         *inner.durable_applied.write() = applied;
         metrics::histogram!(names::STATE_FLUSH_SECONDS).record(started.elapsed());
