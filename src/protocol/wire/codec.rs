@@ -5,21 +5,35 @@
 
 use std::marker::PhantomData;
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Encodes `E` and decodes `D`.
-pub struct ProtobufCodec<E, D>(PhantomData<(E, D)>);
+use crate::model::limits::REQUEST_VALUES_MAX;
 
-impl<E, D> Default for ProtobufCodec<E, D> {
+/// The start of the error message for a request that exceeds [`REQUEST_VALUES_MAX`].
+pub const TOO_MANY_VALUES: &str = "the request has too many values";
+
+/// The codec of a client.
+pub type ProtobufCodec<E, D> = WireCodec<E, D, false>;
+
+/// The codec of a server. It stops decoding soon after [`REQUEST_VALUES_MAX`], because a value of two bytes can become a struct
+/// of hundreds.
+pub type ServerCodec<E, D> = WireCodec<E, D, true>;
+
+/// Encodes `E` and decodes `D`.
+pub struct WireCodec<E, D, const IS_LIMITED: bool>(PhantomData<(E, D)>);
+
+impl<E, D, const IS_LIMITED: bool> Default for WireCodec<E, D, IS_LIMITED> {
     fn default() -> Self {
         Self(PhantomData)
     }
 }
 
-impl<E: Message + 'static, D: Message + Default + 'static> Codec for ProtobufCodec<E, D> {
+impl<E: Message + 'static, D: Message + Default + 'static, const IS_LIMITED: bool> Codec
+    for WireCodec<E, D, IS_LIMITED>
+{
     type Encode = E;
     type Decode = D;
     type Encoder = Self;
@@ -34,7 +48,7 @@ impl<E: Message + 'static, D: Message + Default + 'static> Codec for ProtobufCod
     }
 }
 
-impl<E: Message, D> Encoder for ProtobufCodec<E, D> {
+impl<E: Message, D, const IS_LIMITED: bool> Encoder for WireCodec<E, D, IS_LIMITED> {
     type Item = E;
     type Error = Status;
 
@@ -54,14 +68,62 @@ impl<E: Message, D> Encoder for ProtobufCodec<E, D> {
     }
 }
 
-impl<E, D: Message + Default> Decoder for ProtobufCodec<E, D> {
+impl<E, D: Message + Default, const IS_LIMITED: bool> Decoder for WireCodec<E, D, IS_LIMITED> {
     type Item = D;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
         // Despite its name, `copy_to_bytes` shares the buffer.
-        let result = D::decode(buffer.copy_to_bytes(buffer.remaining()));
+        let mut input = Metered {
+            bytes: buffer.copy_to_bytes(buffer.remaining()),
+            // A value takes up to three reads: its tag, its length and its content.
+            steps: if IS_LIMITED {
+                3 * REQUEST_VALUES_MAX + 1
+            } else {
+                usize::MAX
+            },
+        };
+        let result = D::decode(&mut input);
+        if input.steps == 0 {
+            let message =
+                format!("{TOO_MANY_VALUES}; send at most {REQUEST_VALUES_MAX} fields and list items at a time");
+            return Err(Status::out_of_range(message));
+        }
         // gRPC specifies INTERNAL for a message that cannot be parsed.
         result.map(Some).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+/// A buffer that appears empty after a number of reads. This bounds the work for any message type.
+struct Metered {
+    bytes: Bytes,
+    steps: usize,
+}
+
+impl Buf for Metered {
+    #[inline]
+    fn remaining(&self) -> usize {
+        if self.steps == 0 { 0 } else { self.bytes.len() }
+    }
+
+    #[inline]
+    fn chunk(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    #[inline]
+    fn advance(&mut self, count: usize) {
+        self.steps = self.steps.saturating_sub(1);
+        self.bytes.advance(count);
+    }
+
+    // prost reads a malformed number with several calls, after a single check of the length.
+    fn get_u8(&mut self) -> u8 {
+        self.bytes.get_u8()
+    }
+
+    #[inline]
+    fn copy_to_bytes(&mut self, count: usize) -> Bytes {
+        self.bytes.copy_to_bytes(count)
     }
 }

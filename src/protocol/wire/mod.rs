@@ -9,7 +9,7 @@ pub mod options;
 mod version;
 
 pub use code::code_name;
-pub use codec::ProtobufCodec;
+pub use codec::{ProtobufCodec, ServerCodec, TOO_MANY_VALUES};
 pub use version::{Requirement, VERSION_2, VERSION_3, newer_settings, option_features, requirement, version_feature};
 
 use crate::model::access::ApiKey;

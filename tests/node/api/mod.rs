@@ -3,6 +3,7 @@
 pub(super) mod admin;
 pub(super) mod admission;
 pub(super) mod cluster;
+pub(super) mod empty_values;
 pub(super) mod grpc;
 pub(super) mod malformed_batches;
 pub(super) mod message_ids;

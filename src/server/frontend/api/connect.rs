@@ -11,11 +11,10 @@ use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDes
 
 use super::{ApiError, Call};
 use crate::base::{RetryClass, reason};
+use crate::model::limits::REQUEST_VALUES_MAX;
 use crate::wire::DESCRIPTOR_SET;
 
 const DEPTH_MAX: usize = 32;
-/// Maximum number of values in a request, and the approximate memory of each while it is converted.
-const VALUES_MAX: usize = 200_000;
 const VALUE_BYTES: usize = 512;
 /// Approximate memory for converting one byte of a message.
 const CONVERSION_FACTOR: usize = 3;
@@ -126,10 +125,10 @@ fn count_values(json: &[u8]) -> Result<usize, ApiError> {
                 "the JSON is nested more than {DEPTH_MAX} levels deep"
             )));
         }
-        if values > VALUES_MAX {
+        if values > REQUEST_VALUES_MAX {
             return Err(ApiError::new(
                 reason::REQUEST_TOO_LARGE,
-                format!("the JSON has more than {VALUES_MAX} values"),
+                format!("the JSON has more than {REQUEST_VALUES_MAX} values"),
             ));
         }
     }

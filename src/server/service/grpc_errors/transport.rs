@@ -31,6 +31,8 @@ impl ServiceError {
             let what =
                 format!("a request may have at most {GRPC_MESSAGE_BYTES_MAX} bytes; send less at a time ({text})");
             (reason::REQUEST_TOO_LARGE, what)
+        } else if is(crate::wire::TOO_MANY_VALUES) {
+            (reason::REQUEST_TOO_LARGE, text.to_owned())
         } else if is("encoded message length too large") {
             let what = format!("the response would exceed the size limit; request less at a time ({text})");
             (reason::ANSWER_TOO_LARGE, what)
