@@ -90,6 +90,7 @@ impl ClientListener {
                 console: console_settings(config, tls.is_some()),
                 origins: config.http.origins.clone().map(|origins| origins.0).unwrap_or_default(),
                 memory_bytes: config.http.memory.as_usize(),
+                connections_max,
             },
             tls,
             server: server.accept_http1(true),

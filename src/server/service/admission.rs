@@ -37,6 +37,12 @@ pub(super) struct Admission {
     sessions_max: usize,
 }
 
+/// Returns the part of a limit that readers may use. The last eighth is reserved for publishers, workers and
+/// administrators.
+pub fn readers_share(limit: usize) -> usize {
+    limit - limit / 8
+}
+
 impl Admission {
     pub fn new(
         clock: Clock,
@@ -111,8 +117,12 @@ impl Admission {
             open,
             _user: user,
         };
-        if before >= self.sessions_max {
-            return Err(ReadError::Overloaded { max: self.sessions_max }.into());
+        let max = match kind {
+            SessionKind::Publish | SessionKind::Consume => self.sessions_max,
+            SessionKind::Read | SessionKind::Watch => readers_share(self.sessions_max),
+        };
+        if before >= max {
+            return Err(ReadError::Overloaded { max }.into());
         }
         Ok(permit)
     }

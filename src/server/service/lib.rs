@@ -11,6 +11,7 @@
 mod access;
 mod admin;
 mod admission;
+pub use admission::readers_share;
 mod audit;
 mod consume;
 mod copy_id;

@@ -23,6 +23,20 @@ async fn session_limit_and_shutdown_are_retryable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn event_streams_leave_sessions_and_connections_for_publishers() {
+    for limit in ["--sessions-max", "--connections-max"] {
+        let node = Node::start(Options::plain().flag(limit, "24")).await;
+        run(&node, "stream create orders");
+        let (http, mut pages) = (http(&node), Vec::new());
+        for _ in 0..21 {
+            pages.push(Source::open(&http, ORDERS, "").await);
+        }
+        Source::connect(&http, ORDERS, "").await.fails_with("OVERLOADED").await;
+        node.api().await.session_on("orders").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn revocation_ends_tails_and_watches() {
     let mut cluster = Cluster::start(1, Options::plain()).await;
     run(&cluster[0], "stream create orders");

@@ -59,6 +59,8 @@ pub struct Settings {
     /// The origins of the web pages that may call the API.
     pub origins: Vec<String>,
     pub memory_bytes: usize,
+    /// The limit of the listener. An event stream usually occupies a whole connection.
+    pub connections_max: usize,
 }
 
 struct Api {
@@ -66,12 +68,15 @@ struct Api {
     grpc: GrpcStack,
     settings: Settings,
     memory: Memory,
+    event_streams: Arc<tokio::sync::Semaphore>,
 }
 
 /// Returns the routes of the API. Each request must have a [`console::ConnectionInfo`] in its extensions.
 pub fn router(service: Arc<Service>, grpc: GrpcStack, settings: Settings, tasks: Tasks) -> Router {
     let memory = Memory::new(settings.memory_bytes, tasks);
+    let event_streams = crate::service::readers_share(settings.connections_max);
     let api = Arc::new(Api {
+        event_streams: Arc::new(tokio::sync::Semaphore::new(event_streams)),
         service,
         grpc,
         settings,

@@ -299,7 +299,8 @@ settings! {
     limits.connection_window: ByteSize, "connection-window", "MAINSTEM_CONNECTION_WINDOW", Some(("64KiB", "1GiB")),
         "HTTP/2 flow-control window per connection. Values below 1MiB are raised to 1MiB.";
     limits.sessions_max: u32, "sessions-max", "MAINSTEM_SESSIONS_MAX", Some(("1", "1000000")),
-        "Maximum number of concurrent publish and read sessions across all connections.";
+        "Maximum number of concurrent publish and read sessions across all connections. Readers cannot use the \
+         last eighth.";
 
     storage.log_write_buffer: ByteSize, "storage-log-write-buffer", "MAINSTEM_STORAGE_LOG_WRITE_BUFFER", Some(("16MiB", "4GiB")),
         "Size of a write buffer of the Raft log database; there are at most two. Keep it several times larger than \

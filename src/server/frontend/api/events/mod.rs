@@ -59,7 +59,7 @@ pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response,
         },
         ..Default::default()
     };
-    serve(grpc::tail(&call.service, session_request(&call, request))).await
+    serve(&call, grpc::tail(&call.service, session_request(&call, request))).await
 }
 
 /// Follows the keys of a bucket.
@@ -71,7 +71,7 @@ pub(super) async fn watch(call: Call, mut request: v1::WatchKeysRequest) -> Resu
         RESET_ID => request.cursor.clear(),
         id => request.cursor = cursor_of(id)?,
     }
-    match serve(grpc::watch(&call.service, session_request(&call, request))).await {
+    match serve(&call, grpc::watch(&call.service, session_request(&call, request))).await {
         Err(error) if is_resumed && v1::WatchKeysResponse::resets_after(&error) => {
             Ok(respond(Events::reset(&error).into_bytes().into()))
         }
@@ -81,7 +81,11 @@ pub(super) async fn watch(call: Call, mut request: v1::WatchKeysRequest) -> Resu
 
 /// Reports a retryable error with status 200, because `EventSource` never reconnects after any other status.
 pub(super) fn reconnect(error: &ApiError) -> Response {
-    respond(Events::error(error).into_bytes().into())
+    let mut response = respond(Events::error(error).into_bytes().into());
+    // A rejected page must not keep its connection until it tries again. HTTP/2 omits this header.
+    let close = http::HeaderValue::from_static("close");
+    response.headers_mut().insert(header::CONNECTION, close);
+    response
 }
 
 fn session_request<T>(call: &Call, message: T) -> Request<T> {
@@ -103,8 +107,13 @@ fn cursor_of(id: &str) -> Result<Bytes, ApiError> {
 
 /// Waits for the first frame before it responds, so that a request that cannot succeed gets an error status.
 async fn serve<F: Frame>(
+    call: &Call,
     session: impl Future<Output = Result<BoxStream<'static, Result<F, Status>>, Status>>,
 ) -> Result<Response, ApiError> {
+    let slot = call.api.event_streams.clone().try_acquire_owned().map_err(|_| {
+        let message = "the node has reached its limit of event streams, which depends on limits.connections_max";
+        ApiError::new(reason::OVERLOADED, message)
+    })?;
     let open = async {
         let mut frames = session.await?;
         let first = frames.next().await.ok_or_else(ServiceError::stopping)??;
@@ -121,9 +130,10 @@ async fn serve<F: Frame>(
         Err(error) if F::resets_after(&error) => Events::reset(&error),
         Err(error) => Events::error(&error),
     });
-    let chunks = stream::iter([opened])
-        .chain(rest)
-        .map(|events| Ok::<_, Infallible>(events.into_bytes()));
+    let chunks = stream::iter([opened]).chain(rest).map(move |events| {
+        let _held = &slot;
+        Ok::<_, Infallible>(events.into_bytes())
+    });
     Ok(respond(Body::from_stream(chunks)))
 }
 
