@@ -8,6 +8,7 @@
   "MAINSTEM_JOIN" (include "mainstem.seeds" (list . 7412))
   "MAINSTEM_TOKEN_FILE" "/etc/mainstem/token"
   "MAINSTEM_ADMIN_KEY_FILE" "/etc/mainstem/admin.key"
+  "MAINSTEM_STOP_DELAY" "5s"
   "MAINSTEM_LISTEN" "0.0.0.0:7411"
   "MAINSTEM_PEER_LISTEN" "0.0.0.0:7412"
   "MAINSTEM_MONITOR_LISTEN" "0.0.0.0:7413"

@@ -109,6 +109,14 @@ impl Control {
         self.local.is_partitioned()
     }
 
+    /// Returns true if this node belongs to a cluster, and has had no recent contact with a catalog leader. Unlike
+    /// [`is_partitioned`](Self::is_partitioned), this includes a node that has had none since it started.
+    pub fn is_cut_off(&self) -> bool {
+        /// Longer than an election.
+        const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+        self.local.peers.is_some() && self.local.has_catalog_contact(TIMEOUT) != Some(true)
+    }
+
     /// Prepares for shutdown by transferring leadership of every Raft group that this node leads. Returns the number of
     /// groups that it still leads after `timeout`.
     pub async fn transfer_all_leadership(&self, timeout: Duration) -> usize {

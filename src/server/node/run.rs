@@ -31,6 +31,8 @@ use crate::storage::{last_time_us, load_past};
 
 /// Maximum time that a node waits for in-flight requests when it stops because of a fault.
 const FAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The default of `node.stop_delay` behind a load balancer: three probes, five seconds apart.
+const BALANCER_DELAY: Duration = Duration::from_secs(15);
 /// Maximum time for the store to flush and close. Acknowledged messages are durable regardless.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for tasks to exit after they are cancelled.
@@ -367,6 +369,14 @@ impl Node {
         self.monitor.set_phase(Phase::Draining);
         self.health.set(false).await;
         if matches!(end, StopReason::Requested | StopReason::Recovery) {
+            engine.transfer_leadership().await;
+        }
+        if matches!(end, StopReason::Requested)
+            && let Some(delay) = (self.config.node.stop_delay).or(self.monitor.has_balancer().then_some(BALANCER_DELAY))
+        {
+            tracing::info!(?delay, "waiting for load balancers to remove this node");
+            tokio::time::sleep(delay).await;
+            // The cluster may have moved leaderships back in the meantime.
             engine.transfer_leadership().await;
         }
         draining.send_replace(true);

@@ -1,5 +1,6 @@
 //! Fault injection against clusters under load, with checks of the resulting histories.
 
+mod balancer;
 mod checker;
 mod discovery;
 mod disk_full;

@@ -2,6 +2,7 @@
 //!
 //! - `/healthz`: 200 while the process works, or 503 with the reason if it needs a restart or repair.
 //! - `/readyz`: 200 while the node serves clients, or 503 with the reason if it is starting, draining or unhealthy.
+//! - `/readyz/balancer`: like `/readyz`, but also 503 while the node is cut off from its cluster.
 //! - `/readyz/restart`: like `/readyz`, but also 503 until the node's replicas have caught up after its start.
 //! - `/metrics`: metrics in the Prometheus text format.
 //! - `/metrics/streams`: metrics of individual streams and consumers.
@@ -15,7 +16,7 @@ mod streams;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::State;
@@ -41,6 +42,9 @@ pub use status::{CopyReport, DataStatus, LinkReport, Report, SpaceStatus, Status
 pub const CONNECTIONS_MAX: usize = 64;
 /// A connection without traffic for this long is closed.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A load balancer probes at least this often.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The lifecycle phase of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +76,8 @@ struct Inner {
     /// The mirrors and streams with sources whose lag was reported in the last metrics scrape.
     copies: Mutex<Vec<CopyReport>>,
     restart: RestartCheck,
+    /// When a load balancer last probed the node.
+    probed_at: Mutex<Option<Instant>>,
 }
 
 impl Monitor {
@@ -93,6 +99,7 @@ impl Monitor {
             source: RwLock::new(None),
             copies: Mutex::default(),
             restart: RestartCheck::default(),
+            probed_at: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -147,6 +154,23 @@ impl Monitor {
             }
             Phase::Draining => Some("draining: the node is shutting down".into()),
         })
+    }
+
+    /// Returns the reason that a load balancer should not use the node.
+    fn probe_for_balancer(&self) -> Option<String> {
+        *self.inner.probed_at.lock() = Some(Instant::now());
+        self.unready().or_else(|| {
+            let is_cut_off = self.source()?.operations()?.control().is_cut_off();
+            is_cut_off.then(|| "cut off: this node has no contact with a majority of its cluster".into())
+        })
+    }
+
+    /// Returns whether a load balancer has probed the node recently.
+    pub fn has_balancer(&self) -> bool {
+        self.inner
+            .probed_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < PROBE_INTERVAL_MAX)
     }
 
     /// Returns the report for `/v1/status`.
@@ -268,6 +292,7 @@ impl Monitor {
         let mut router = Router::new()
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
+            .route("/readyz/balancer", get(readyz_balancer))
             .route("/readyz/restart", get(readyz_restart))
             .route("/v1/status", get(report))
             .route("/v1/gateways", get(gateways))
@@ -278,7 +303,7 @@ impl Monitor {
         router.fallback(not_found).with_state(self.clone())
     }
 
-    /// Returns `/healthz` and `/readyz` for the client listener. Anyone can call them, so they omit the reason.
+    /// Returns the probes for the client listener. Anyone can call them, so they omit the reason.
     pub fn probe_routes(&self) -> Router {
         let probe = |problem: fn(&Self) -> Option<String>| {
             get(move |State(monitor): State<Self>| async move {
@@ -288,6 +313,7 @@ impl Monitor {
         Router::new()
             .route("/healthz", probe(Self::unhealthy))
             .route("/readyz", probe(Self::unready))
+            .route("/readyz/balancer", probe(Self::probe_for_balancer))
             .with_state(self.clone())
     }
 
@@ -319,6 +345,10 @@ async fn healthz(State(monitor): State<Monitor>) -> Response {
 
 async fn readyz(State(monitor): State<Monitor>) -> Response {
     probe_response(monitor.unready())
+}
+
+async fn readyz_balancer(State(monitor): State<Monitor>) -> Response {
+    probe_response(monitor.probe_for_balancer())
 }
 
 async fn readyz_restart(State(monitor): State<Monitor>) -> Response {

@@ -52,6 +52,7 @@ pub struct NodeSection {
     /// The data directory, or an empty path if none is set. Only `--print-config` accepts an empty path.
     pub data_dir: PathBuf,
     pub drain_timeout: Duration,
+    pub stop_delay: Option<Duration>,
     pub zone: Option<String>,
     pub tags: Option<Tags>,
 }
@@ -196,6 +197,7 @@ impl Default for Config {
                 name: host_name(),
                 data_dir: PathBuf::new(),
                 drain_timeout: Duration::from_secs(20),
+                stop_delay: None,
                 zone: None,
                 tags: None,
             },

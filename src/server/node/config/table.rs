@@ -149,6 +149,9 @@ settings! {
     node.drain_timeout: Duration, "drain-timeout", "MAINSTEM_DRAIN_TIMEOUT", Some(("0s", "1h")),
         "Maximum time that a stopping node waits for clients to disconnect and for in-flight publishes to be \
          acknowledged.";
+    node.stop_delay: Option<Duration>, "stop-delay", "MAINSTEM_STOP_DELAY", Some(("0s", "10m")),
+        "Time for which a stopping node fails its probes but still serves clients. By default, it is 15s if a load \
+         balancer probes /readyz/balancer, and 0s otherwise.";
     node.zone: Option<String>, "zone", "MAINSTEM_ZONE", None,
         "Failure domain of the node, such as a rack or an availability zone. Replicas are spread across zones.";
 
