@@ -11,7 +11,7 @@ use super::lease::{self, Lease, Purpose};
 use super::manifest::{self, RunId};
 use super::object::Inventory;
 use super::store::Store;
-use super::{CONCURRENCY, CONCURRENT_REQUESTS_MAX, Error};
+use super::{CONCURRENCY, CONCURRENT_REQUESTS_MAX, ClusterRuns, Error};
 
 /// The objects of an interrupted run are kept for this long, so that the next run can continue it.
 const CHECKPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -53,8 +53,8 @@ impl Prune {
         }
     }
 
-    /// Selects the runs that are older than `keep`, except for the `keep_last` newest ones of each backup. `selected` must
-    /// be sorted as by [`RunId::list`].
+    /// Selects the runs that are older than `keep`, except for the `keep_last` newest ones of each backup and
+    /// cluster. `selected` must be sorted as by [`RunId::list`].
     pub async fn expired(
         store: &Store,
         selected: &[RunId],
@@ -63,16 +63,15 @@ impl Prune {
     ) -> Result<Self, Error> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut expired = Vec::new();
-        for runs in selected.chunk_by(|a, b| a.name == b.name) {
+        for ClusterRuns { runs, .. } in ClusterRuns::of(store, selected).await? {
             for id in &runs[..runs.len().saturating_sub(keep_last)] {
-                if let Some(keep) = keep {
-                    let manifest = id
-                        .inspect(store)
-                        .await?
-                        .map_err(|e| Error::PruneBlocked(id.clone(), e))?;
-                    if now.saturating_sub(Duration::from_micros(manifest.finished_us)) <= keep {
-                        break;
-                    }
+                // An unreadable run may be the only one of another cluster.
+                let manifest = id
+                    .inspect(store)
+                    .await?
+                    .map_err(|e| Error::PruneBlocked(id.clone(), e))?;
+                if keep.is_some_and(|keep| now.saturating_sub(Duration::from_micros(manifest.finished_us)) <= keep) {
+                    break;
                 }
                 expired.push(id.clone());
             }

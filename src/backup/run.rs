@@ -120,6 +120,13 @@ impl Backup {
         let streams = self.select_streams(client, store).await?;
         let newest = RunId::newest(store, &self.name, self.recent_run.as_deref()).await?;
         let previous = previous_run(store, newest.as_ref()).await?;
+        if let Some(other) = previous.as_ref().filter(|run| run.cluster_id != info.cluster_id) {
+            store.warn(format!(
+                "the previous run of {} is from another cluster, {} (ID {}). Its runs are kept; unless this cluster \
+                 replaces it, choose another name",
+                self.name, other.cluster, other.cluster_id
+            ));
+        }
         let mut partial = match checkpoint.load(newest.as_ref()).await? {
             // A full run reuses nothing, because it is the way to erase deleted messages from a backup.
             Some(interrupted) if !self.full => interrupted,

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args};
 use futures_util::StreamExt as _;
-use mainstem_backup::{Error, RestoreOptions, RestoredStream, Restorer, Source, StreamPlan, qualified};
+use mainstem_backup::{ClusterRuns, Error, RestoreOptions, RestoredStream, Restorer, Source, StreamPlan, qualified};
 use serde::Serialize;
 
 use super::rate;
 use super::selection::Selection;
 use crate::client::BucketName;
+use crate::client::Client;
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -23,6 +24,9 @@ pub(super) struct RestoreArgs {
     streams: Vec<String>,
     #[command(flatten)]
     selection: Selection,
+    /// Name or ID of the cluster whose runs to restore, if the backup has runs of several [default: this cluster]
+    #[arg(long, value_name = "CLUSTER")]
+    of_cluster: Option<String>,
     /// Restore all streams and buckets of the current namespace
     #[arg(long)]
     all: bool,
@@ -79,12 +83,30 @@ struct Report {
 }
 
 impl RestoreArgs {
+    async fn select_cluster(&self, mut clusters: Vec<ClusterRuns>, client: &Client) -> Result<ClusterRuns, Failure> {
+        let names = Vec::from_iter(clusters.iter().map(ToString::to_string)).join(", ");
+        if let Some(wanted) = &self.of_cluster {
+            clusters.retain(|runs| [&runs.cluster, &runs.cluster_id].contains(&wanted));
+        } else if clusters.len() > 1 {
+            let own = client.server_info().await?.cluster_id;
+            clusters.retain(|runs| runs.cluster_id == own);
+        }
+        clusters.pop().filter(|_| clusters.is_empty()).ok_or_else(|| {
+            Failure::usage(format!("the backup has runs of these clusters: {names}"))
+                .hint("pass --of-cluster with one of these IDs")
+        })
+    }
+
     pub(super) async fn run(self, connect: &Connect, globals: &Globals) -> Result<(), Failure> {
         if self.new_name.is_some() && self.streams.len() != 1 {
             return Err(Failure::usage("--as needs exactly one STREAM"));
         }
         let client = connect.client(globals)?;
         let (store, ids) = self.selection.open_one_backup().await?;
+        let clusters = ClusterRuns::of(&store, &ids).await?;
+        let origin = self.select_cluster(clusters, &client).await?;
+        output::status(format_args!("restoring from a backup of cluster {origin}"));
+        let ids = origin.runs;
         let at_us = match self.at {
             Some(at) => Some(at.time_us(&client).await?),
             None => None,

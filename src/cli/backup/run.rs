@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mainstem_backup::{Backup, Error, Location, Prune, RunId, Store, backup_name, location, other_namespaces};
+use mainstem_backup::{
+    Backup, ClusterRuns, Error, Location, Prune, RunId, Store, backup_name, location, other_namespaces,
+};
 
 use super::list::stream_table;
 use super::{print_event, rate, until_signal};
@@ -47,7 +49,7 @@ pub(super) struct RunArgs {
     /// --keep, the command keeps running and starts a run at this interval [default: as in the previous run]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     every: Option<Duration>,
-    /// After a successful run, delete the runs of this backup that are older than this, such as 7days
+    /// After a successful run, delete this cluster's runs of this backup that are older than this, such as 7days
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     keep: Option<Duration>,
     #[command(flatten)]
@@ -61,7 +63,7 @@ impl RunArgs {
         let (Some(every), Some(keep)) = (self.every.filter(|every| !every.is_zero()), self.keep) else {
             let store = self.run_once(&client, connect, globals, &mut signals).await?;
             if let Some(keep) = self.keep {
-                self.prune(&store, keep, &mut signals).await?;
+                self.prune(&client, &store, keep, &mut signals).await?;
             }
             return Ok(());
         };
@@ -72,7 +74,7 @@ impl RunArgs {
                 let store = self.run_once(&client, connect, globals, &mut signals).await?;
                 has_succeeded = true;
                 let is_due = pruned.is_none_or(|at| at.elapsed() >= keep / PRUNES_PER_KEEP);
-                if is_due && self.prune(&store, keep, &mut signals).await? {
+                if is_due && self.prune(&client, &store, keep, &mut signals).await? {
                     pruned = Some(started);
                 }
                 Ok::<_, Failure>(())
@@ -94,14 +96,23 @@ impl RunArgs {
         }
     }
 
-    /// Deletes this backup's expired runs. Returns `false` if another run is in progress, because waiting for that run would
+    /// Deletes this cluster's expired runs. Returns `false` if another run is in progress, because waiting for that run would
     /// delay the next one of this backup.
-    async fn prune(&self, store: &Store, keep: Duration, signals: &mut Signals) -> Result<bool, Failure> {
+    async fn prune(
+        &self,
+        client: &Client,
+        store: &Store,
+        keep: Duration,
+        signals: &mut Signals,
+    ) -> Result<bool, Failure> {
         let pruned = until_signal(signals, async |mut stop| {
             let select = async {
                 let mut runs = RunId::list(store).await?;
                 runs.retain(|id| id.name == self.name);
-                Prune::expired(store, &runs, Some(keep), 1).await
+                let own = client.server_info().await?.cluster_id;
+                let mut clusters = ClusterRuns::of(store, &runs).await?.into_iter();
+                let runs = clusters.find(|runs| runs.cluster_id == own).map(|own| own.runs);
+                Prune::expired(store, &runs.unwrap_or_default(), Some(keep), 1).await
             };
             let mut prune = tokio::select! {
                 prune = select => prune?,

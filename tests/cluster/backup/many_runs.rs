@@ -102,3 +102,33 @@ async fn interrupted_recopy_keeps_the_lineage() {
     shell.ok(&format!("backup restore values --from vault --as copy --at {time}"));
     assert!(shell.messages("copy").iter().any(|line| line.contains("values.later")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clusters_that_share_a_backup_neither_prune_nor_restore_each_other() {
+    let nodes = [start_node().await, start_node().await, start_node().await];
+    let mut shell = Shell::new(&nodes[0]);
+    for (node, payload) in nodes.iter().zip(["real", "test"]) {
+        shell.servers = node.client_addr();
+        shell.ok("stream create orders");
+        shell.ok(&format!("pub orders {payload}"));
+        let output = shell.command(&format!("{RUN} --keep 1ms")).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(said.contains("from another cluster"), payload == "test", "{said}");
+    }
+    shell.ok("backup prune --from vault --keep 1ms --yes");
+    assert_eq!(shell.files("runs/often").len(), 2);
+    shell.servers = nodes[0].client_addr();
+    shell.ok("backup restore orders --from vault --as copy");
+    assert_eq!(shell.ok("sub copy --raw"), "real\n");
+
+    shell.servers = nodes[2].client_addr();
+    shell.fails(2, "backup restore orders --from vault", "--of-cluster");
+    let id = nodes[1].api().await.info().await.unwrap().cluster_id;
+    shell.ok(&format!("backup restore orders --from vault --of-cluster {id}"));
+    assert_eq!(shell.ok("sub orders --raw"), "test\n");
+
+    let mut manifests = shell.files("runs/often");
+    manifests.sort();
+    std::fs::write(&manifests[0], "{").unwrap();
+    shell.fails(1, "backup prune --from vault --keep-last 1 --yes", "damaged");
+}
