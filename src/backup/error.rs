@@ -79,3 +79,15 @@ pub enum Error {
         source: Box<Error>,
     },
 }
+
+impl Error {
+    /// Returns whether the location has run out of space.
+    pub fn is_storage_full(&self) -> bool {
+        let is_full =
+            |error: &io::Error| [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&error.kind());
+        if let Error::Export { source, .. } = self {
+            return source.is_storage_full();
+        }
+        matches!(self, Error::Store { source, .. } if source.downcast_ref().is_some_and(is_full))
+    }
+}

@@ -118,8 +118,8 @@ impl<'a> Lease<'a> {
     async fn write(&self) -> Result<SystemTime, Error> {
         let _writing = self.writing.lock().await;
         let started = SystemTime::now();
-        let holder = format!("process {}\n", std::process::id());
-        self.store.put(&self.key, Bytes::from(holder)).await?;
+        // An empty file needs no space, so a prune works on a full disk.
+        self.store.put(&self.key, Bytes::new()).await?;
         Ok(started)
     }
 

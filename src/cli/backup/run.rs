@@ -49,11 +49,15 @@ pub(super) struct RunArgs {
     /// --keep, the command keeps running and starts a run at this interval [default: as in the previous run]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     every: Option<Duration>,
-    /// After a successful run, delete this cluster's runs of this backup that are older than this, such as 7days
+    /// After a run that succeeds or runs out of space, delete this cluster's runs of this backup that are older than this, such as 7days
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     keep: Option<Duration>,
     #[command(flatten)]
     format: FormatArg,
+}
+
+fn prune_failed(failure: Failure) -> Failure {
+    failure.context("the run is complete, but pruning failed")
 }
 
 impl RunArgs {
@@ -63,7 +67,9 @@ impl RunArgs {
         let (Some(every), Some(keep)) = (self.every.filter(|every| !every.is_zero()), self.keep) else {
             let store = self.run_once(&client, connect, globals, &mut signals).await?;
             if let Some(keep) = self.keep {
-                self.prune(&client, &store, keep, &mut signals).await?;
+                self.prune(&client, &store, keep, &mut signals)
+                    .await
+                    .map_err(prune_failed)?;
             }
             return Ok(());
         };
@@ -74,7 +80,12 @@ impl RunArgs {
                 let store = self.run_once(&client, connect, globals, &mut signals).await?;
                 has_succeeded = true;
                 let is_due = pruned.is_none_or(|at| at.elapsed() >= keep / PRUNES_PER_KEEP);
-                if is_due && self.prune(&client, &store, keep, &mut signals).await? {
+                if is_due
+                    && self
+                        .prune(&client, &store, keep, &mut signals)
+                        .await
+                        .map_err(prune_failed)?
+                {
                     pruned = Some(started);
                 }
                 Ok::<_, Failure>(())
@@ -133,9 +144,7 @@ impl RunArgs {
             }
             Ok(true)
         });
-        pruned
-            .await
-            .map_err(|failure| failure.context("the run is complete, but pruning failed"))
+        pruned.await
     }
 
     /// Writes, records and prints one run.
@@ -184,7 +193,16 @@ impl RunArgs {
         backup.rate = self.rate;
 
         let store = Store::create(&self.to)?.on_event(print_event);
-        let copied = until_signal(signals, async |stop| backup.run(client, &store, stop).await).await;
+        let mut is_full = false;
+        let copied = until_signal(signals, async |stop| {
+            let copied = backup.run(client, &store, stop).await;
+            copied.inspect_err(|error| is_full = error.is_storage_full())
+        });
+        let copied = copied.await;
+        if let Some(keep) = self.keep.filter(|_| is_full) {
+            // Otherwise no later run could succeed either.
+            self.prune(client, &store, keep, signals).await?;
+        }
         let summary = copied.map_err(|mut failure| {
             failure.outcome =
                 "this run is incomplete, and the next run continues it; earlier runs are not affected".into();

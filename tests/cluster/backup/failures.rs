@@ -235,3 +235,31 @@ async fn restore_without_the_grant_for_a_deliver_subject_changes_nothing() {
     shell.exits(3, "stream info copy --key-file root.key");
     shell.ok(&format!("{RESTORE} --key-file root.key"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_runs_are_deleted_from_a_full_disk() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create logs --max-messages 1");
+    let script = r#"
+        mkdir vault && mount -t tmpfs -o size=1m none vault || exit 77
+        run() { head -c 200000 /dev/urandom | base64 -w0 | "$0" pub logs && "$0" backup run b --to vault "$@"; }
+        run && run && run || exit 1
+        cat /dev/zero >vault/other
+        run --keep 1ms && exit 2
+        run --keep 1ms && "$0" backup verify --from vault --all
+    "#;
+    let mainstem = shell.command("info");
+    let mut command = std::process::Command::new("unshare");
+    command
+        .args(["-rm", "bash", "-c", script])
+        .arg(mainstem.get_program())
+        .current_dir(shell.home.path());
+    command.envs(mainstem.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let output = command.output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    if output.status.code() == Some(77) || said.starts_with("unshare") {
+        return crate::harness::skip("a file system cannot be mounted");
+    }
+    assert!(output.status.success() && said.contains("No space left"), "{said}");
+}
