@@ -90,7 +90,9 @@ impl Bucket {
 }
 
 fn is_transport_error(error: &(dyn std::error::Error + 'static)) -> bool {
-    error.is::<HttpError>() || error.source().is_some_and(is_transport_error)
+    // S3 reports a stalled upload with status 400.
+    let is_stalled = || error.to_string().contains("<Code>RequestTimeout</Code>");
+    error.is::<HttpError>() || is_stalled() || error.source().is_some_and(is_transport_error)
 }
 
 pub(super) fn if_found<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
@@ -132,6 +134,8 @@ fn builder(bucket: &str) -> Result<AmazonS3Builder, Error> {
             return invalid(name, "contains an invalid character");
         }
     }
+    let allows_http = std::env::var("AWS_ALLOW_HTTP").unwrap_or_default().to_ascii_lowercase();
+    let allows_http = ["1", "true", "on", "yes", "y"].contains(&allows_http.as_str());
     for (name, key) in [
         ("AWS_ENDPOINT_URL", AmazonS3ConfigKey::Endpoint),
         ("AWS_ENDPOINT_URL_S3", AmazonS3ConfigKey::S3Endpoint),
@@ -143,7 +147,7 @@ fn builder(bucket: &str) -> Result<AmazonS3Builder, Error> {
         if !has_scheme || !consists_of(&url, "-_.:/[]%~@") || reqwest::Url::parse(&url).is_err() {
             return invalid(name, "must be a URL such as https://s3.example.com");
         }
-        if url.starts_with("http://") && is_unset("AWS_ALLOW_HTTP") {
+        if url.starts_with("http://") && !allows_http {
             return Err(Error::InsecureEndpoint);
         }
     }
