@@ -285,10 +285,6 @@ pub(super) fn save_generated(region: &str, servers: Vec<String>, ca: &Path, key:
             "the context of region {region} is named {name}, because the name {region} was taken"
         ));
     }
-    if names.is_empty() {
-        write(&home.join("current-context"), &name)?;
-        print_current(&name, &context);
-    }
     Ok(name)
 }
 

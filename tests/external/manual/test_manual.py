@@ -377,6 +377,7 @@ def test_deployment_and_recovery(terminal: Terminal) -> None:
     messages = "hello\nhello from Python\n"
 
     hosts.run("deploy", "Connect")
+    terminal.shell("mainstem context use eu")
     without_key = "XDG_CONFIG_HOME=$PWD/empty mainstem stream ls --server n1:7411 --tls-ca shop/ca.pem # exit code 7"
     terminal.shell(hosts.localise(without_key))
     # The guide deletes the nodes' copies of the key.

@@ -137,7 +137,7 @@ fn another_deployment_gets_its_own_context_and_its_ca_can_replace_the_first() {
     let context = home.read("mainstem/contexts/us.toml");
     home.run("deploy shop.toml --out next", 0, &["--context us-2 "]);
     assert_eq!(home.read("mainstem/contexts/us.toml"), context);
-    assert_eq!(home.read("mainstem/current-context"), "us");
+    assert!(!home.path("mainstem/current-context").exists());
 
     home.rename("shop/ca-key.pem", "shop/ca.key");
     home.run("certs --clusters ap --out shop", 0, &[]);
