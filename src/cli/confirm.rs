@@ -9,7 +9,7 @@ pub(super) fn can_ask() -> bool {
     io::stdin().is_terminal()
 }
 
-/// Prompts for confirmation unless `yes` is set. Fails if there is no terminal to prompt on.
+/// Names the cluster, and prompts for confirmation, unless `yes` is set. Fails if there is no terminal to prompt on.
 pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if yes {
         return Ok(());
@@ -20,7 +20,11 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
                 .hint("pass --yes to confirm, or run the command in a terminal"),
         );
     }
+    let target = super::connect::Connect::describe_target();
     let mut err = io::stderr().lock();
+    if let Some(target) = target {
+        writeln!(err, "This command uses {target}.")?;
+    }
     write!(err, "{question} [y/N] ")?;
     err.flush()?;
     let mut answer = String::new();

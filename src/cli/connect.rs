@@ -55,6 +55,10 @@ impl Globals {
     }
 }
 
+/// The connection of the running command.
+static TARGET: std::sync::OnceLock<Connect> = std::sync::OnceLock::new();
+const TARGET_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Connection flags.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection")]
@@ -160,7 +164,32 @@ fn insecure_key_from_env() -> Result<bool, Failure> {
 
 impl Connect {
     pub(super) fn client(&self, globals: &Globals) -> Result<Client, Failure> {
-        self.merged_with(globals).open()
+        let merged = self.merged_with(globals);
+        TARGET.get_or_init(|| merged.clone());
+        merged.open()
+    }
+
+    /// Names the cluster that the command uses, if it uses one. Blocks for a request to that cluster.
+    pub(super) fn describe_target() -> Option<String> {
+        let target = TARGET.get()?;
+        let ask = || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .ok()?;
+            runtime.block_on(async {
+                let client = target.open().ok()?;
+                let info = tokio::time::timeout(TARGET_TIMEOUT, client.server_info()).await;
+                Some(info.ok()?.ok()?.cluster)
+            })
+        };
+        // The caller is inside the command's runtime.
+        let name = std::thread::scope(|scope| scope.spawn(ask).join()).ok().flatten();
+        let (config, _) = target.config(env).ok()?;
+        let name = name
+            .or_else(|| target.cluster.clone())
+            .unwrap_or_else(|| "(no response)".into());
+        Some(format!("cluster {name} through {}", config.addresses.join(", ")))
     }
 
     /// Returns a client for a fixed namespace, regardless of the flags and the context.

@@ -312,6 +312,13 @@ impl StreamArgs {
                 let grace_us = if now { Some(0) } else { grace.map(micros) };
                 // Pin the stream's ID, because another stream may take the name while the prompt is open.
                 let confirmed = client.get_stream(&name).await?;
+                if !yes && crate::confirm::can_ask() && confirmed.shards.iter().all(|s| s.leader_node.is_some()) {
+                    let messages = confirmed.shards.iter().map(|shard| shard.messages).sum();
+                    output::status(format_args!(
+                        "{name} has {}.",
+                        crate::units::show_quantity(messages, "message")
+                    ));
+                }
                 confirm(yes, &removal_prompt(&name, grace_us))?;
                 let stream = client.meaning(&confirmed).delete_stream(&name, grace_us).await?;
                 output::status(match stream.removed_until_us {
