@@ -186,11 +186,14 @@ impl Config {
         self.0.iter().flat_map(|(section, settings)| {
             settings.iter().enumerate().map(move |(index, (key, value))| {
                 let header = if index == 0 {
-                    format!("\n[{section}]\n")
+                    format!("\n[{}]\n", quoted(section))
                 } else {
                     String::new()
                 };
-                (format!("{section}.{key}"), format!("{header}{key} = {value}\n"))
+                (
+                    format!("{section}.{key}"),
+                    format!("{header}{} = {value}\n", quoted(key)),
+                )
             })
         })
     }
@@ -245,4 +248,14 @@ fn print_config(text: &str) -> io::Result<Output> {
         let _ = input.write_all(text.as_bytes());
     }
     child.wait_with_output()
+}
+
+/// Quotes a TOML key if necessary.
+fn quoted(key: &str) -> String {
+    let is_bare = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
+    if is_bare {
+        key.to_owned()
+    } else {
+        serde_json::Value::from(key).to_string()
+    }
 }

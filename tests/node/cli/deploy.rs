@@ -205,3 +205,9 @@ fn insecure_key_may_precede_the_subcommand() {
         &["--insecure-key applies only to client commands"],
     );
 }
+
+#[test]
+fn quoted_key_cannot_add_settings() {
+    let file = format!("{US}[settings.log]\n\"format = 'json'\\nlevel\" = 'debug'\n");
+    Workstation::new().deploy(file, 2, &["shop.toml"]);
+}
