@@ -145,7 +145,7 @@ impl Generator {
         let mut update = Update {
             node,
             files: Vec::new(),
-            expiry: authority::expiry(&certificate),
+            expiry: self.authority.expiry(&certificate),
         };
         let mut files = vec![
             (CERTIFICATE_FILE, self.authority.trusted.clone()),
@@ -243,7 +243,12 @@ impl Generator {
         }
         if let Some(expiry) = updates.iter().filter_map(|update| update.expiry).min() {
             let date = humantime::format_rfc3339_seconds(expiry).to_string();
-            output::line(format!("\nRenew the certificates with --renew before {date:.10}."))?;
+            let step = if self.authority.own_expiry() == Some(expiry) {
+                "Replace the CA's certificate, and run this command again,"
+            } else {
+                "Renew the certificates with --renew"
+            };
+            output::line(format!("\n{step} before {date:.10}."))?;
         }
         let out = self.directory.path.display();
         output::line(format!(

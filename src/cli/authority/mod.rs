@@ -1,5 +1,7 @@
 //! The certificate authority (CA) of `mainstem deploy` and `mainstem certs`.
 
+mod chain;
+
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -28,7 +30,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(3_600);
 pub(crate) struct Subject<'a> {
     pub name: &'a str,
     pub cluster: &'a str,
-    /// Host names and IP addresses, in addition to those of loopback.
+    /// Host names and IP addresses, in addition to those of loopback if the CA permits them.
     pub hosts: &'a [String],
 }
 
@@ -37,10 +39,10 @@ impl Subject<'_> {
         format!("mainstem://{}", self.cluster)
     }
 
-    /// Returns the hosts including loopback, sorted and without duplicates.
-    fn all_hosts(&self) -> Vec<String> {
+    /// Returns the hosts, sorted and without duplicates.
+    fn all_hosts(&self, with_loopback: bool) -> Vec<String> {
         let mut hosts = self.hosts.to_vec();
-        hosts.extend(LOOPBACK_HOSTS.map(str::to_owned));
+        hosts.extend(LOOPBACK_HOSTS.into_iter().filter(|_| with_loopback).map(str::to_owned));
         hosts.sort();
         hosts.dedup();
         hosts
@@ -50,8 +52,7 @@ impl Subject<'_> {
 pub(crate) struct Authority {
     /// The contents of `ca.pem`, which has several certificates while the CA is being replaced.
     pub trusted: String,
-    /// The trusted certificate that belongs to the signing key.
-    certificate: Pem,
+    chain: chain::Chain,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -65,8 +66,9 @@ pub(crate) fn generate_key() -> Result<KeyPair, Failure> {
 
 pub(crate) fn parse_key(text: &str, path: &Path) -> Result<KeyPair, Failure> {
     KeyPair::from_pem(text).map_err(|error| {
-        Failure::usage(format!("cannot use the private key {}: {error}", path.display()))
-            .hint("the key must be in unencrypted PKCS #8 format, as `openssl pkey` writes it")
+        Failure::usage(format!("cannot use the private key {}: {error}", path.display())).hint(
+            "the key must be in unencrypted PKCS #8 format, as `openssl pkey` writes it: RSA, P-256, P-384 or Ed25519",
+        )
     })
 }
 
@@ -106,13 +108,6 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     names
 }
 
-/// Returns the time at which a certificate expires.
-pub(crate) fn expiry(certificate: &str) -> Option<SystemTime> {
-    let block = blocks(certificate).next()?;
-    let seconds = block.parse_x509().ok()?.validity().not_after.timestamp();
-    Some(SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok()?))
-}
-
 impl Authority {
     /// Loads the CA in `dir`. Creates a CA only if the directory has neither a CA certificate nor a CA key.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
@@ -144,11 +139,27 @@ impl Authority {
                 .hint("check that the two files belong together, and that the certificate has not expired")
         })?;
         let issuer = Issuer::from_ca_cert_der(&certificate.contents.clone().into(), key).map_err(failed)?;
-        Ok(Self {
-            trusted,
-            certificate,
-            issuer,
-        })
+        let chain = chain::Chain::of(certificate, blocks(&trusted).collect());
+        if !chain.has_root() {
+            crate::output::warning(format!(
+                "{} lacks the root certificate, which clients such as Python and Node.js require; append it",
+                path.display()
+            ));
+        }
+        Ok(Self { trusted, chain, issuer })
+    }
+
+    /// Returns the time at which the CA or one of its issuers expires.
+    pub fn own_expiry(&self) -> Option<SystemTime> {
+        self.expiry(&self.chain.to_pem(&self.chain.0[0].contents))
+    }
+
+    /// Returns the time at which a certificate or one of its issuers expires.
+    pub fn expiry(&self, certificate: &str) -> Option<SystemTime> {
+        let leaf = blocks(certificate).next()?;
+        let not_after = |block: &Pem| Some(block.parse_x509().ok()?.validity().not_after.timestamp());
+        let seconds = self.chain.0.iter().chain([&leaf]).filter_map(not_after).min()?;
+        Some(SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok()?))
     }
 
     fn create(path: &Path, key_path: &Path) -> Result<(), Failure> {
@@ -164,9 +175,22 @@ impl Authority {
             .map_err(|error| Failure::from(error).context(format!("cannot create the CA {}", path.display())))
     }
 
-    /// Returns a certificate in PEM format. Without a lifetime, the certificate does not expire.
+    /// Returns a verified certificate and its intermediates in PEM format. Without a lifetime, the certificate does not
+    /// expire.
     pub fn sign(&self, subject: &Subject<'_>, key: &KeyPair, lifetime: Option<Duration>) -> Result<String, Failure> {
-        let mut params = CertificateParams::new(subject.all_hosts()).map_err(failed)?;
+        // The CA's name constraints may exclude loopback.
+        let sign = |with_loopback| self.sign_for(subject, with_loopback, key, lifetime);
+        sign(true).or_else(|_| sign(false))
+    }
+
+    fn sign_for(
+        &self,
+        subject: &Subject<'_>,
+        with_loopback: bool,
+        key: &KeyPair,
+        lifetime: Option<Duration>,
+    ) -> Result<String, Failure> {
+        let mut params = CertificateParams::new(subject.all_hosts(with_loopback)).map_err(failed)?;
         params
             .subject_alt_names
             .push(SanType::URI(subject.uri().try_into().map_err(failed)?));
@@ -180,7 +204,22 @@ impl Authority {
             let now = rcgen::date_time_ymd(1970, 1, 1) + unix_time();
             (params.not_before, params.not_after) = (now - CLOCK_TOLERANCE, now + lifetime);
         }
-        Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
+        let draft = params.signed_by(key, &self.issuer).map_err(failed)?;
+        let leaf = self
+            .chain
+            .with_exact_issuer(draft.der(), self.issuer.key())
+            .map_err(failed)?;
+        self.chain.verify(&leaf).map_err(|error| {
+            let message = format!(
+                "clients would reject a certificate of this CA for {}: {error}",
+                subject.name
+            );
+            Failure::usage(message).hint(format!(
+                "the CA must permit server and client certificates for the hosts, and for the URI {}",
+                subject.uri()
+            ))
+        })?;
+        Ok(self.chain.to_pem(&leaf))
     }
 
     /// Returns whether this CA signed `certificate` for exactly this subject and key, and more than a third of the
@@ -189,15 +228,17 @@ impl Authority {
         let Some(block) = blocks(certificate).next() else {
             return false;
         };
-        let (Ok(certificate), Ok(ca)) = (block.parse_x509(), self.certificate.parse_x509()) else {
+        let is_complete = self.chain.verify(&block.contents).is_ok()
+            && blocks(certificate).count() > self.chain.intermediates().len();
+        let (Ok(certificate), Ok(ca)) = (block.parse_x509(), self.chain.0[0].parse_x509()) else {
             return false;
         };
         let validity = certificate.validity();
         let (from, until) = (validity.not_before.timestamp(), validity.not_after.timestamp());
-        let mut names = subject.all_hosts();
-        names.push(subject.uri());
+        let names = [true, false].map(|with_loopback| [subject.all_hosts(with_loopback), vec![subject.uri()]].concat());
         (from..until - (until - from) / 3).contains(&(unix_time().as_secs() as i64))
-            && alternative_names(&certificate) == names
+            && is_complete
+            && names.contains(&alternative_names(&certificate))
             && has_key(&certificate, key)
             && certificate.verify_signature(Some(ca.public_key())).is_ok()
     }
