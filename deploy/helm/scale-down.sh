@@ -1,4 +1,5 @@
-# Drains and removes the nodes whose pods an upgrade or a rollback is about to delete. If this fails, Helm changes nothing.
+# Checks that an upgrade or a rollback can restart pods, and drains and removes the nodes whose pods it is about to
+# delete. If this fails, Helm changes nothing.
 set -euo pipefail
 
 # Tools that render the chart themselves also run this hook before the first installation.
@@ -10,12 +11,26 @@ if ! members=$(mainstem node ls --json); then
     echo "refusing to scale down, because the cluster's members cannot be listed" >&2
     exit 1
 fi
-leaving=()
+leaving=() down=() is_live=true
+# The keys of each member are sorted, so "live" precedes "name".
 while read -r line; do
-    if [[ $line =~ ^\"name\":\ \"($RELEASE-([0-9]+))\" ]] && ((BASH_REMATCH[2] >= REPLICAS)); then
-        leaving+=("${BASH_REMATCH[1]}")
+    if [[ $line =~ ^\"live\":\ ([a-z]+) ]]; then
+        is_live=${BASH_REMATCH[1]}
+    elif [[ $line =~ ^\"name\":\ \"$RELEASE-([0-9]+)\" ]]; then
+        ordinal=${BASH_REMATCH[1]}
+        ((ordinal < REPLICAS)) || leaving+=("$RELEASE-$ordinal")
+        if [[ $is_live == false ]] && ((ordinal < REPLICAS - 1 && ordinal < PREVIOUS_REPLICAS - 1)); then
+            down+=("$RELEASE-$ordinal")
+        fi
     fi
 done <<<"$members"
+
+# The controller restarts the last pod first, without checking the others or the disruption budget. It then waits for
+# that pod, so only the last one may be down, as it is after an upgrade with wrong settings.
+if ((${#down[@]})); then
+    echo "refusing to restart pods while these are down: ${down[*]}. Repair them first, or pass --no-hooks" >&2
+    exit 1
+fi
 ((${#leaving[@]})) || exit 0
 
 undrain() {
