@@ -138,6 +138,8 @@ impl Store {
         identity.record_start(rand::random());
         identity::write_atomically(&opts.dir, IDENTITY_FILE, &identity.to_text())
             .map_err(|e| io("incrementing the incarnation", e))?;
+        // The parity is valid only while it matches the identity.
+        parity.update(0);
 
         let log = LogDb(Arc::new(LogInner {
             committer: OnceLock::new(),
@@ -306,6 +308,9 @@ impl Store {
             .db
             .flush_wal(true)
             .map_err(|e| self.shared.poison("syncing the log", e))?;
+        // A compaction would change the files after their parity has been written.
+        self.log.0.db.cancel_all_background_work(true);
+        self.state.0.db.cancel_all_background_work(true);
         self.update_parity();
         flushed
     }
@@ -345,6 +350,14 @@ impl Store {
         let state = &self.state.0;
         state.db.compact_range(None::<&[u8]>, None::<&[u8]>);
         state.db.compact_range_cf(state.batches(), None::<&[u8]>, None::<&[u8]>);
+    }
+
+    /// Stores an index record of a shard that fails its checksum.
+    #[doc(hidden)]
+    pub fn corrupt_producer_for_test(&self, shard: crate::model::ShardId) {
+        let key = super::keys::Key::Producer(shard, 1).encode();
+        let written = self.state.0.db.put_opt(key, [1; 16], &super::engine::unlogged());
+        written.expect("the record can be written");
     }
 
     /// Counts a shard's subject index entries, message ID blocks and batches that physically exist, even if they are

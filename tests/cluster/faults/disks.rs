@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use super::random::{name_of, streams};
 use super::replace::{Victims, replace, wait_for_recovery};
 use super::verify;
-use crate::harness::damage::{Part, flip_bit};
+use crate::harness::damage::{Part, flip_bit, remove_parity};
 use crate::harness::{Cluster, Crowd, History, Options, copy_dir, files, seed, until};
 
 /// A three-node cluster under publish load.
@@ -61,6 +61,7 @@ impl LoadedCluster {
                 table.write_all_at(b"damage", at).unwrap();
             }
         }
+        remove_parity(self.cluster[victim].data());
     }
 
     /// Stops the clients and checks their history against every node.
@@ -157,6 +158,7 @@ async fn assert_rebuilt(part: Part, options: Options) {
         for _ in 0..8 {
             println!("{:?}", flip_bit(&data, part, &mut busy.rng));
         }
+        remove_parity(&data);
         busy.cluster[VICTIM].restart().await;
         if busy.cluster[VICTIM].has_logged(&[words]) {
             break;
@@ -228,6 +230,7 @@ async fn corrupt_hints_file_exits_with_the_corruption_code() {
     cluster.kill(1).await;
     let node = &mut cluster[1];
     std::fs::write(node.data().join("cluster"), "mainstem-cluster 1\n").unwrap();
+    remove_parity(node.data());
     node.launch();
     assert_eq!(node.wait_exit().await.code(), Some(6), "{}", node.log());
 }
@@ -326,6 +329,7 @@ async fn restore_from_backup(rng: &mut StdRng) -> bool {
     for _ in 0..32 {
         println!("{:?}", flip_bit(&data, Part::Log, rng));
     }
+    remove_parity(&data);
     cluster[victim].launch();
     let node = &mut cluster[victim];
     let mut refused = false;

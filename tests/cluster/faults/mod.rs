@@ -1,6 +1,7 @@
 //! Fault injection against clusters under load, with checks of the resulting histories.
 
 mod balancer;
+mod bit_flips;
 mod checker;
 mod discovery;
 mod disk_full;

@@ -63,6 +63,7 @@ fn damage(node: &Node, first: u64, last: u64) {
     let (table, from, to) = found.expect("the messages are in one table");
     let file = std::fs::File::options().write(true).open(table).unwrap();
     file.write_all_at(&vec![0; to - from], from as u64).unwrap();
+    harness::damage::remove_parity(node.data());
 }
 
 async fn sequences(node: &Node) -> Vec<u64> {
@@ -129,4 +130,77 @@ async fn only_replica_names_the_lost_sequences() {
     publish(&node, "s", COUNT + 14..=COUNT + 16).await;
     assert_eq!(api.read_all("s").await.unwrap().len() as u64, COUNT);
     run(&node, "cluster verify", 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn extract_exports_what_is_readable_from_a_node_that_cannot_start() {
+    let mut node = Node::start(options().flag("--storage-min-blob", "256")).await;
+    run(&node, "stream create s --subjects s.*", 0);
+    let api = node.api().await;
+    for n in 1..=3 {
+        let message = v1::Message {
+            subject: "s.a".into(),
+            payload: [&payload(n)[..], &harness::random_bytes(500)].concat().into(),
+            ..Default::default()
+        };
+        api.publish("s", vec![message]).await.unwrap();
+    }
+    stop(std::slice::from_mut(&mut node)).await;
+    std::fs::remove_dir_all(node.data().join("log")).unwrap();
+    for file in harness::files(&node.data().join("state")) {
+        let mut bytes = std::fs::read(&file).unwrap();
+        if let Some(at) = bytes.windows(16).position(|at| at == payload(2)) {
+            bytes[at] ^= 1;
+            std::fs::write(file, bytes).unwrap();
+        }
+    }
+    let out = node.place().join("out");
+    let line = format!("extract --data-dir {} --to {}", node.data().display(), out.display());
+    let extracted = harness::cli("", node.place(), &line).output().unwrap();
+    let report = String::from_utf8([extracted.stdout, extracted.stderr].concat()).unwrap();
+    assert!(
+        extracted.status.code() == Some(6) && report.contains("sequences 2 to 2 are unreadable"),
+        "{report}"
+    );
+
+    let other = Node::start(options()).await;
+    run(&other, "stream create s --subjects s.*", 0);
+    let file = harness::files(&out)
+        .into_iter()
+        .find(|file| file.to_string_lossy().contains("default.s.0"));
+    run(&other, &format!("pub s --jsonl --file {}", file.unwrap().display()), 0);
+    let read = other.api().await.read_all("s").await.unwrap();
+    assert!(read.iter().map(|m| &m.record.payload[..16]).eq([1, 3].map(payload)));
+}
+
+/// The damaged index record keeps the stream's replica from loading on two nodes.
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_replicas_do_not_stop_the_other_groups() {
+    let mut cluster = Cluster::start(3, options()).await;
+    cluster.wait().settled().await;
+    run(
+        &cluster[0],
+        "stream create s --subjects s.* --replicas 3 --dedicated",
+        0,
+    );
+    run(&cluster[0], "stream create other --subjects other.* --replicas 3", 0);
+    let shard = cluster[0].api().await.stream("s").await.unwrap().shards[0].shard_id;
+    cluster.wait().healthy().await;
+    stop(&mut cluster.nodes).await;
+    for node in &cluster.nodes[1..] {
+        let store = mainstem::storage::Store::open(mainstem::storage::StoreOptions::new(node.data()), None).unwrap();
+        store.corrupt_producer_for_test(mainstem::model::ShardId::new(shard));
+        store.close().unwrap();
+    }
+    cluster.start_all().await;
+    harness::until("the other stream is writable", async || {
+        let output = harness::cli(&cluster[1].client_addr(), cluster[1].place(), "pub other.a x").output();
+        output.unwrap().status.success()
+    })
+    .await;
+    assert!(
+        cluster[1].has_logged(&["cannot start a replica"]),
+        "{}",
+        cluster[1].log()
+    );
 }

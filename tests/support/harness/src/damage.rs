@@ -51,13 +51,27 @@ fn files_of(data: &Path, part: Part) -> Vec<PathBuf> {
 fn one_of(mut files: Vec<PathBuf>, rng: &mut StdRng) -> Option<(PathBuf, Vec<u8>)> {
     files.sort();
     let file = files.choose(rng)?.clone();
-    let bytes = std::fs::read(&file).unwrap();
+    let bytes = std::fs::read(&file).ok()?;
     Some((file, bytes))
 }
 
 /// Flips one random bit. Returns `None` if the part has no files.
 pub fn flip_bit(data: &Path, part: Part, rng: &mut StdRng) -> Option<Damage> {
     flip_in(files_of(data, part), rng)
+}
+
+/// Flips one bit in any file that the node reads. The node may be running.
+pub fn flip_any_bit(data: &Path, rng: &mut StdRng) -> Option<Damage> {
+    let parts = [Part::Log, Part::State, Part::TopLevel];
+    flip_in(parts.into_iter().flat_map(|part| files_of(data, part)).collect(), rng)
+}
+
+/// Deletes the parity, so that the damage which has been done cannot be repaired locally.
+pub fn remove_parity(data: &Path) {
+    for entry in std::fs::read_dir(data.join("parity")).into_iter().flatten().flatten() {
+        // A running node may delete the file too.
+        let _ = std::fs::remove_file(entry.path());
+    }
 }
 
 /// Flips one bit in a blob or payload file, which the startup checks do not read.
@@ -68,10 +82,10 @@ pub fn flip_blob_bit(data: &Path, rng: &mut StdRng) -> Option<Damage> {
 }
 
 fn flip_in(files: Vec<PathBuf>, rng: &mut StdRng) -> Option<Damage> {
-    let (file, mut bytes) = one_of(files, rng)?;
+    let (file, bytes) = one_of(files, rng)?;
     let (at, bit) = (rng.random_range(0..bytes.len()), rng.random_range(0..8));
-    bytes[at] ^= 1 << bit;
-    std::fs::write(&file, &bytes).unwrap();
+    let open = std::fs::File::options().write(true).open(&file).ok()?;
+    std::os::unix::fs::FileExt::write_all_at(&open, &[bytes[at] ^ 1 << bit], at as u64).unwrap();
     let what = format!("bit {bit} of byte {at} of {}, in {}", bytes.len(), file.display());
     Some(Damage { file, what })
 }
