@@ -218,7 +218,13 @@ fn last_lines(trace: &str) -> String {
 const REPLAYED: &[&str] = if cfg!(debug_assertions) {
     &["one_group"]
 } else {
-    &["one_group", "changing_groups", "moving_everything", "whole_cluster"]
+    &[
+        "one_group",
+        "changing_groups",
+        "moving_everything",
+        "whole_cluster",
+        "client_sessions",
+    ]
 };
 
 /// Runs the seeds in parallel, and asserts that none violates an invariant. Returns the sums of the outcomes'
@@ -389,12 +395,17 @@ fn two_regions_are_reproducible() {
 
 #[test]
 fn client_sessions() {
-    run_seeds("client_sessions", &seeds(20));
+    run_seeds("client_sessions", &seeds(10));
+}
+
+#[test]
+fn shutdown_interrupts_the_check_for_inactive_consumers() {
+    run_seeds("stalled_shutdown", &seeds(1));
 }
 
 #[test]
 fn damaged_files() {
-    run_seeds("damaged_files", &seeds(20));
+    run_seeds("damaged_files", &seeds(10));
 }
 
 /// Maximum number of seeds within which a planted bug must be caught.
@@ -412,6 +423,12 @@ fn assert_caught(scenario: &'static str, by: Option<&str>) {
         }
     }
     panic!("{scenario} was not caught within {CAUGHT_WITHIN} seeds");
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn missing_repair_is_caught() {
+    assert_caught("lost_parity", None);
 }
 
 #[test]

@@ -65,34 +65,6 @@ async fn consumer_in_use_is_not_inactive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shutdown_interrupts_the_check_for_inactive_consumers() {
-    let mut cluster = Cluster::start(3, Options::plain()).await;
-    let client = client_of(cluster.addresses());
-    let spread = proto::StreamSpec {
-        dedicated: true,
-        ..stream(3, 1)
-    };
-    client.create_stream(spread).await.unwrap();
-    for n in 0..20 {
-        let ephemeral = ConsumerSpec {
-            inactive_us: Some(10_000_000),
-            ..long_ack_wait(&format!("idle-{n}"))
-        };
-        client.create_consumer("jobs", ephemeral).await.unwrap();
-    }
-    let leader = cluster.wait().leader("jobs").await;
-    for other in (0..3).filter(|node| *node != leader) {
-        cluster.pause(other);
-    }
-    // After the inactivity limit and two check intervals, the first shard's leader is querying the other shards. The
-    // query for each consumer times out.
-    tokio::time::sleep(Duration::from_secs(21)).await;
-    cluster[leader].term();
-    let status = cluster[leader].wait_exit().await;
-    assert!(status.success(), "{status}\n{}", cluster[leader].log());
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn pause_reset_and_deletion_stop_prefetched_messages() {
     let (node, client) = node_with_stream().await;
     publish(&client, 0..60).await;

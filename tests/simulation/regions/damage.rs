@@ -56,6 +56,9 @@ impl World {
         let at = file.metadata().unwrap().len() * thousandths / 1_000;
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ 1 << self.rng.range(0, 8)], at).unwrap();
+        if self.scenario.loses_parity {
+            mainstem_harness::damage::remove_parity(&dir);
+        }
         self.node(no).is_damaged = true;
         let name = path.strip_prefix(&dir).unwrap().display();
         self.note(format_args!(

@@ -18,6 +18,7 @@ mod protection;
 mod rescue;
 mod retention;
 mod sessions;
+mod shutdown;
 mod users;
 mod world;
 
@@ -65,6 +66,9 @@ pub struct Scenario {
     shared: bool,
     /// Damages a file of each node.
     damage: bool,
+    /// A planted bug: the damaged files have no parity.
+    loses_parity: bool,
+    phases: fn(&mut World) -> crate::invariants::Verdict,
 }
 
 impl Scenario {
@@ -76,7 +80,7 @@ impl Scenario {
             "rescued_region" => ([3, 1], true, true),
             "replicated_planned" => ([1, 3], false, false),
             "replicated_forced" => ([3, 3], true, false),
-            "client_sessions" | "damaged_files" => ([3, 0], false, false),
+            "client_sessions" | "damaged_files" | "lost_parity" | "stalled_shutdown" => ([3, 0], false, false),
             _ => return None,
         };
         Some(Self {
@@ -85,7 +89,13 @@ impl Scenario {
             forced,
             rescue,
             shared: false,
-            damage: name == "damaged_files",
+            damage: ["damaged_files", "lost_parity"].contains(&name),
+            loses_parity: name == "lost_parity",
+            phases: match name {
+                "stalled_shutdown" => World::run_stalled_shutdown,
+                _ if nodes[1] == 0 => World::run_sessions,
+                _ => World::run,
+            },
         })
     }
 }
@@ -97,7 +107,7 @@ pub fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
     let has_link = scenario.nodes[1] > 0;
     let shared = has_link && seed % 7 < 3;
     let mut world = World::new(seed, Scenario { shared, ..scenario }, dir);
-    let verdict = if has_link { world.run() } else { world.run_sessions() };
+    let verdict = (scenario.phases)(&mut world);
     world.stop();
     let mut history = world.api.history();
     if let Err(violation) = &verdict {
