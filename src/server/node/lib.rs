@@ -29,6 +29,7 @@ pub mod run;
 mod signals;
 pub mod start;
 mod store_options;
+mod store_tasks;
 mod systemd;
 mod temp_dir;
 mod terminal;

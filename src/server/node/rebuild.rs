@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::cluster;
 use super::engine::{Context, StartError};
-use super::start::{LEADERSHIP_TRANSFER_TIMEOUT, STORE_CHECK_INTERVAL, facts};
+use super::start::{LEADERSHIP_TRANSFER_TIMEOUT, facts};
+use super::store_tasks::STORE_CHECK_INTERVAL;
 use crate::base::blocking::run_blocking;
 use crate::base::{AlarmKind, Backoff};
 use crate::control::Control;

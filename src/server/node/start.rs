@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::cluster::{self, ClusterNode, MembershipError};
@@ -13,10 +12,10 @@ use super::config::Addresses;
 use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, ClusterDial, GatewayTlsError, with_other_clusters};
 use super::store_options::store_options;
+use super::store_tasks::{start_clock_file, watch_store};
 use super::{access, build_info, rebuild};
+use crate::base::Tasks;
 use crate::base::blocking::run_blocking;
-use crate::base::clock::Corrections;
-use crate::base::{AlarmKind, Alarms, Clock, Tasks};
 use crate::broker::Broker;
 use crate::control::membership::{AdminKeyError, read_admin_key};
 use crate::control::operations::Operations;
@@ -29,15 +28,11 @@ use crate::frontend::http::{CopyReport, LinkReport, StatusSource};
 use crate::raft::transport::{PeerServer, Peers};
 use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_stall};
 use crate::service::{NodeInfo, Service, ServiceLimits, StreamMetricsHandler};
-use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
+use crate::storage::{ClusterHints, Identity, OpenError, Store, StoreOptions};
 use mainstem_gateway::{Dial, Gateway};
 
 /// Size of the cache of recent batches, which serves readers at the end of a shard without disk reads.
 const RECENT_BYTES: usize = 32 << 20;
-/// Interval between checks of the store's health.
-pub(super) const STORE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval at which the current time is written to the clock file.
-const CLOCK_FILE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time that a stopping node spends on leadership transfers.
 pub(super) const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for replica tasks to exit.
@@ -249,7 +244,7 @@ impl RunningEngine {
         );
         work.spawn_vital(
             "clock file",
-            start_clock_file(&store, context.clock.clone(), work.token())?,
+            start_clock_file(&store, context.clock.clone(), work.token()).map_err(LayerError::ClockFile)?,
         );
         work.spawn_vital("upkeep", groups.clone().run_maintenance(work.token()));
         work.spawn_vital("stuck disk", watch_disk_stall(groups.clone(), work.token()));
@@ -479,86 +474,6 @@ pub(super) fn facts(context: &Context, identity: &Identity) -> NodeIdentity {
         tags: config.node.tags.clone().unwrap_or_default().0,
         replace_after: config.cluster.replace_after,
         default_replicas: config.cluster.default_replicas,
-    }
-}
-
-/// Writes the current time to the clock file, and returns a task that keeps the file up to date. The next start
-/// compares the wall clock with that time, to detect a clock that is far off.
-fn start_clock_file(
-    store: &Store,
-    clock: Clock,
-    token: CancellationToken,
-) -> Result<impl Future<Output = ()> + Send + 'static, LayerError> {
-    let dir = store.options().dir.clone();
-    let mut file = ClockFile::open(&dir).map_err(LayerError::ClockFile)?;
-    let mut written = load_past(&dir);
-    let mut record = move |time_us: u64, past: Corrections| -> std::io::Result<()> {
-        file.record(time_us)?;
-        if past != written {
-            store_past(&dir, &past)?;
-            written = past;
-        }
-        Ok(())
-    };
-    record(clock.now_us(), clock.corrections()).map_err(LayerError::ClockFile)?;
-    Ok(async move {
-        let mut tick = tokio::time::interval(CLOCK_FILE_INTERVAL);
-        let mut states = clock.watch();
-        loop {
-            tokio::select! {
-                () = token.cancelled() => break,
-                _ = tick.tick() => {}
-                _ = states.changed() => {}
-            }
-            let (time_us, past) = (clock.now_us(), clock.corrections());
-            let recorded = run_blocking(move || {
-                let result = record(time_us, past);
-                (record, result)
-            });
-            match recorded.await {
-                Ok((back, result)) => {
-                    record = back;
-                    if let Err(error) = result {
-                        tracing::warn!(%error, "cannot write the clock file");
-                    }
-                }
-                // The runtime is shutting down.
-                Err(_) => return,
-            }
-        }
-        let _ = record(clock.now_us(), clock.corrections());
-    })
-}
-
-/// Raises and clears the alarms about the store.
-async fn watch_store(store: Arc<Store>, alarms: Alarms, token: CancellationToken) {
-    let mut poisoned = store.poisoned();
-    let mut tick = tokio::time::interval(STORE_CHECK_INTERVAL);
-    loop {
-        tokio::select! {
-            () = token.cancelled() => return,
-            _ = tick.tick() => {}
-            _ = poisoned.changed() => {}
-        }
-        if let Some(poison) = poisoned.borrow_and_update().as_ref() {
-            alarms.raise(AlarmKind::Poisoned, poison.to_string());
-        }
-        if let Some(damage) = store.first_damage() {
-            alarms.raise(AlarmKind::Damaged, damage.what);
-        }
-        let space = store.space();
-        if space.low {
-            alarms.raise(
-                AlarmKind::DiskLow,
-                format!(
-                    "{} bytes are free, but {} are required: publishes to shards that this node leads are rejected \
-                     until space is freed",
-                    space.free, space.needed
-                ),
-            );
-        } else {
-            alarms.clear(AlarmKind::DiskLow);
-        }
     }
 }
 
