@@ -9,15 +9,19 @@ use crate::state::{fill, g, open, options, q, s, state_bytes, write};
 
 #[test]
 fn trimmed_space_is_reclaimed_automatically() {
+    assert_reclaimed(|options| options.reclaim_interval = Duration::from_millis(50));
+}
+
+#[test]
+fn trimmed_space_is_reclaimed_early_before_space_is_low() {
+    assert_reclaimed(|options| options.min_free_bytes = open(&options.dir).space().free / 10 * 6);
+}
+
+fn assert_reclaimed(configure: impl FnOnce(&mut StoreOptions)) {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(
-        StoreOptions {
-            reclaim_interval: Duration::from_millis(50),
-            ..options(dir.path())
-        },
-        None,
-    )
-    .unwrap();
+    let mut options = options(dir.path());
+    configure(&mut options);
+    let store = Store::open(options, None).unwrap();
     fill(store.state(), &[1, 2], 200, 20_000);
     store.state().flush().unwrap();
     let before = state_bytes(dir.path());
@@ -26,7 +30,7 @@ fn trimmed_space_is_reclaimed_automatically() {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while state_bytes(dir.path()) as f64 > before as f64 * 0.6 {
         assert!(std::time::Instant::now() < deadline, "the space was not reclaimed");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!(store.state().batches(s(1), q(0)).count(), 1);
     assert_eq!(store.state().batches(s(2), q(0)).count(), 200);
@@ -48,7 +52,7 @@ fn dropped_shard_space_is_reclaimed_automatically() {
         let deadline = std::time::Instant::now() + Duration::from_secs(30);
         while state_bytes(dir.path()) as f64 > before * share {
             assert!(std::time::Instant::now() < deadline, "the space was not reclaimed");
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(10));
         }
     };
     // An export pins its data until it finishes.

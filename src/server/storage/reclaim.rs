@@ -64,6 +64,8 @@ const LOW_SPACE_RATIO_MAX: f64 = 0.01;
 /// Interval between passes while space is low and each pass deletes files. The free space limits how much one pass can
 /// rewrite, so reclaiming can take several passes.
 const LOW_SPACE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between passes while less than twice the required space is free.
+const SHORT_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without writes after which the log counts as idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -150,7 +152,7 @@ impl Reclaim {
             let interval = if is_low && deleted_files {
                 LOW_SPACE_INTERVAL.min(self.opts.reclaim_interval)
             } else {
-                self.opts.reclaim_interval
+                self.interval()
             };
             if self.stop.wait(interval) {
                 return;
@@ -166,6 +168,16 @@ impl Reclaim {
                 let (blobs_now, payloads_now) = self.data_files();
                 !blobs.is_subset(&blobs_now) || !payloads.is_subset(&payloads_now)
             });
+        }
+    }
+
+    /// Returns the time between passes, which is shorter if space could otherwise become low in between.
+    fn interval(&self) -> Duration {
+        let (space, usual) = (self.state.space(), self.opts.reclaim_interval);
+        if space.free / 2 < space.needed {
+            usual.min(SHORT_SPACE_INTERVAL)
+        } else {
+            usual
         }
     }
 
@@ -246,7 +258,7 @@ impl Reclaim {
         match self.waiting_since {
             _ if !waiting => self.waiting_since = None,
             None => self.waiting_since = Some(Instant::now()),
-            Some(since) if since.elapsed() >= self.opts.reclaim_interval => {
+            Some(since) if since.elapsed() >= self.interval() => {
                 self.waiting_since = None;
                 self.state.flush()?;
             }
