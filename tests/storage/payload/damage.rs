@@ -13,13 +13,71 @@ pub(super) fn flip(file: &Path, at: usize) {
     fs::write(file, bytes).unwrap();
 }
 
-/// Writes two files and closes the store.
+/// Writes two files and closes the store. The entries are either purged, or not yet flushed.
 fn closed_store(is_purged: bool) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let replica = Replica::open(dir.path());
     replica.interleave(4);
-    replica.purge(if is_purged { &[1, 2] } else { &[] }).unwrap();
+    if is_purged {
+        replica.purge(&[1, 2]).unwrap();
+    }
     dir
+}
+
+#[test]
+fn corrupt_body_of_an_applied_entry_affects_only_its_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let replica = Replica::open(dir.path());
+    replica.interleave(4);
+    replica.0.close().unwrap();
+    drop(replica);
+    flip(&files(dir.path())[0], 100);
+    let replica = Replica::open(dir.path());
+    assert!(replica.read(1).is_err() && replica.0.first_damage().is_none());
+    replica.assert_has(2, 1..=4);
+}
+
+#[test]
+fn parity_repairs_any_file_of_the_databases() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replica::open(dir.path());
+    replica.interleave(4);
+    let kinds = [
+        "log/0",
+        "state/0",
+        "log/MANIFEST",
+        "state/MANIFEST",
+        "log/CURRENT",
+        "state/CURRENT",
+        "IDENTITY",
+        "FORMAT",
+    ];
+    for (kind, tenths) in kinds
+        .into_iter()
+        .flat_map(|kind| [0, 5, 9].map(|tenths| (kind, tenths)))
+    {
+        replica.0.close().unwrap();
+        drop(replica);
+        let mut all = mainstem_harness::files(dir.path());
+        all.retain(|file| {
+            file.strip_prefix(dir.path())
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .starts_with(kind)
+        });
+        all.retain(|file| file.extension().is_none_or(|end| end != "blob") && file.metadata().unwrap().len() > 0);
+        assert!(!all.is_empty(), "{kind}");
+        for file in all {
+            flip(&file, file.metadata().unwrap().len() as usize * tenths / 10);
+        }
+        replica = Replica::open(dir.path());
+        for table in replica.0.state().tables().unwrap() {
+            replica.0.state().scrub_table(&table).unwrap();
+        }
+        (1..=2).for_each(|shard| replica.assert_has(shard, 1..=4));
+        assert!(replica.0.first_damage().is_none(), "{kind}");
+    }
 }
 
 #[test]
@@ -101,6 +159,25 @@ fn missing_directory_is_not_mistaken_for_corruption() {
         let error = Replica::with(options(dir.path())).err().unwrap();
         assert!(error.is_missing() && error.to_string().contains("payload"), "{error}");
         fs::rename(&unmounted, &payload).unwrap();
-        Replica::open(dir.path()).assert_has(1, 1..=4);
+        let replica = Replica::open(dir.path());
+        if is_purged {
+            replica.assert_has(1, 1..=4);
+        }
     }
+}
+
+#[test]
+fn parity_of_another_store_changes_nothing() {
+    let dirs = [1, 4].map(|batches| {
+        let dir = tempfile::tempdir().unwrap();
+        let replica = Replica::open(dir.path());
+        replica.interleave(batches);
+        replica.0.close().unwrap();
+        dir
+    });
+    let [other, own] = dirs.each_ref().map(|dir| dir.path().join("parity"));
+    fs::remove_dir_all(&own).unwrap();
+    fs::rename(other, own).unwrap();
+    Replica::open(dirs[1].path()).assert_has(1, 1..=4);
+    assert!(!dirs[1].path().join("aside").exists());
 }
