@@ -30,7 +30,7 @@ impl From<Error> for Failure {
                 let mut failure = failure(Exit::Failed);
                 failure.outcome = "no data object was deleted, because this run may need any of them".into();
                 failure.hint(format!(
-                    "delete the damaged run first, with `mainstem backup prune --name {} --run {}`",
+                    "delete the damaged run first, with `mainstem backup prune --from LOCATION --name {} --run {}`",
                     id.name, id.run
                 ))
             }

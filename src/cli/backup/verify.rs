@@ -12,7 +12,7 @@ use crate::units::{show_quantity, show_size};
 pub(super) struct VerifyArgs {
     #[command(flatten)]
     selection: Selection,
-    /// Check every run, not only the newest one of each backup
+    /// Check every run, not only the newest one of each backup and cluster
     #[arg(long, conflicts_with = "run")]
     all: bool,
     /// Check only that each object exists and has the right size, without downloading it
@@ -26,8 +26,8 @@ impl VerifyArgs {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let (store, mut ids) = self.selection.open().await?;
         if !self.all {
-            let backups = ids.chunk_by(|a, b| a.name == b.name);
-            ids = backups.filter_map(|runs| runs.last().cloned()).collect();
+            let backups = mainstem_backup::ClusterRuns::of(&store, &ids).await?;
+            ids = backups.into_iter().filter_map(|mut backup| backup.runs.pop()).collect();
         }
         let reports = verify(&store, ids, self.quick).await?;
         let printed = self.print(&reports);
