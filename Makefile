@@ -55,7 +55,7 @@ FIGURE ?=
 OPTIONS ?=
 
 .PHONY: help deps env python build build-dev install dist demo demo-regions check lint tidy fix bench torture clean-data
-.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-dist test-kubernetes test-upgrade
+.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-dist test-kubernetes test-upgrade soak
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -162,6 +162,9 @@ test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in te
 test-kubernetes: $(if $(PROGRAM),,build-dev) ## Install, scale and repair the Helm chart on a private Kubernetes control plane
 	@deploy/build/deps.sh python network helm kubernetes
 	$(TESTED) src/python/venv.sh python tests/external/kubernetes/isolated.py
+
+soak: $(if $(PROGRAM),,build-dev) python ## Check that memory, files and disk use level off: make soak MINUTES=120
+	$(TESTED) src/python/venv.sh pytest -s tests/external/soak
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
 RELEASED ?= 3a0114e 3f70641 4385113 5a186d64
