@@ -18,6 +18,7 @@ mod extract;
 mod file_limit;
 pub mod gateway;
 mod health;
+mod inflate;
 mod listener;
 pub mod logging;
 mod nats;

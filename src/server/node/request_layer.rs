@@ -15,7 +15,8 @@ use tower::{Layer, Service};
 use tracing::Instrument;
 
 use super::accept::Caller;
-use crate::base::budget::ResponsePermit;
+use super::inflate::{self, Reservation};
+use crate::base::budget::{ByteBudget, ResponsePermit};
 use crate::base::metric_names as names;
 use crate::base::{PeerAddress, Principal};
 use crate::frontend::grpc::{grpc_code, timeout_of, transport_errors};
@@ -26,6 +27,7 @@ use crate::wire::code_name;
 #[derive(Clone)]
 pub struct RequestLayer {
     methods: Arc<Methods>,
+    inflated: ByteBudget,
 }
 
 impl RequestLayer {
@@ -34,6 +36,7 @@ impl RequestLayer {
     pub fn new(descriptors: &[u8]) -> Self {
         Self {
             methods: Arc::new(Methods::new(descriptors)),
+            inflated: ByteBudget::new("decompression", inflate::BUDGET_BYTES),
         }
     }
 }
@@ -45,6 +48,7 @@ impl<S> Layer<S> for RequestLayer {
         RequestService {
             inner,
             methods: Arc::clone(&self.methods),
+            inflated: self.inflated.clone(),
         }
     }
 }
@@ -143,6 +147,7 @@ fn code_of(headers: &HeaderMap) -> Option<Code> {
 pub struct RequestService<S> {
     inner: S,
     methods: Arc<Methods>,
+    inflated: ByteBudget,
 }
 
 impl<S> Service<Request<Body>> for RequestService<S>
@@ -180,6 +185,7 @@ where
                     body,
                     observed,
                     _held: None,
+                    _inflated: None,
                 });
                 return Box::pin(std::future::ready(Ok(response)));
             }
@@ -189,6 +195,7 @@ where
         if let Some(peer) = peer {
             request.extensions_mut().insert(PeerAddress(peer.ip().to_canonical()));
         }
+        let inflated = inflate::decompress(&mut request, &self.inflated);
         // Call the service that `poll_ready` was called on, and keep the clone.
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
@@ -212,6 +219,7 @@ where
                 body,
                 observed,
                 _held: held,
+                _inflated: inflated,
             }))
         };
         Box::pin(respond.instrument(span))
@@ -244,6 +252,7 @@ pub struct ObservedBody {
     observed: RequestMetrics,
     /// Memory reserved for the response. It is released when the transport drops the body after sending it.
     _held: Option<ResponsePermit>,
+    _inflated: Option<Reservation>,
 }
 
 impl HttpBody for ObservedBody {

@@ -1,11 +1,15 @@
 //! Requests whose values are much smaller on the wire than in memory.
 
-use mainstem::wire::DESCRIPTOR_SET;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use mainstem::wire::v1::consumer_service_client::ConsumerServiceClient;
+use mainstem::wire::{DESCRIPTOR_SET, v1};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
+use tonic::codec::CompressionEncoding;
 
 use crate::harness::http::Http;
-use crate::harness::{Node, Options};
+use crate::harness::{self, Failure, Node, Options};
 
 /// Returns a request of 1 MB in which the first list of messages or strings has only empty items.
 #[allow(clippy::wildcard_enum_match_arm)]
@@ -59,4 +63,37 @@ async fn every_method_stops_decoding_at_the_limit() {
     assert_eq!(reply.reason(), "REQUEST_TOO_LARGE");
     let (peak, _) = node.memory();
     assert!(peak < 512 << 20, "{peak} bytes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_compressed_requests_share_a_budget() {
+    let node = Node::start(Options::plain()).await;
+    for line in ["stream create s", "consumer create s c"] {
+        let output = harness::cli(&node.client_addr(), node.place(), line).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let client = ConsumerServiceClient::connect(format!("http://{}", node.client_addr())).await;
+    let client = client.unwrap().send_compressed(CompressionEncoding::Gzip);
+    // Each request is 8 KB on the wire.
+    let consume = async |max_messages| {
+        let ack = v1::Ack {
+            sequence: 1,
+            reason: "x".repeat(8 << 20),
+            ..Default::default()
+        };
+        let request = v1::ConsumeRequest {
+            stream: "s".into(),
+            consumer: "c".into(),
+            acks: vec![ack],
+            max_messages,
+            wait_us: 30_000_000,
+            ..Default::default()
+        };
+        client.clone().consume(request).await.map(drop).map_err(Failure::from)
+    };
+    let mut waiting = FuturesUnordered::from_iter((0..17).map(|_| consume(1)));
+    let refusal = waiting.next().await.unwrap().unwrap_err();
+    assert_eq!((&*refusal.reason, &*refusal.retry), ("OVERLOADED", "did_not_happen"));
+    drop(waiting);
+    harness::until("the budget is released", async || consume(0).await.is_ok()).await;
 }

@@ -10,6 +10,9 @@ use crate::base::reason::{self, Reason};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::wire::code_name;
 
+/// The message for a compressed request that exceeds the free part of the decompression budget.
+pub const NO_MEMORY_TO_EXPAND: &str = "too many highly compressed requests are open; retry, or do not compress";
+
 /// Adds error details to the status in headers or trailers, if it has none.
 pub fn add_error_details(headers: &mut HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else {
@@ -33,6 +36,8 @@ impl ServiceError {
             (reason::REQUEST_TOO_LARGE, what)
         } else if is(crate::wire::TOO_MANY_VALUES) {
             (reason::REQUEST_TOO_LARGE, text.to_owned())
+        } else if is(NO_MEMORY_TO_EXPAND) {
+            (reason::OVERLOADED, text.to_owned())
         } else if is("encoded message length too large") {
             let what = format!("the response would exceed the size limit; request less at a time ({text})");
             (reason::ANSWER_TOO_LARGE, what)
