@@ -2,6 +2,7 @@
 //!
 //! See `docs/internals/storage.md`. The calls between nodes need no quorum and no leader.
 
+mod copies;
 mod loss;
 mod repair;
 mod scrub;
@@ -49,6 +50,7 @@ pub struct Integrity {
     progress: Mutex<scrub::Progress>,
     unrepaired: Mutex<BTreeMap<BatchId, repair::Unrepaired>>,
     repaired: AtomicU64,
+    verdicts: watch::Sender<copies::Verdicts>,
 }
 
 impl Control {
@@ -73,6 +75,7 @@ impl Integrity {
             progress: Mutex::default(),
             unrepaired: Mutex::default(),
             repaired: AtomicU64::new(0),
+            verdicts: watch::Sender::default(),
         })
     }
 
@@ -83,6 +86,7 @@ impl Integrity {
             () = self.scrub(scrub_rate) => {}
             () = self.repair_listed() => {}
             () = self.repair_blocking() => {}
+            () = self.verify_copies(&token) => {}
         }
     }
 
@@ -136,6 +140,7 @@ impl Integrity {
             Some(Op::Fetch(fetch)) => reply.fetched = self.serve_fetch(fetch).await.ok(),
             Some(Op::Drop(order)) => self.serve_drop(order).await,
             Some(Op::Poll(poll)) => reply.resolution = self.serve_poll(*poll).await,
+            Some(Op::VerifyCopies(groups)) => reply.verified_copies = Some(self.serve_copies(groups).await),
             None => {}
         }
         reply

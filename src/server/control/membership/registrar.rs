@@ -1,8 +1,10 @@
 //! Registers a joining node in the catalog once it has proved that it holds the cluster token.
 
 use crate::catalog::Catalog;
+use crate::integrity::Integrity;
 use crate::local::LocalNode;
 use crate::machine::{MetaOutcome, MetaRejection};
+use crate::model::{GroupId, NodeId};
 use crate::wire::internal as pb;
 use crate::{AdminError, Control, unexpected_response};
 
@@ -13,6 +15,7 @@ const ATTEMPTS_MAX: usize = 16;
 pub(super) struct Registrar<'a> {
     local: &'a LocalNode,
     catalog: &'a Catalog,
+    integrity: &'a Integrity,
 }
 
 impl<'a> Registrar<'a> {
@@ -20,6 +23,7 @@ impl<'a> Registrar<'a> {
         Self {
             local: &control.local,
             catalog: &control.catalog,
+            integrity: control.integrity(),
         }
     }
 
@@ -43,6 +47,35 @@ impl<'a> Registrar<'a> {
                     .await
             }
             None => Ok(()),
+        }
+    }
+
+    /// Fails until every group that a damaged node shares with other nodes has been verified on one of them.
+    pub(super) async fn require_verified_copies(&self, node_id: u64) -> Result<(), AdminError> {
+        let view = &self.local.view;
+        let is_present = |id| {
+            let node = view.node(NodeId::new(id));
+            node.is_some_and(|node| node.state() != pb::NodeState::Removed)
+        };
+        if !is_present(node_id) {
+            return Ok(());
+        }
+        // The removal rejects the loss of an only copy, with advice for that case.
+        let shared = view.group_records().into_iter().filter(|group| {
+            let mut nodes = group.replicas.iter().map(|replica| replica.node_id);
+            group.shards > 0 && nodes.clone().any(|id| id == node_id) && nodes.any(|id| id != node_id && is_present(id))
+        });
+        let groups = shared.map(|group| group.group_id).chain([GroupId::META.get()]);
+        let unverified = self
+            .integrity
+            .unverified_elsewhere(NodeId::new(node_id), groups.collect());
+        match unverified.await.first() {
+            None => Ok(()),
+            Some(group) => Err(AdminError::NotReady(format!(
+                "the node keeps its data until another node has verified its copy of {}; start any offline nodes, \
+                 and run `mainstem cluster verify`",
+                GroupId::new(*group)
+            ))),
         }
     }
 

@@ -234,6 +234,7 @@ impl Inner {
         let (name, rejoin) = (node.name.clone(), std::mem::take(&mut node.rejoin));
         let registrar = Registrar::new(&control);
         let admitted = async {
+            registrar.require_verified_copies(former.0).await?;
             registrar
                 .remove_previous_identity(former.0, &former.1, &node.store_id)
                 .await?;

@@ -419,6 +419,18 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
             tracing::debug!(%group, %owner, "keeping a removed replica until a majority of the others has caught up");
             continue;
         }
+        // The other replicas may be damaged too, without having noticed yet.
+        if control.local.groups.damage_found() > 0 && owner.is_some_and(|owner| !has_tombstone(control, group, owner)) {
+            let (integrity, node) = (control.integrity(), control.local.facts.node);
+            if !integrity
+                .unverified_elsewhere(node, [group.get()].into())
+                .await
+                .is_empty()
+            {
+                tracing::debug!(%group, "keeping a removed replica until another one has been verified");
+                continue;
+            }
+        }
         let replica = owner.map(ReplicaId::get);
         match control.local.groups.delete_replica(group).await {
             Ok(()) => {

@@ -1,6 +1,6 @@
-//! Every replica has lost the same batch.
+//! Several replicas have lost the same batch.
 
-use super::{COUNT, accept_loss, assert_healed, damage, filled_cluster, publish, run};
+use super::{COUNT, accept_loss, assert_has, assert_healed, damage, filled_cluster, publish, run, stop, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_batch_does_not_block_the_other_streams_of_its_group() {
@@ -17,4 +17,19 @@ async fn lost_batch_does_not_block_the_other_streams_of_its_group() {
     accept_loss(&cluster[1], &[2]);
     let expected: Vec<_> = (1..=COUNT).filter(|n| *n != 2).collect();
     assert_eq!(assert_healed(cluster, &expected).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_node_keeps_its_data_until_another_copy_is_verified() {
+    let mut cluster = filled_cluster(true).await;
+    stop(&mut cluster.nodes[2..]).await;
+    // The third node has the only good copy of this message, and the others have not noticed their damage.
+    cluster.nodes[..2].iter().for_each(|node| damage(node, 5));
+    mainstem::storage::record_damage(cluster[2].data(), "a damaged index").unwrap();
+    cluster.nodes[2].launch();
+    until("the node is rebuilt", async || {
+        cluster[2].has_logged(&["the previous data was quarantined"])
+    })
+    .await;
+    assert_has(&cluster[0], 1..=COUNT).await;
 }
