@@ -175,7 +175,7 @@ async fn extract_exports_what_is_readable_from_a_node_that_cannot_start() {
 
 /// The damaged index record keeps the stream's replica from loading on two nodes.
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_replicas_do_not_stop_the_other_groups() {
+async fn damaged_majority_is_rebuilt_and_does_not_stop_the_other_groups() {
     let mut cluster = Cluster::start(3, options()).await;
     cluster.wait().settled().await;
     run(
@@ -185,7 +185,10 @@ async fn damaged_replicas_do_not_stop_the_other_groups() {
     );
     run(&cluster[0], "stream create other --subjects other.* --replicas 3", 0);
     let shard = cluster[0].api().await.stream("s").await.unwrap().shards[0].shard_id;
-    cluster.wait().healthy().await;
+    publish(&cluster[0], "s", 1..=COUNT).await;
+    for node in &cluster.nodes {
+        sequences(node).await;
+    }
     stop(&mut cluster.nodes).await;
     for node in &cluster.nodes[1..] {
         let store = mainstem::storage::Store::open(mainstem::storage::StoreOptions::new(node.data()), None).unwrap();
@@ -203,4 +206,14 @@ async fn damaged_replicas_do_not_stop_the_other_groups() {
         "{}",
         cluster[1].log()
     );
+    for node in &cluster.nodes[1..] {
+        harness::until("the node is rebuilt", async || {
+            node.has_logged(&["the previous data was quarantined"])
+        })
+        .await;
+    }
+    cluster.wait().healthy().await;
+    for node in &cluster.nodes {
+        assert_eq!(sequences(node).await, Vec::from_iter(1..=COUNT));
+    }
 }

@@ -181,9 +181,12 @@ impl<'a> RemovalCheck<'a> {
             .map(|(node, _)| *node)
             .filter(|node| *node != removed)
             .collect();
+        // A damaged replica votes, but is no copy of the data.
+        let damaged = BTreeSet::from_iter(pongs.iter().flat_map(|(_, pong)| pong.unrecoverable.clone()));
         let groups = pongs.into_iter().flat_map(|(_, pong)| pong.groups);
         let led = groups.filter(|group| group.leads).map(|group| {
-            let current = group.current.into_iter().map(ReplicaId::new).collect();
+            let intact = group.current.into_iter().filter(|id| !damaged.contains(id));
+            let current = intact.map(ReplicaId::new).collect();
             (GroupId::new(group.group_id), current)
         });
         PingResults {

@@ -18,6 +18,8 @@ pub(super) enum VoterStatus {
     OutOfSpace,
     /// The voter's node is being drained.
     Drained,
+    /// The voter's data is damaged, but the group needs its vote to replace other voters first.
+    Needed,
     /// The voter's data is damaged, or its node was removed or has been offline for too long.
     Lost,
 }
@@ -59,7 +61,7 @@ impl GroupHealth<'_> {
 impl Planner<'_> {
     pub(super) fn health<'g>(&self, group: &'g GroupShape) -> GroupHealth<'g> {
         let mut live = 0;
-        let voters = group
+        let mut voters: Vec<_> = group
             .voters()
             .map(|replica| {
                 let damaged = self.reports.is_damaged(replica.node, replica.id);
@@ -76,7 +78,21 @@ impl Planner<'_> {
                 (replica, status)
             })
             .collect();
-        let leader = self.reports.groups.get(&group.id).map(|report| report.leader);
+        let report = self.reports.groups.get(&group.id);
+        let is_current = |replica: &ReplicaShape| {
+            let is_there = self.is_live(replica.node) && !self.is_lost(replica.node);
+            is_there && report.is_some_and(|report| report.current.contains(&replica.id))
+        };
+        let quorum = voters.len() / 2 + 1;
+        let current = voters.iter_mut().filter(|(replica, _)| is_current(replica));
+        let (damaged, intact): (Vec<_>, Vec<_>) = current.partition(|(_, status)| *status == VoterStatus::Lost);
+        if !intact.is_empty() {
+            for (_, status) in damaged.into_iter().take(quorum.saturating_sub(intact.len())) {
+                *status = VoterStatus::Needed;
+                live += 1;
+            }
+        }
+        let leader = report.map(|report| report.leader);
         GroupHealth {
             group,
             voters,

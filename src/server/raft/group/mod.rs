@@ -1,6 +1,7 @@
 //! [`Group`], the handle to the local replica of a Raft group.
 
 mod bypass;
+mod damaged;
 pub(super) mod digests;
 pub(super) mod failover;
 pub(super) mod in_sync;
@@ -387,6 +388,9 @@ impl Group {
         footprint: Option<Footprint>,
         urgency: Urgency,
     ) -> Result<Pending, ProposeError> {
+        if let Some(reason) = self.fault().map(str::to_owned) {
+            return Err(ProposeError::Stopped { group: self.id, reason });
+        }
         self.containment.admit(self.id, &command)?;
         // Callers stay below this limit. An entry too large to replicate would block the group permanently.
         if command.len() > crate::model::limits::GRPC_MESSAGE_BYTES_MAX + (3 << 20) {
@@ -453,7 +457,7 @@ impl Group {
     /// Like [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve a
     /// linearizable read.
     pub async fn read_index(&self) -> Result<LogIndex, BarrierError> {
-        if let Some(reason) = self.containment.outage() {
+        if let Some(reason) = self.fault().map(str::to_owned).or_else(|| self.containment.outage()) {
             return Err(BarrierError::Stopped { group: self.id, reason });
         }
         let round = std::pin::pin!(self.reads.next(self.confirm_leadership()));
@@ -486,7 +490,7 @@ impl Group {
     pub async fn wait_applied(&self, index: LogIndex, timeout: Duration) -> bool {
         let wait = self.raft.wait(Some(timeout));
         let applied = wait.applied_index_at_least(Some(index.get()), "applied");
-        matches!(self.unless_stalled(applied).await, Some(Ok(_)))
+        self.fault().is_none() && matches!(self.unless_stalled(applied).await, Some(Ok(_)))
     }
 
     /// Returns whether this replica is the leader, as last seen by its watcher task. Cheaper than
@@ -553,7 +557,8 @@ impl Group {
         from <= self.floor().get() && self.floor().get() > 0 && self.log.last().is_none()
     }
 
-    /// Returns the reason if the replica has failed. A failed replica does not lead, vote or acknowledge entries.
+    /// Returns the reason if the replica has failed. A failed replica serves no requests. It votes and acknowledges
+    /// entries only if it was restarted without its damaged state.
     pub fn fault(&self) -> Option<&str> {
         self.fault.get().map(String::as_str)
     }

@@ -3,7 +3,7 @@
 //! The cause of a failure may be transient, such as a disk read error. A failed replica is therefore restarted on its
 //! existing log and state, so no acknowledged data has to be rebuilt. A replica that keeps failing is reported to the
 //! planner, which replaces it if possible (see `docs/internals/placement.md`). Restarts continue with backoff until
-//! then. A replica with damaged data is never restarted.
+//! then. A replica with damaged data is restarted only to vote, so that its group keeps a quorum for the replacement.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,6 +31,8 @@ pub(crate) struct Failure {
     pub uptime: Duration,
     /// Whether damaged data was found while the replica ran. A restart cannot repair damage.
     pub damaged: bool,
+    /// Whether a damaged replica is restarted without its state.
+    pub may_vote: bool,
     /// Whether the replica was the only voter. No other replica then has the data, so it cannot be replaced.
     pub only_voter: bool,
 }
@@ -51,6 +53,10 @@ impl FailureRecord {
     }
 
     fn restart_delay(&self) -> Duration {
+        // A damaged replica looks caught up to its leader, so the planner must know of the damage first.
+        if self.failure.damaged {
+            return REPORT_DELAY;
+        }
         RESTART_DELAYS
             .get(self.count.saturating_sub(1))
             .copied()
@@ -65,6 +71,12 @@ pub(crate) struct Failures(Mutex<BTreeMap<GroupId, FailureRecord>>);
 impl Failures {
     pub fn record(&self, group: GroupId, mut failure: Failure) {
         let mut records = self.0.lock();
+        // The replica has already used its one restart.
+        let is_damaged = |known: &FailureRecord| known.failure.replica == failure.replica && known.failure.damaged;
+        if let Some(known) = records.get_mut(&group).filter(|known| is_damaged(known)) {
+            known.failure.may_vote = false;
+            return;
+        }
         let before = records
             .get(&group)
             .filter(|before| before.failure.replica == failure.replica && failure.uptime < FAILURE_RESET_INTERVAL);
@@ -97,8 +109,17 @@ impl Failures {
     /// Returns whether the restart delay of the group's stopped replica has elapsed.
     pub fn may_start(&self, group: GroupId) -> bool {
         let known = self.0.lock();
-        let is_due = |known: &FailureRecord| !known.failure.damaged && known.at.elapsed() >= known.restart_delay();
-        known.get(&group).is_none_or(is_due)
+        known.get(&group).is_none_or(|known| {
+            (!known.failure.damaged || known.failure.may_vote) && known.at.elapsed() >= known.restart_delay()
+        })
+    }
+
+    /// Returns whether a damaged replica may be restarted to vote. Only the first call returns `true`.
+    pub fn take_vote(&self, group: GroupId) -> bool {
+        let mut known = self.0.lock();
+        known
+            .get_mut(&group)
+            .is_some_and(|known| std::mem::take(&mut known.failure.may_vote))
     }
 
     fn check(&self, group: GroupId, replica: ReplicaId, predicate: impl FnOnce(&FailureRecord) -> bool) -> bool {
@@ -107,7 +128,7 @@ impl Failures {
         known.is_some_and(predicate)
     }
 
-    /// Returns whether the replica is damaged and must not be restarted.
+    /// Returns whether the replica is damaged and must not load its state again.
     pub fn is_damaged(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.check(group, replica, |known| known.failure.damaged)
     }
@@ -132,6 +153,7 @@ mod tests {
             replica: REPLICA,
             uptime,
             damaged: false,
+            may_vote: false,
             only_voter: false,
         }
     }
@@ -188,7 +210,7 @@ mod tests {
         }
         tokio::time::advance(FINAL_RESTART_DELAY).await;
         assert!(!failures.should_replace(GROUP, REPLICA) && failures.may_start(GROUP));
-        // A damaged replica is never restarted, even if it is the only voter.
+        // A damaged only voter is never restarted.
         failures.record(GROUP, Failure { damaged: true, ..alone });
         tokio::time::advance(FAILURE_RESET_INTERVAL).await;
         assert!(

@@ -152,6 +152,8 @@ impl Groups {
     ) -> Result<Group, ProposeError> {
         let stopped = |reason: String| ProposeError::Stopped { group: id, reason };
         let _changing = self.changing.lock().await;
+        let is_damaged = self.failures.is_damaged(id, replica);
+        let only_votes = is_damaged && self.failures.take_vote(id);
         if let Some(group) = self.get(id) {
             if group.replica != replica {
                 let runs = group.replica;
@@ -160,7 +162,7 @@ impl Groups {
                 )));
             }
             let Some(fault) = group.fault() else { return Ok(group) };
-            if self.failures.is_damaged(id, replica) {
+            if is_damaged && !only_votes {
                 return Err(stopped(format!("replica {replica} has failed: {fault}")));
             }
             // The failed replica stays registered until the new one has started. It still serves reads if no other
@@ -205,9 +207,14 @@ impl Groups {
             StartMode::Bootstrap(_) | StartMode::Join | StartMode::Restart => None,
         };
         let begun = Instant::now();
-        let opened = self.open(id, replica, mode).await;
+        let opened = self.open(id, replica, mode, only_votes).await;
         let group = opened.inspect_err(|_| self.record_failure(id, replica, Duration::ZERO, begun, false))?;
         group.set_floor(floor);
+        if only_votes {
+            group.mark_damaged();
+            self.tasks
+                .spawn(format!("yield-{id}"), group.clone().yield_leadership());
+        }
         self.groups.write().insert(id, group.clone());
         if let Some(members) = founders {
             let founding = bootstrap_after_timeout(self.this.clone(), group.clone(), members, self.tasks.token());
@@ -221,7 +228,13 @@ impl Groups {
     }
 
     /// Starts a replica on its existing data, if any.
-    async fn open(&self, id: GroupId, replica: ReplicaId, mode: StartMode) -> Result<Group, ProposeError> {
+    async fn open(
+        &self,
+        id: GroupId,
+        replica: ReplicaId,
+        mode: StartMode,
+        only_votes: bool,
+    ) -> Result<Group, ProposeError> {
         let stopped = |e: std::io::Error| ProposeError::Stopped {
             group: id,
             reason: e.to_string(),
@@ -233,7 +246,8 @@ impl Groups {
             if let Some(index) = deferred {
                 log.forget_committed(index).map_err(stopped)?;
             }
-            let machine = GroupStateMachine::open(id, self.context.clone(), log.clone()).map_err(stopped)?;
+            let machine =
+                GroupStateMachine::open_as(id, self.context.clone(), log.clone(), only_votes).map_err(stopped)?;
             let containment = machine.containment.clone();
             let started = Group::start(id, replica, mode.clone(), &self.options, log, machine).await;
             match containment.blocked() {
@@ -250,11 +264,15 @@ impl Groups {
         if self.log.meta(id).is_err() {
             return;
         }
+        let damaged = self.state().last_damage().is_some_and(|at| at >= since);
+        let only_voter = is_only_voter || self.options.peers.is_none();
         let failure = Failure {
             replica,
             uptime,
-            damaged: self.state().last_damage().is_some_and(|at| at >= since),
-            only_voter: is_only_voter || self.options.peers.is_none(),
+            damaged,
+            // A node cannot run without the catalog's state.
+            may_vote: damaged && !only_voter && id != GroupId::META,
+            only_voter,
         };
         self.failures.record(id, failure);
     }
@@ -276,6 +294,7 @@ impl Groups {
             // Resets the count of earlier failures.
             uptime: Duration::MAX,
             damaged: true,
+            may_vote: false,
             only_voter: false,
         };
         self.failures.record(group.id, end);

@@ -114,6 +114,8 @@ pub struct GroupStateMachine {
     snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
     digests: Arc<LatestDigests>,
     pub(crate) containment: Arc<Containment>,
+    /// Whether the state is damaged, so that entries are discarded instead of applied.
+    only_votes: bool,
     /// The batch that made the latest command fail.
     unreadable: Option<BatchId>,
     /// openraft applies the entries up to this one before the replica has started.
@@ -132,13 +134,24 @@ pub struct GroupStateMachine {
 impl GroupStateMachine {
     /// Loads the group's state from the state database.
     pub fn open(group: GroupId, context: GroupContext, log: GroupLog) -> io::Result<Self> {
+        Self::open_as(group, context, log, false)
+    }
+
+    /// Like [`open`](Self::open). With `only_votes`, the state is neither loaded nor changed, so the log is not purged.
+    pub(crate) fn open_as(group: GroupId, context: GroupContext, log: GroupLog, only_votes: bool) -> io::Result<Self> {
         let state = &context.state;
         let marker = match state.applied(group).map_err(io_error)? {
             None => codec::AppliedMarker::default(),
             Some((_, raw)) => codec::AppliedMarker::decode(&raw)?,
         };
         let (applied, membership) = (marker.applied, marker.membership);
-        let machine = load::machine(group, state, &context.directory)?;
+        let machine = if !only_votes {
+            load::machine(group, state, &context.directory)?
+        } else if membership.nodes().count() > 1 {
+            machine::GroupMachine::data(group, Vec::new())
+        } else {
+            return Err(io::Error::other("the only replica is damaged"));
+        };
         let (stop, ended) = (context.token.child_token(), CancellationToken::new());
         if let Some(meta) = machine.meta() {
             context.catalog.publish_all(meta, applied.map_or(0, |id| id.index));
@@ -151,6 +164,7 @@ impl GroupStateMachine {
         });
         let opened = Self {
             containment: Arc::default(),
+            only_votes,
             unreadable: None,
             committed_at_start: log.committed(),
             logged_at_start: log.last(),
@@ -494,7 +508,10 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                     self.group
                 )));
             }
-            if self.applied >= Some(id) {
+            if self.only_votes {
+                self.log.set_applied(id.index);
+            }
+            if self.only_votes || self.applied >= Some(id) {
                 if let Some(responder) = responder {
                     responder.send(vec![Applied::Done]);
                 }
@@ -598,6 +615,9 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: GroupSnapshot) -> Result<(), io::Error> {
+        if self.only_votes {
+            return Err(io::Error::other("a damaged replica cannot install a snapshot"));
+        }
         self.known_applied = self.known_applied.max(meta.last_log_id);
         if self.applied >= meta.last_log_id {
             if let Content::Received(staged) = snapshot.content {
