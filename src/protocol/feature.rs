@@ -145,6 +145,8 @@ features! {
     Republish = 4, "NATS: `republish`";
     PriorityGroups = 4, "NATS: priority groups";
     JetStreamRules = 4, "NATS: mirrors, start positions of sources, sourced buckets and JetStream's transforms";
+
+    AbsentReplicas = 5, "A lost batch blocks no other shard while a replica is offline.";
 }
 
 #[cfg(test)]

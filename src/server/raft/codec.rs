@@ -190,7 +190,7 @@ pub fn encode_marker(
         last_applied: applied.map(log_id_to_pb),
         membership: Some(stored_membership_to_pb(membership)),
         installed: installed.map(log_id_to_pb),
-        resolutions: (*resolutions != pb::Resolutions::default()).then_some(*resolutions),
+        resolutions: (*resolutions != pb::Resolutions::default()).then(|| resolutions.clone()),
     }
     .encode_to_vec()
     .into()
@@ -246,6 +246,7 @@ mod tests {
             resolutions: pb::Resolutions {
                 promised: Some(pb::Resolution::default()),
                 executed: None,
+                blanked: vec![41],
             },
         };
         let raw = encode_marker(

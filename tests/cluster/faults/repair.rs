@@ -242,20 +242,22 @@ async fn replayed_entry_waits_until_the_loss_is_accepted() {
     }
     let api = cluster[0].api().await;
     assert_eq!(api.read_all("s").await.unwrap_err().reason, "DAMAGED");
-    // The entry cannot be rejected while a replica is offline, because that replica may have a good copy.
-    stop(&mut cluster.nodes[2..]).await;
+    // The entry cannot be rejected while a replica that was sent it does not respond.
+    let leader = cluster.wait().leader("s").await;
+    let (api, silent) = (cluster[leader].api().await, (leader + 1) % 3);
+    cluster[silent].pause();
     let trimming = tokio::spawn(async move { publish(&api, "s", COUNT + 1).await });
     let is_blocked = |node: &Node| node.has_logged(&["waits for a damaged batch"]);
     until("two replicas are blocked", async || {
-        cluster.nodes[..2].iter().all(is_blocked)
+        cluster.nodes.iter().filter(|node| is_blocked(node)).count() == 2
     })
     .await;
     trimming.abort();
-    for node in &mut cluster.nodes[..2] {
+    for node in &mut cluster.nodes {
         node.kill9().await;
     }
     cluster.start_all().await;
-    until("the third replica is blocked", async || is_blocked(&cluster[2])).await;
+    until("the third replica is blocked", async || is_blocked(&cluster[silent])).await;
     for node in &cluster.nodes {
         let api = node.api().await;
         until("a read reports the cause", async || {

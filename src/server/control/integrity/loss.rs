@@ -161,9 +161,12 @@ impl Integrity {
             index: at.index,
         };
         let replicas = self.local.view.group(group.id)?.replicas;
-        let replies = join_all(replicas.into_iter().map(|(_, node)| self.call(node, Op::Poll(poll)))).await;
-        let all: Vec<_> = replies.into_iter().map(|reply| reply.ok()?.resolution).collect();
-        at.next_step(&all)
+        let polls = replicas.into_iter().map(|(replica, node)| async move {
+            let reply = self.call(node, Op::Poll(poll)).await;
+            (replica.get(), reply.ok().and_then(|reply| reply.resolution))
+        });
+        let allows_absent = Feature::AbsentReplicas.is_active(self.local.view.feature_level());
+        at.next_step(group.replica.get(), &join_all(polls).await, allows_absent)
     }
 
     pub(super) async fn serve_poll(&self, poll: pb::ResolutionPoll) -> Option<pb::ResolutionStatus> {

@@ -280,7 +280,13 @@ impl Group {
         let (hold, stop, ended) = (machine.hold(), machine.stop_token(), machine.stopped_token());
         let checked = machine.digests();
         let barriers = BarrierCounter::default();
-        let network = PeerNetwork::new(options.peers.clone(), id, hold.clone(), barriers.clone());
+        let network = PeerNetwork::new(
+            options.peers.clone(),
+            id,
+            hold.clone(),
+            barriers.clone(),
+            containment.gate.clone(),
+        );
         let raft = Raft::new(replica.get(), Arc::new(config), network, log.clone(), machine)
             .await
             .map_err(|e| stopped(e.to_string()))?;

@@ -313,7 +313,7 @@ fn send_outcomes(
                     let reason = "the write was batched with others and could not be applied; try again".into();
                     Err(ProposeError::Stopped { group, reason })
                 } else {
-                    containment.outcome(applied)
+                    containment.outcome(group, applied)
                 };
                 let _ = reply.send(applied.map(|applied| (index, term, applied)));
             }

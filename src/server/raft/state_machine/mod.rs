@@ -185,6 +185,7 @@ impl GroupStateMachine {
             _stopped_guard: ended.clone().drop_guard(),
             stopped: ended,
         };
+        opened.update_gate();
         opened.publish_all()?;
         // Clean up after a snapshot installation that was interrupted before it changed anything.
         opened.context.directory.end_install(group);
@@ -641,6 +642,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
         self.membership = meta.last_membership.clone();
         self.installed = meta.last_log_id;
         self.resolutions.promised = None;
+        self.update_gate();
         let index = LogIndex::new(meta.last_log_id.map_or(0, |l| l.index));
         // A shard that is sealed for a move here, but is absent from the snapshot, has already moved to its new group
         // on the sender. Keep the shard's data, because the new group's replica on this node may not have taken it over

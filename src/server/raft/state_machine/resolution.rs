@@ -4,6 +4,10 @@
 //! *promises* a resolution, and then no longer applies the entry on its own, even if the batch becomes readable. It
 //! *executes* the resolution once all replicas have promised it, and *withdraws* once a replica has applied the entry
 //! instead. Every replica polls the others, so there is no coordinator whose message could be missed.
+//!
+//! A rejection does not need the *absent* replicas, which have never been sent the entry. A promise includes withholding
+//! the entry from them, and they later [receive a blank entry](crate::transport::EntryGate) in its place. A replica that may
+//! have sent them the entry can never make that promise, so the others withdraw theirs.
 
 use std::io;
 
@@ -28,11 +32,12 @@ fn slot(resolution: &pb::Resolution) -> (u64, u64) {
 
 /// Orders the competing resolutions of a slot. Only a replica without a promise introduces a resolution, and a promise
 /// only changes to a higher rank. No resolution except the highest can therefore be promised by all replicas.
-fn rank(resolution: &pb::Resolution) -> (bool, [u64; 5]) {
+fn rank(resolution: &pb::Resolution) -> (bool, [u64; 6]) {
     let batch = resolution.batch.unwrap_or_default();
     (
         resolution.drops_batch,
         [
+            !resolution.absent,
             batch.shard_id,
             batch.base,
             batch.count.into(),
@@ -42,12 +47,25 @@ fn rank(resolution: &pb::Resolution) -> (bool, [u64; 5]) {
     )
 }
 
+/// Returns the members whose bits are set.
+pub(super) fn members_in(mask: u64, members: &[u64]) -> impl Iterator<Item = u64> {
+    let bits = (0..u64::BITS).zip(members);
+    bits.filter(move |(bit, _)| mask >> bit & 1 == 1).map(|(_, id)| *id)
+}
+
 impl Blocked {
+    /// Returns the bits of the members that satisfy `test`.
+    fn mask(&self, test: impl Fn(u64) -> bool) -> u64 {
+        let bits = (0..u64::BITS).zip(&self.members);
+        bits.map(|(bit, id)| u64::from(test(*id)) << bit).sum()
+    }
+
     fn rejection(&self) -> pb::Resolution {
         pb::Resolution {
             index: self.index,
             round: self.round,
             drops_batch: false,
+            absent: 0,
             batch: Some(pb::DropLostBatch {
                 shard_id: self.batch.shard.get(),
                 base: self.batch.base.get(),
@@ -67,41 +85,61 @@ impl Blocked {
             }))
     }
 
-    /// Chooses the next step. `all` has the status of every replica including this one, or `None` if it did not respond.
-    pub fn next_step(&self, all: &[Option<pb::ResolutionStatus>]) -> Option<ResolutionStep> {
-        let (rejection, responses) = (self.rejection(), || all.iter().flatten());
+    /// Chooses the next step. `all` has the ID and status of every replica including `own`, or `None` if it did not
+    /// respond. `allows_absent` lets a new rejection go without the absent replicas.
+    pub fn next_step(
+        &self,
+        own: u64,
+        all: &[(u64, Option<pb::ResolutionStatus>)],
+        allows_absent: bool,
+    ) -> Option<ResolutionStep> {
+        let rejection = self.rejection();
+        let is_absent = |absent: u64, id: u64| members_in(absent, &self.members).any(|member| member == id);
+        let statuses = |absent: u64| {
+            let present = all.iter().filter(move |(id, _)| !is_absent(absent, *id));
+            present.map(|(_, status)| status.as_ref())
+        };
+        let responses = |absent: u64| statuses(absent).flatten();
         let is_current = |resolution: &pb::Resolution| slot(resolution) == slot(&rejection);
-        if let Some(executed) = responses().filter_map(|peer| peer.executed).find(is_current) {
+        if let Some(executed) = responses(0).filter_map(|peer| peer.executed).find(is_current) {
             return Some(ResolutionStep::Execute(executed));
         }
-        if responses().any(|peer| peer.has_applied && peer.executed.as_ref().map(slot) < Some(slot(&rejection))) {
+        let is_refused = |absent| responses(absent).any(|peer| peer.promised.is_none() && peer.sent_to & absent != 0);
+        // An absent replica also counts a blank entry as applied.
+        let absent = self.promised.map_or(0, |promised| promised.absent);
+        if is_refused(absent)
+            || responses(absent)
+                .any(|peer| peer.has_applied && peer.executed.as_ref().map(slot) < Some(slot(&rejection)))
+        {
             return self.promised.map(|_| ResolutionStep::Withdraw);
         }
-        if let Some(highest) = responses()
+        if let Some(highest) = responses(0)
             .filter_map(|peer| peer.promised)
-            .filter(is_current)
+            .filter(|promised| is_current(promised) && !is_refused(promised.absent) && !is_absent(promised.absent, own))
             .max_by_key(rank)
             && Some(rank(&highest)) > self.promised.as_ref().map(rank)
         {
             return (highest.drops_batch || self.is_first_attempt).then_some(ResolutionStep::Promise(highest));
         }
         // An empty replica will receive the result in a snapshot. A snapshot in flight predates the result.
-        let is_unanimous = |agrees: &dyn Fn(&pb::ResolutionStatus) -> bool| {
-            responses().any(agrees)
-                && responses().count() == all.len()
-                && responses().all(|peer| !peer.is_transferring_snapshot && (peer.is_empty || agrees(peer)))
+        let is_unanimous = |absent, agrees: &dyn Fn(&pb::ResolutionStatus) -> bool| {
+            let is_settled =
+                |peer: &pb::ResolutionStatus| !peer.is_transferring_snapshot && (peer.is_empty || agrees(peer));
+            responses(absent).any(agrees) && statuses(absent).all(|peer| peer.is_some_and(is_settled))
         };
         if let Some(promised) = self.promised {
-            return is_unanimous(&|peer| peer.promised == Some(promised)).then_some(ResolutionStep::Execute(promised));
+            let has_promised = |peer: &pb::ResolutionStatus| peer.promised == Some(promised);
+            return is_unanimous(absent, &has_promised).then_some(ResolutionStep::Execute(promised));
         }
+        let sent_to = responses(0).fold(0, |mask, peer| mask | peer.sent_to);
+        let is_blocked = |id| responses(0).any(|peer| peer.replica_id == id && peer.rejection.is_some());
+        let absent = self.mask(|id| allows_absent && id != own && !is_blocked(id)) & !sent_to;
+        let has_responded = |id: &u64| is_absent(absent, *id) || responses(0).any(|peer| peer.replica_id == *id);
         // Only the proposer knows that the entry has not been acknowledged.
         let may_reject = self.is_proposer
-            && self
-                .members
-                .iter()
-                .all(|id| responses().any(|peer| peer.replica_id == *id))
-            && is_unanimous(&|peer| peer.rejection == Some(rejection));
-        may_reject.then_some(ResolutionStep::Promise(rejection))
+            && self.members.iter().all(has_responded)
+            && is_unanimous(absent, &|peer| peer.rejection == Some(rejection));
+        may_reject.then_some(ResolutionStep::Promise(pb::Resolution { absent, ..rejection }))
     }
 }
 
@@ -122,7 +160,13 @@ impl Groups {
         if has_applied && state.durable_applied(id) < Some(LogIndex::new(poll.index)) {
             state.flush().map_err(io::Error::other)?;
         }
+        // An earlier run may have sent the entry to anyone.
+        let at_entry = blocked.as_ref().filter(|at| at.index == poll.index).zip(group.as_ref());
+        let sent_to = at_entry.map_or(0, |(at, group)| {
+            at.mask(|id| !at.is_first_attempt || group.containment.gate.has_sent(id, at.index))
+        });
         Ok(pb::ResolutionStatus {
+            sent_to,
             replica_id: group.as_ref().map_or(0, |group| group.replica.get()),
             is_empty: marker.applied.is_none() && group.is_some_and(|group| group.log().last().is_none()),
             has_applied,
@@ -138,118 +182,4 @@ impl Groups {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::HashSet;
-
-    use tokio::time::Instant;
-
-    use super::*;
-    use crate::model::{Sequence, ShardId};
-    use crate::storage::BatchId;
-
-    /// A resolution is represented by whether it drops the batch.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-    enum State {
-        Blocked { has_restarted: bool },
-        Promised(bool),
-        Executed(bool),
-        Applied,
-    }
-
-    fn replica(id: usize, state: State) -> (Blocked, pb::ResolutionStatus) {
-        let is_first_attempt = state == State::Blocked { has_restarted: false };
-        let mut at = Blocked {
-            index: 9,
-            batch: BatchId {
-                shard: ShardId::new(1),
-                base: Sequence::FIRST,
-            },
-            since: Instant::now(),
-            promised: None,
-            round: 0,
-            members: vec![0, 1, 2],
-            is_proposer: is_first_attempt && id == 0,
-            is_first_attempt,
-            step: None,
-        };
-        let rejection = at.rejection();
-        let mut status = pb::ResolutionStatus {
-            replica_id: id as u64,
-            ..Default::default()
-        };
-        match state {
-            State::Blocked { .. } => status.rejection = is_first_attempt.then_some(rejection),
-            State::Promised(drops_batch) => {
-                status.promised = Some(pb::Resolution {
-                    drops_batch,
-                    ..rejection
-                })
-            }
-            State::Executed(drops_batch) => {
-                (status.executed, status.has_applied) = (
-                    Some(pb::Resolution {
-                        drops_batch,
-                        ..rejection
-                    }),
-                    true,
-                );
-            }
-            State::Applied => status.has_applied = true,
-        }
-        at.promised = status.promised;
-        (at, status)
-    }
-
-    /// Returns the states that replica `id` can enter next.
-    fn successors(states: [State; 3], id: usize) -> Vec<State> {
-        let mut next = match states[id] {
-            State::Executed(_) | State::Applied => return Vec::new(),
-            // It restarts, receives an operator's order, or can read its batch again.
-            State::Blocked { .. } => vec![
-                State::Blocked { has_restarted: true },
-                State::Promised(true),
-                State::Applied,
-            ],
-            State::Promised(_) => Vec::new(),
-        };
-        for reachable in 0..8_usize {
-            let all = [0, 1, 2_usize].map(|peer| (reachable & (1 << peer) != 0).then(|| replica(peer, states[peer]).1));
-            next.extend(replica(id, states[id]).0.next_step(&all).map(|step| match step {
-                ResolutionStep::Promise(resolution) => State::Promised(resolution.drops_batch),
-                ResolutionStep::Execute(resolution) => State::Executed(resolution.drops_batch),
-                ResolutionStep::Withdraw => State::Blocked { has_restarted: true },
-            }));
-        }
-        next
-    }
-
-    #[test]
-    fn no_interleaving_diverges_or_deadlocks() {
-        let (mut queue, mut seen) = (vec![[State::Blocked { has_restarted: false }; 3]], HashSet::new());
-        while let Some(states) = queue.pop() {
-            if !seen.insert(states) {
-                continue;
-            }
-            let results: Vec<_> = states
-                .iter()
-                .filter(|state| matches!(state, State::Executed(_) | State::Applied))
-                .collect();
-            assert!(
-                results.iter().all(|result| *result == results[0]),
-                "diverged: {states:?}"
-            );
-            let queued = queue.len();
-            for id in 0..3 {
-                queue.extend(successors(states, id).into_iter().map(|state| {
-                    let mut next = states;
-                    next[id] = state;
-                    next
-                }));
-            }
-            assert!(results.len() == 3 || queue.len() > queued, "deadlocked: {states:?}");
-        }
-        for result in [State::Applied, State::Executed(false), State::Executed(true)] {
-            assert!(seen.contains(&[result; 3]));
-        }
-    }
-}
+mod tests;

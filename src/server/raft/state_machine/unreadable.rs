@@ -9,6 +9,7 @@
 
 use std::io;
 use std::mem::{Discriminant, discriminant};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,12 +20,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::recording::shard_of;
-use super::resolution::ResolutionStep;
+use super::resolution::{ResolutionStep, members_in};
 use super::{GroupStateMachine, flush, load};
 use crate::base::blocking::run_blocking;
 use crate::group::ProposeError;
 use crate::model::{GroupId, Sequence, ShardId};
 use crate::storage::{BatchId, StateBatch};
+use crate::transport::EntryGate;
 use crate::types::{Applied, LogId};
 use crate::wire::internal as pb;
 use pb::group_command::Op;
@@ -36,6 +38,10 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// A rejection reloads and flushes the state. Similar proposals then fail early for this many times as long as that took.
 const REJECTION_PAUSE_FACTOR: u32 = 20;
 const REJECTION_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The least such pause while a replica is absent, because each of those rejections is recorded in the applied marker.
+const ABSENT_PAUSE_MIN: Duration = Duration::from_secs(5);
+/// At this number of recorded rejections, the log is purged instead.
+const BLANKED_MAX: usize = 128;
 /// Time after a rejection during which commands are not bundled, so that only the command that needs the batch fails.
 const BUNDLE_PAUSE: Duration = Duration::from_secs(600);
 
@@ -71,6 +77,8 @@ struct Rejection {
     op: Discriminant<Op>,
     detail: String,
     until: Instant,
+    /// Whether a replica was absent, which may have a good copy.
+    may_heal: bool,
 }
 
 /// The effect of unreadable batches on one replica. Shared between its state machine and its [`Group`](crate::Group).
@@ -80,6 +88,7 @@ pub struct Containment {
     /// The recent rejections, oldest first.
     rejections: Mutex<Vec<Rejection>>,
     last_rejection: Mutex<Option<Instant>>,
+    pub(crate) gate: Arc<EntryGate>,
 }
 
 impl Containment {
@@ -144,10 +153,17 @@ impl Containment {
     }
 
     /// Converts the result of a proposal. A command has no outcome only if it was rejected.
-    pub(crate) fn outcome(&self, applied: Applied) -> Result<Applied, ProposeError> {
+    pub(crate) fn outcome(&self, group: GroupId, applied: Applied) -> Result<Applied, ProposeError> {
         if matches!(applied, Applied::Done)
             && let Some(last) = self.rejections.lock().last()
         {
+            if last.may_heal {
+                let reason = format!(
+                    "{}, and a replica that may have it is offline; start its node",
+                    last.detail
+                );
+                return Err(ProposeError::Stopped { group, reason });
+            }
             return Err(ProposeError::Damaged(last.detail.clone()));
         }
         Ok(applied)
@@ -169,6 +185,24 @@ fn describe(BatchId { shard, base }: BatchId) -> String {
 impl GroupStateMachine {
     pub(super) fn is_only_replica(&self) -> bool {
         self.membership.nodes().count() == 1
+    }
+
+    /// The IDs of the group's replicas, in ascending order.
+    fn member_ids(&self) -> Vec<u64> {
+        self.membership.nodes().map(|(replica, _)| *replica).collect()
+    }
+
+    fn withhold(&self, promise: &pb::Resolution) -> bool {
+        let absent = members_in(promise.absent, &self.member_ids()).collect();
+        self.containment.gate.withhold(promise.index, absent)
+    }
+
+    /// Makes the gate match the resolutions. With a promise, call it only before the replica starts.
+    pub(super) fn update_gate(&self) {
+        self.containment.gate.release(&self.resolutions.blanked);
+        if let Some(promise) = &self.resolutions.promised {
+            self.withhold(promise);
+        }
     }
 
     /// Applies an entry. `is_new` means that this process has proposed it, so that it has never been applied before.
@@ -233,13 +267,17 @@ impl GroupStateMachine {
         if let [pb::GroupCommand { op: Some(op), .. }] = commands
             && let Some(shard) = shard_of(op)
         {
+            let may_heal = self.resolutions.blanked.last() == Some(&id.index);
+            let pause_min = if may_heal { ABSENT_PAUSE_MIN } else { Duration::ZERO };
             let mut rejections = self.containment.rejections.lock();
             rejections.retain(|one| one.until > since);
             rejections.push(Rejection {
                 shard,
                 op: discriminant(op),
                 detail,
-                until: Instant::now() + REJECTION_PAUSE_MAX.min(since.elapsed() * REJECTION_PAUSE_FACTOR),
+                until: Instant::now()
+                    + (since.elapsed() * REJECTION_PAUSE_FACTOR).clamp(pause_min, REJECTION_PAUSE_MAX),
+                may_heal,
             });
         }
         Ok(vec![Applied::Done; commands.len()])
@@ -254,7 +292,7 @@ impl GroupStateMachine {
             since,
             promised: self.resolutions.promised,
             round: earlier.map_or(0, |earlier| earlier.round + 1),
-            members: self.membership.nodes().map(|(replica, _)| *replica).collect(),
+            members: self.member_ids(),
             is_proposer,
             is_first_attempt: Some(*id) > self.logged_at_start,
             step: None,
@@ -282,17 +320,24 @@ impl GroupStateMachine {
             .ok_or_else(|| io::Error::other("blocked at the first entry"))?;
         let writes = self.context.state.batch();
         match step {
-            ResolutionStep::Withdraw => self.resolutions.promised = None,
+            ResolutionStep::Withdraw => {
+                self.resolutions.promised = None;
+                self.update_gate();
+            }
+            ResolutionStep::Promise(resolution) if !self.withhold(&resolution) => {}
             ResolutionStep::Promise(resolution) => {
                 self.resolutions.promised = Some(resolution);
                 self.deviate_from_log(previous, |this| this.write_applied(&previous, writes))
                     .await?;
             }
             ResolutionStep::Execute(resolution) => {
-                self.resolutions = pb::Resolutions {
-                    promised: None,
-                    executed: Some(resolution),
-                };
+                let (resolutions, purged) = (&mut self.resolutions, self.log.purged().map(|id| id.index));
+                (resolutions.promised, resolutions.executed) = (None, Some(resolution));
+                resolutions.blanked.retain(|index| Some(*index) > purged);
+                resolutions
+                    .blanked
+                    .extend((resolution.absent != 0).then_some(resolution.index));
+                self.update_gate();
                 if !resolution.drops_batch {
                     return Ok(true);
                 }
@@ -318,13 +363,15 @@ impl GroupStateMachine {
         id: LogId,
         change: impl FnOnce(&mut Self) -> io::Result<()>,
     ) -> io::Result<()> {
-        let is_replayable = self.log.purged().is_none();
-        if is_replayable {
+        let purged = self.log.purged().map(|id| id.index);
+        let blanked = self.resolutions.blanked.iter().filter(|index| Some(**index) > purged);
+        let must_purge = purged.is_none() || blanked.count() >= BLANKED_MAX;
+        if must_purge {
             self.installed = Some(id);
         }
         change(self)?;
         flush(&self.context.state).await?;
-        if is_replayable {
+        if must_purge {
             return Err(io::Error::other(format!(
                 "{}: restarting to purge the log after the loss of a batch",
                 self.group
@@ -411,6 +458,7 @@ mod tests {
             op: discriminant(&op(1)),
             detail: String::new(),
             until: Instant::now() + REJECTION_PAUSE_MAX,
+            may_heal: false,
         });
         let admit = |shard| {
             let command = pb::GroupCommand {

@@ -219,7 +219,7 @@ async fn restarted_replica_keeps_its_promise_although_the_batch_is_readable() {
         let (before, mut writes) = (stored(&store).len(), store.state().batch());
         let resolutions = pb::Resolutions {
             promised: Some(rejection),
-            executed: None,
+            ..Default::default()
         };
         let marker = crate::codec::encode_marker(Some(&id(4)), machine.membership(), None, &resolutions);
         writes.set_applied(GROUP, crate::model::LogIndex::new(4), &marker);

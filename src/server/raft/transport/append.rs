@@ -18,8 +18,10 @@ use tokio::time::Instant;
 
 use super::convert;
 use super::error::SessionError;
+use super::gate::EntryGate;
 use super::session::AppendStream;
 use crate::base::clock::since_boot_us;
+use crate::model::ReplicaId;
 use crate::types::{LogId, Mainstem};
 use crate::wire::internal as pb;
 
@@ -112,6 +114,8 @@ struct HeldRequest {
 struct Pipeline<S> {
     stream: AppendStream,
     barriers: BarrierCounter,
+    gate: Arc<EntryGate>,
+    to: ReplicaId,
     /// Sent before any request from `input`.
     first: Option<AppendEntriesRequest<Mainstem>>,
     input: S,
@@ -133,6 +137,7 @@ struct Pipeline<S> {
 pub(super) fn append<S>(
     stream: AppendStream,
     barriers: BarrierCounter,
+    (gate, to): (Arc<EntryGate>, ReplicaId),
     first: AppendEntriesRequest<Mainstem>,
     input: S,
 ) -> impl Stream<Item = AppendResult> + Send
@@ -142,6 +147,8 @@ where
     let state = Pipeline {
         stream,
         barriers,
+        gate,
+        to,
         first: Some(first),
         input,
         input_ended: false,
@@ -177,7 +184,7 @@ where
 
     async fn next(mut self: Box<Self>) -> Option<(AppendResult, Option<Box<Self>>)> {
         if let Some(first) = self.first.take()
-            && let Err(reason) = self.submit(&first)
+            && let Err(reason) = self.submit(first)
         {
             return Some((Err(unreachable(reason)), None));
         }
@@ -238,14 +245,14 @@ where
                         (request, held) => request.or_else(|| held.map(|held| held.request)),
                     };
                     if let Some(request) = next
-                        && let Err(reason) = self.submit(&request)
+                        && let Err(reason) = self.submit(request)
                     {
                         return Some((Err(unreachable(reason)), None));
                     }
                 }
                 () = due(self.held.as_ref()), if has_capacity => {
                     if let Some(HeldRequest { request, .. }) = self.held.take()
-                        && let Err(reason) = self.submit(&request)
+                        && let Err(reason) = self.submit(request)
                     {
                         return Some((Err(unreachable(reason)), None));
                     }
@@ -282,11 +289,14 @@ where
     }
 
     /// Sends a request, or queues it if too many bytes are in flight to the peer.
-    fn submit(&mut self, request: &AppendEntriesRequest<Mainstem>) -> Result<(), SessionError> {
+    fn submit(&mut self, mut request: AppendEntriesRequest<Mainstem>) -> Result<(), SessionError> {
+        if !self.gate.pass(self.to.get(), &mut request.entries) {
+            return Err(SessionError::Withheld);
+        }
         if self.idle() {
             self.quiet_since = Instant::now();
         }
-        let (append, bytes) = convert::append_to_pb(self.stream.id, self.stream.open.take(), request);
+        let (append, bytes) = convert::append_to_pb(self.stream.id, self.stream.open.take(), &request);
         self.sent = Some(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
         let session = &self.stream.session;
         let permits = u32::try_from(bytes.min(session.budget_bytes)).unwrap_or(u32::MAX);

@@ -46,6 +46,8 @@ pub(crate) enum SessionError {
     Stopping,
     #[error("{0} calls to this peer are already in flight")]
     TooManyCalls(usize),
+    #[error("an entry is withheld until its rejection is decided")]
+    Withheld,
     /// The session has ended for the given reason.
     #[error("{0}")]
     Ended(String),

@@ -20,6 +20,7 @@ use rand::Rng as _;
 use super::append::{BarrierCounter, append, unreachable};
 use super::convert;
 use super::error::SessionError;
+use super::gate::EntryGate;
 use super::peers::Peers;
 use super::session::Session;
 use crate::base::Backoff;
@@ -47,15 +48,23 @@ pub(crate) struct PeerNetwork {
     group: GroupId,
     hold: Arc<PurgeHold>,
     barriers: BarrierCounter,
+    gate: Arc<EntryGate>,
 }
 
 impl PeerNetwork {
-    pub fn new(peers: Option<Peers>, group: GroupId, hold: Arc<PurgeHold>, barriers: BarrierCounter) -> Self {
+    pub fn new(
+        peers: Option<Peers>,
+        group: GroupId,
+        hold: Arc<PurgeHold>,
+        barriers: BarrierCounter,
+        gate: Arc<EntryGate>,
+    ) -> Self {
         Self {
             peers,
             group,
             hold,
             barriers,
+            gate,
         }
     }
 
@@ -67,6 +76,7 @@ impl PeerNetwork {
             heartbeats,
             hold: self.hold.clone(),
             barriers: self.barriers.clone(),
+            gate: self.gate.clone(),
         }
     }
 }
@@ -95,6 +105,7 @@ pub(crate) struct PeerConnection {
     /// priority.
     heartbeats: bool,
     barriers: BarrierCounter,
+    gate: Arc<EntryGate>,
 }
 
 impl PeerConnection {
@@ -268,7 +279,7 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                     response => response,
                 };
                 Some(match opened {
-                    Ok(stream) => append(stream, self.barriers.clone(), first, input)
+                    Ok(stream) => append(stream, self.barriers.clone(), (self.gate.clone(), to), first, input)
                         .map(abort_if_stalled)
                         .left_stream(),
                     Err(e) => futures_util::stream::iter([Err(e)]).right_stream(),

@@ -33,3 +33,26 @@ async fn damaged_node_keeps_its_data_until_another_copy_is_verified() {
     .await;
     assert_has(&cluster[0], 1..=COUNT).await;
 }
+
+/// The offline replica could apply the rejected publishes, so it must not receive them.
+#[tokio::test(flavor = "multi_thread")]
+async fn offline_replica_neither_blocks_the_other_streams_nor_diverges() {
+    let mut cluster = filled_cluster(true).await;
+    run(&cluster[0], "stream create other --replicas 3", 0);
+    stop(&mut cluster.nodes[2..]).await;
+    cluster.nodes[..2].iter().for_each(|node| damage(node, 2));
+    let api = cluster[0].api().await;
+    until("the group has a leader", async || {
+        publish(&api, "other", 100).await.is_ok()
+    })
+    .await;
+    let failure = publish(&api, "s", 101).await.unwrap_err();
+    assert_eq!(failure.retry, "did_not_happen", "{failure:?}");
+    publish(&api, "other", 102).await.unwrap();
+    cluster.nodes[2].restart().await;
+    until("the batch is repaired", async || {
+        publish(&api, "s", COUNT + 1).await.is_ok()
+    })
+    .await;
+    assert_eq!(assert_healed(cluster, &Vec::from_iter(2..=COUNT + 1)).await, 0);
+}

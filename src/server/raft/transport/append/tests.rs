@@ -63,7 +63,8 @@ impl Sender {
         });
         let id = stream.id;
         let barriers = BarrierCounter::default();
-        let responses = append(stream, barriers.clone(), request(0, 1, 0), requests.boxed());
+        let gate = (Default::default(), crate::model::ReplicaId::new(2));
+        let responses = append(stream, barriers.clone(), gate, request(0, 1, 0), requests.boxed());
         let responses = responses.map(|response| response.unwrap().unwrap()).collect();
         let mut sender = Self {
             input: Some(input),
