@@ -4,6 +4,7 @@
 //! messages from any replica. It tells the leader which of those sequences do not match the consumer's filters or have
 //! been deleted.
 
+mod page;
 mod waiting;
 
 use std::collections::VecDeque;
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use mainstem_protocol::feature::Feature;
 
+pub(super) use self::page::{Page, ranges_of};
 pub(super) use self::waiting::claim_wait;
 use crate::ServiceError;
 use crate::broker::error::ReadError;
@@ -87,6 +89,7 @@ pub(super) struct Claimer {
     /// Number of sequences that were skipped since the last delivery.
     gap: u64,
     claimed: VecDeque<Claimed>,
+    paged: page::Paged,
     /// Earliest time at which the ack wait of the most recently assigned messages can have started.
     pub claimed_at: Instant,
     ack_wait: Duration,
@@ -155,6 +158,7 @@ impl Claimer {
             window: if has_filters { WINDOW_MIN } else { 0 },
             gap: 0,
             claimed: VecDeque::new(),
+            paged: page::Paged::default(),
             claimed_at: Instant::now(),
             ack_wait: ack_wait(&spec),
             max_deliver: if has_filters { spec.max_deliver } else { 0 },
@@ -442,15 +446,8 @@ impl Claimer {
         matches!(self.allowed, Some(..=0))
     }
 
-    /// Deducts sent bytes from the amount that the rate limit allows for the currently assigned messages.
-    pub fn sent(&mut self, bytes: u64) {
-        if let Some(allowed) = &mut self.allowed {
-            *allowed = allowed.saturating_sub_unsigned(bytes);
-        }
-    }
-
     /// Reads the next assigned messages. Returns `None` if none are left or the rate limit allows no more.
-    pub async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
+    async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
         self.forget_if_overdue();
         let bytes = match self.allowed {
             Some(..=0) => return Ok(None),
@@ -536,7 +533,7 @@ impl Claimer {
 
     /// Like [`next`](Self::next), but returns only messages that were read ahead. It never waits, so the caller cannot
     /// be cancelled while it holds unsent messages.
-    pub fn next_ready(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
+    fn next_ready(&mut self, messages: u64, bytes: u64) -> Result<Option<ClaimedBatch>, ClaimError> {
         let may_call_leader = self.deliverable == 0 || self.claimed_at.elapsed() >= self.scan_time_limit() / 2;
         if may_call_leader || self.allowed.is_some() || self.reader.ahead_bytes() == 0 {
             return Ok(None);
@@ -581,15 +578,6 @@ impl Claimer {
         ranges
     }
 
-    /// Puts messages that were read but not sent at the front of the assigned ranges, so that they are read again.
-    pub fn put_back(&mut self, first: Sequence, end: Sequence, attempt: u32) {
-        self.claimed.push_front(Claimed {
-            first,
-            count: end.since(first),
-            attempt,
-        });
-    }
-
     /// Gives the unsent assigned messages back to the leader, and reports the ranges that had no matching message.
     pub async fn give_back(&mut self) -> Result<(), ClaimError> {
         let mut settled = self.pending_reports();
@@ -610,12 +598,6 @@ impl Claimer {
         }
         self.clear_pending_reports();
         Ok(())
-    }
-
-    /// Like [`give_back`](Self::give_back), but also gives back `ranges`, which were read but never reached the client.
-    pub async fn give_back_with(&mut self, ranges: Vec<u64>) -> Result<(), ClaimError> {
-        self.unused.extend(ranges);
-        self.give_back().await
     }
 
     /// Drops the reader's read-ahead if no messages are assigned.

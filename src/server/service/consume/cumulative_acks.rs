@@ -19,7 +19,7 @@ pub(super) struct SentMessages {
 }
 
 impl SentMessages {
-    /// Records a sent frame that contains these ranges.
+    /// Records ranges that were sent after all earlier ones.
     pub(super) fn add(&mut self, ranges: &[(Sequence, Sequence)]) {
         self.frames += 1;
         for sequence in ranges.iter().flat_map(|(from, to)| from.get()..to.get()) {

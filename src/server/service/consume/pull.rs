@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
 
-use super::claimer::{ClaimError, Claimer, claim_wait};
+use super::claimer::{ClaimError, ClaimedBatch, Claimer, Page, claim_wait, ranges_of};
 use super::unary::acks_by_shard;
 use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
 use crate::access::Rate;
 use crate::base::reason;
 use crate::broker::Consistency;
+use crate::broker::error::ReadError;
 use crate::model::Sequence;
 use crate::read::backlog::Backlog;
 use crate::read::ordered::{Buffer, require_one_shard};
@@ -217,7 +218,7 @@ impl BoundConsumer {
             claimer: Claimer::new(&self.handler.broker, resolved.shards[0].clone(), &resolved.record, 0)?.decoding(),
             backlog: Backlog::new(&resolved.stream, filters_of(&spec.filters)?),
             buffer: Buffer::default(),
-            sent: Vec::new(),
+            sent: 0,
             remaining: 0,
             is_drained: false,
             start: 0,
@@ -235,8 +236,8 @@ pub struct Puller {
     claimer: Claimer,
     backlog: Backlog,
     buffer: Buffer,
-    /// For a consumer without acks, the messages that were sent, as pairs of first sequence and count.
-    sent: Vec<u64>,
+    /// The number of the page's messages that were sent.
+    sent: u64,
     remaining: u64,
     /// The last claim left no deliverable message.
     is_drained: bool,
@@ -248,10 +249,37 @@ fn sequence_of(delivery: &v1::Delivery) -> u64 {
     delivery.message.as_ref().map_or(0, |message| message.sequence)
 }
 
-fn push_sequence(ranges: &mut Vec<u64>, sequence: u64) {
-    match ranges.last_chunk_mut() {
-        Some([first, count]) if *first + *count == sequence => *count += 1,
-        Some(_) | None => ranges.extend([sequence, 1]),
+/// A puller's buffer while it is being filled.
+struct Filling<'a> {
+    buffer: &'a mut Buffer,
+    messages_max: u64,
+    /// The number of first deliveries that `max_ack_pending` allows. A filtered consumer claims more, because few of the
+    /// messages may match.
+    capacity: u64,
+    bytes: u64,
+}
+
+impl Page for Filling<'_> {
+    fn is_empty(&self) -> bool {
+        self.buffer.messages.is_empty()
+    }
+
+    fn room(&self, claimer: &Claimer) -> (u64, u64) {
+        let left = self.messages_max.saturating_sub(self.buffer.messages.len() as u64);
+        match PAGE_BYTES.saturating_sub(self.bytes) {
+            0 => (0, 0),
+            bytes if claimer.is_redelivery_next() => (left, bytes),
+            bytes => (left.min(self.capacity), bytes),
+        }
+    }
+
+    fn add(&mut self, _: u32, batch: ClaimedBatch) -> Result<(u64, Option<Sequence>), ReadError> {
+        let bytes = self.buffer.extend(&batch.delivery, batch.attempt)?;
+        self.bytes += bytes;
+        if batch.attempt == 1 {
+            self.capacity = self.capacity.saturating_sub(batch.delivery.messages);
+        }
+        Ok((bytes, None))
     }
 }
 
@@ -284,9 +312,7 @@ impl Puller {
             return;
         };
         self.remaining = self.remaining.saturating_sub(u64::from(delivery.attempt == 1));
-        if self.spec.ack() == v1::AckPolicy::None {
-            push_sequence(&mut self.sent, sequence_of(&delivery));
-        }
+        self.sent += 1;
     }
 
     /// Returns the estimated number of messages that have never been delivered, including those of the page.
@@ -395,32 +421,16 @@ impl Puller {
                     self.claimer.acknowledge(skipped).await?;
                 }
             }
-            let mut left = if self.claimer.last_response.isolate {
-                1
-            } else {
-                messages
+            let mut page = Filling {
+                buffer: &mut self.buffer,
+                messages_max: messages,
+                capacity: self.claimer.last_response.capacity.unwrap_or(u64::MAX),
+                bytes: 0,
             };
-            // A filtered consumer claims more than `max_ack_pending` allows, because few of the messages may match.
-            let mut capacity = self.claimer.last_response.capacity.unwrap_or(u64::MAX);
-            while left > 0 && bytes < PAGE_BYTES {
-                let max = if self.claimer.is_redelivery_next() {
-                    left
-                } else {
-                    left.min(capacity)
-                };
-                if max == 0 || self.claimer.is_spent() {
-                    return Ok(bytes);
-                }
-                let Some(batch) = self.claimer.next(max, PAGE_BYTES - bytes).await? else {
-                    break;
-                };
-                let size = self.buffer.extend(&batch.delivery, batch.attempt)?;
-                self.claimer.sent(size);
-                bytes += size;
-                left = left.saturating_sub(batch.delivery.messages);
-                if batch.attempt == 1 {
-                    capacity = capacity.saturating_sub(batch.delivery.messages);
-                }
+            let has_room = self.claimer.fill(&mut page).await?;
+            bytes = page.bytes;
+            if !has_room {
+                break;
             }
         }
         Ok(bytes)
@@ -428,13 +438,11 @@ impl Puller {
 
     /// Returns the messages that were not sent. If this fails, they are redelivered after the ack wait.
     pub async fn finish(&mut self) -> Result<(), ServiceError> {
-        let mut unsent = Vec::new();
-        for delivery in std::mem::take(&mut self.buffer).messages {
-            push_sequence(&mut unsent, sequence_of(&delivery));
-        }
-        let mut result = self.claimer.give_back_with(unsent).await;
-        if !self.sent.is_empty() {
-            result = result.and(self.claimer.acknowledge(std::mem::take(&mut self.sent)).await);
+        self.buffer = Buffer::default();
+        let sent = self.claimer.end_page(std::mem::take(&mut self.sent));
+        let mut result = self.claimer.give_back().await;
+        if self.spec.ack() == v1::AckPolicy::None && !sent.is_empty() {
+            result = result.and(self.claimer.acknowledge(ranges_of(&sent)).await);
         }
         result.map_err(|error| self.consumer.resolved.claim_error(error))
     }

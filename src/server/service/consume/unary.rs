@@ -9,7 +9,7 @@ use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
 use super::DeliveryHandler;
-use super::claimer::{ClaimError, ClaimedBatch, Claimer, ack_wait};
+use super::claimer::{ClaimError, ClaimedBatch, Claimer, Page, ack_wait, ranges_of};
 use super::session::resume;
 use super::{ResolvedConsumer, not_found};
 use crate::access::Rate;
@@ -18,6 +18,7 @@ use crate::base::reason;
 use crate::base::tasks::Tasks;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
+use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::read::message_of;
@@ -149,11 +150,14 @@ pub(super) struct Call {
 }
 
 /// A `Consume` response under construction.
-struct Page {
+struct Response<'a> {
+    spec: &'a v1::ConsumerSpec,
     /// Whether the page takes only the messages of the request's earlier retries.
     is_recovering: bool,
     /// The consumer's revision when the first message was claimed.
     revision: Option<u64>,
+    /// The time and the revision of the claim whose messages are being added.
+    claim: (Instant, u64),
     deliveries: Vec<v1::Delivery>,
     /// Time at which the leader assigned the page's first message, which starts that message's ack wait.
     claimed_at: Option<Instant>,
@@ -164,7 +168,7 @@ struct Page {
     is_full: bool,
 }
 
-impl Page {
+impl Response<'_> {
     fn left(&self) -> u64 {
         let is_over = self.claimed_at.is_some_and(|at| at.elapsed() >= self.fill_timeout);
         if self.is_full || is_over {
@@ -173,14 +177,23 @@ impl Page {
             (self.messages_max - self.deliveries.len()) as u64
         }
     }
+}
 
-    /// Adds messages to the page. Returns the sequence of the first one that does not fit, if any.
-    fn add(
-        &mut self,
-        shard: u32,
-        taken: ClaimedBatch,
-        spec: &v1::ConsumerSpec,
-    ) -> Result<Option<crate::model::Sequence>, ReadError> {
+impl Page for Response<'_> {
+    fn is_empty(&self) -> bool {
+        self.deliveries.is_empty()
+    }
+
+    fn room(&self, _: &Claimer) -> (u64, u64) {
+        (self.left(), self.bytes_left as u64)
+    }
+
+    fn seal(&mut self) {
+        self.is_full = true;
+    }
+
+    fn add(&mut self, shard: u32, taken: ClaimedBatch) -> Result<(u64, Option<Sequence>), ReadError> {
+        let (spec, before) = (self.spec, self.bytes_left);
         for (sequence, mut record) in taken.delivery.records()? {
             if spec.headers_only {
                 record.payload = bytes::Bytes::new();
@@ -195,12 +208,14 @@ impl Page {
             let bytes = 1 + length_delimiter_len(bytes) + bytes;
             if bytes > self.bytes_left && !self.deliveries.is_empty() {
                 self.is_full = true;
-                return Ok(Some(sequence));
+                return Ok(((before - self.bytes_left) as u64, Some(sequence)));
             }
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
             self.deliveries.push(delivery);
+            self.claimed_at.get_or_insert(self.claim.0);
+            self.revision.get_or_insert(self.claim.1);
         }
-        Ok(None)
+        Ok(((before - self.bytes_left) as u64, None))
     }
 }
 
@@ -350,7 +365,9 @@ impl DeliveryHandler {
             bytes => bytes + 3 * shards,
         };
         let tokens_max = token_bytes * request.max_messages as usize;
-        let mut page = Page {
+        let mut page = Response {
+            spec: &spec,
+            claim: (Instant::now(), 0),
             is_recovering: call.retry > 0,
             revision: None,
             deliveries: Vec::new(),
@@ -360,7 +377,6 @@ impl DeliveryHandler {
             bytes_left: bytes_max.min(RESPONSE_BYTES_MAX.saturating_sub(OVERHEAD + tokens_max)),
             is_full: false,
         };
-        let mut delivered = vec![Vec::new(); shards];
         let ack_wait = ack_wait(&spec);
         let mut memory;
         loop {
@@ -368,11 +384,11 @@ impl DeliveryHandler {
             // be given back, they would count as delivered.
             memory = Some(self.admission.reserve_memory(page.bytes_left)?);
             let mut failed = None;
-            for (claimer, delivered) in claimers.iter_mut().zip(&mut delivered) {
+            for claimer in claimers.iter_mut() {
                 // A leaderless shard must not use up the ack wait of messages from other shards.
                 let used = page.claimed_at.map(|at| at.elapsed());
                 let left = used.map(|used| (ack_wait / 2).saturating_sub(used));
-                let filling = self.fill(&mut page, claimer, &resolved, delivered);
+                let filling = self.fill(&mut page, claimer, &resolved);
                 if let Ok(Err(error)) = tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
                     // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back().await;
@@ -435,9 +451,10 @@ impl DeliveryHandler {
                 .admission
                 .resize_permit(memory, bytes + token_bytes * response.deliveries.len())
             {
-                for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
+                for claimer in claimers.iter_mut() {
+                    claimer.end_page(0);
                     // If this fails too, the messages are redelivered after the ack wait.
-                    let _ = claimer.give_back_with(delivered).await;
+                    let _ = claimer.give_back().await;
                 }
                 return Err(error);
             }
@@ -447,24 +464,23 @@ impl DeliveryHandler {
             context.charge(Rate::Read, bytes as u64);
         }
         // Acknowledge last, because the request must not fail afterwards.
-        for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
+        for claimer in claimers.iter_mut() {
+            let delivered = claimer.end_page(u64::MAX);
             if spec.ack() == AckPolicy::None && !delivered.is_empty() {
                 // If this fails, the messages may be redelivered.
-                let _ = claimer.acknowledge(delivered).await;
+                let _ = claimer.acknowledge(ranges_of(&delivered)).await;
             }
         }
         Ok((response, memory))
     }
 
-    /// Adds the messages of one shard to the page, and their ranges to `delivered`.
+    /// Adds the messages of one shard to the page.
     async fn fill(
         &self,
-        page: &mut Page,
+        page: &mut Response<'_>,
         claimer: &mut Claimer,
         resolved: &ResolvedConsumer,
-        delivered: &mut Vec<u64>,
     ) -> Result<(), ClaimError> {
-        let spec = resolved.spec();
         if page.is_recovering && !claimer.recover().await? {
             return Ok(());
         }
@@ -479,9 +495,7 @@ impl DeliveryHandler {
             if resolved.has_stale_filters(claimer) {
                 break;
             }
-            if claimer.last_response.revision < resolved.record.reset_revision.max(resolved.record.filter_revision) {
-                // The shard has not applied the consumer's reset or new filters yet. After a reset, it would redeliver
-                // these messages even if they had been acknowledged.
+            if claimer.is_behind(&resolved.record) {
                 return Err(ClaimError::NoConsumer);
             }
             // One token covers the page, so a reset must not lie between its messages.
@@ -491,33 +505,9 @@ impl DeliveryHandler {
             if page.revision.is_some_and(is_changed) {
                 break;
             }
-            // A suspected poison message is delivered in a response of its own.
-            let isolate = claimer.last_response.isolate;
-            if isolate && !page.deliveries.is_empty() {
+            page.claim = (claimer.claimed_at.into(), claimer.claim_revision);
+            if !claimer.fill(page).await? {
                 break;
-            }
-            let max = if isolate { 1 } else { u64::MAX };
-            while page.left() > 0
-                && let Some(taken) = claimer.next(page.left().min(max), page.bytes_left as u64).await?
-            {
-                page.is_full |= isolate;
-                let (attempt, ranges) = (taken.attempt, taken.delivery.ranges());
-                let bytes_left = page.bytes_left;
-                let first_omitted = page.add(claimer.access.place.index, taken, &spec)?;
-                if !page.deliveries.is_empty() {
-                    page.revision.get_or_insert(claimer.claim_revision);
-                    page.claimed_at.get_or_insert(claimer.claimed_at.into());
-                }
-                claimer.sent(bytes_left.saturating_sub(page.bytes_left) as u64);
-                for (from, to) in ranges {
-                    let end = first_omitted.map_or(to, |refused| refused.clamp(from, to));
-                    if end < to {
-                        claimer.put_back(end, to, attempt);
-                    }
-                    if from < end {
-                        delivered.extend([from.get(), end.since(from)]);
-                    }
-                }
             }
         }
         claimer.give_back().await

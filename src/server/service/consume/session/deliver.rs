@@ -13,7 +13,7 @@ use crate::base::RetryClass;
 use crate::broker::consume::{key_of, silence_timeout};
 use crate::broker::error::ReadError;
 use crate::broker::read::reader::Delivery;
-use crate::consume::claimer::{ClaimError, ClaimedBatch, Claimer, claim_wait};
+use crate::consume::claimer::{ClaimError, ClaimedBatch, Claimer, Page, claim_wait, ranges_of};
 use crate::consume::headers_only::without_payloads;
 use crate::machine::consumer::ack_wait_us;
 use crate::model::{Sequence, micros};
@@ -38,22 +38,54 @@ const FRAME_OVERHEAD: usize = 6;
 /// Maximum number of frames that are queued together.
 const PAGE_FRAMES_MAX: usize = 256;
 
-/// Frames that are queued together, each with the ranges of its messages.
-#[derive(Default)]
-struct Page {
-    frames: Vec<(v1::ConsumeBatch, Vec<(Sequence, Sequence)>)>,
+/// Frames that are queued together.
+struct Frames<'a> {
+    session: &'a Session,
+    frames: Vec<v1::ConsumeBatch>,
     messages: u64,
+    messages_max: u64,
     batch_bytes: u64,
-    frame_bytes: usize,
+    frame_bytes: u64,
+    frame_bytes_max: u64,
 }
 
-impl Page {
-    fn put_back(self, claimer: &mut Claimer) {
-        for (batch, ranges) in self.frames.into_iter().rev() {
-            for (from, to) in ranges.into_iter().rev() {
-                claimer.put_back(from, to, batch.attempt);
-            }
+impl Page for Frames<'_> {
+    // The session must not be cancelled while it holds unsent messages.
+    const MAY_WAIT: bool = false;
+
+    fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+    }
+
+    fn room(&self, _: &Claimer) -> (u64, u64) {
+        // Stop at half of the limit, so that large batches are not sliced to fill the page.
+        if self.frames.len() >= PAGE_FRAMES_MAX || (!self.is_empty() && self.frame_bytes >= self.frame_bytes_max / 2) {
+            return (0, 0);
         }
+        (
+            self.messages_max.saturating_sub(self.messages),
+            self.frame_bytes_max - self.frame_bytes,
+        )
+    }
+
+    fn add(&mut self, shard: u32, batch: ClaimedBatch) -> Result<(u64, Option<Sequence>), ReadError> {
+        let (ClaimedBatch { mut delivery, attempt }, spec) = (batch, &self.session.spec);
+        if spec.headers_only {
+            delivery = without_payloads(delivery)?;
+        }
+        let bytes = delivery.batch.len() as u64;
+        self.messages += delivery.messages;
+        self.batch_bytes += bytes;
+        let frame = v1::ConsumeBatch {
+            keys: self.session.keys_of(&delivery)?,
+            retry_delay_us: Some(retry_delay_us(spec, attempt)),
+            batch: Some(frame_of(shard, delivery, bytes::Bytes::new())),
+            attempt,
+            age_us: u64::MAX,
+        };
+        self.frame_bytes += (frame.encoded_len() + FRAME_OVERHEAD) as u64;
+        self.frames.push(frame);
+        Ok((bytes, None))
     }
 }
 
@@ -151,7 +183,7 @@ impl Session {
             if let Some(end) = self.end_reason(claimer) {
                 return Ok(end);
             }
-            if self.is_behind(claimer.last_response.revision) {
+            if self.is_behind(claimer) {
                 claimer.give_back().await?;
                 drop(permit);
                 self.grant_back(std::mem::take(credit).messages);
@@ -198,12 +230,12 @@ impl Session {
         }
     }
 
-    /// Returns `true` if a shard whose consumer record is at `revision` is missing a reset, a pause or new filters that
+    /// Returns `true` if a shard is missing a reset, a pause or new filters that
     /// the stream's first shard has applied.
-    fn is_behind(&self, revision: u64) -> bool {
+    fn is_behind(&self, claimer: &Claimer) -> bool {
         let (consumer, clock) = (&self.consumer.record, self.handler.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
-        revision < consumer.reset_revision.max(consumer.filter_revision) || (is_paused && revision < consumer.revision)
+        claimer.is_behind(consumer) || (is_paused && claimer.last_response.revision < consumer.revision)
     }
 
     /// Returns the ordering key of each message, for a keyed consumer.
@@ -287,41 +319,6 @@ impl Session {
         }
     }
 
-    /// Reads the next batch, and any later ones that need no waiting.
-    async fn read_page(
-        &self,
-        claimer: &mut Claimer,
-        page: &mut Page,
-        messages: u64,
-        bytes: u64,
-    ) -> Result<(), ClaimError> {
-        let mut next = claimer.next(messages, bytes).await?;
-        while let Some(ClaimedBatch { mut delivery, attempt }) = next {
-            if self.spec.headers_only {
-                delivery = without_payloads(delivery)?;
-            }
-            page.messages += delivery.messages;
-            page.batch_bytes += delivery.batch.len() as u64;
-            let ranges = delivery.ranges();
-            let batch = v1::ConsumeBatch {
-                keys: self.keys_of(&delivery)?,
-                retry_delay_us: Some(retry_delay_us(&self.spec, attempt)),
-                batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
-                attempt,
-                age_us: u64::MAX,
-            };
-            page.frame_bytes += batch.encoded_len() + FRAME_OVERHEAD;
-            page.frames.push((batch, ranges));
-            // Stop at half of the limit, so that large batches are not sliced to fill the page.
-            if page.messages >= messages || page.frame_bytes as u64 >= bytes / 2 || page.frames.len() >= PAGE_FRAMES_MAX
-            {
-                break;
-            }
-            next = claimer.next_ready(messages - page.messages, bytes - page.frame_bytes as u64)?;
-        }
-        Ok(())
-    }
-
     /// Sends as many of the assigned messages as the client's credit allows, and gives the rest back to the leader.
     /// Returns `false` if the client has disconnected.
     async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, ClaimError> {
@@ -331,22 +328,29 @@ impl Session {
             let Ok(permit) = self.output.reserve().await else {
                 return Ok(false);
             };
-            let mut page = Page::default();
-            let bytes = credit.bytes.min(permit.bytes()).min(self.format.batch_bytes_max());
-            if let Err(error) = self.read_page(claimer, &mut page, credit.messages, bytes).await {
-                page.put_back(claimer);
+            let mut page = Frames {
+                session: self,
+                frames: Vec::new(),
+                messages: 0,
+                messages_max: credit.messages,
+                batch_bytes: 0,
+                frame_bytes: 0,
+                frame_bytes_max: credit.bytes.min(permit.bytes()).min(self.format.batch_bytes_max()),
+            };
+            if let Err(error) = claimer.fill(&mut page).await {
+                claimer.put_page_back();
                 return Err(error);
             }
             if page.frames.is_empty() {
                 break;
             }
             let (count, size) = (page.messages, page.batch_bytes);
-            let Ok(permit) = self.output.fit(permit, page.frame_bytes).await else {
+            let Ok(permit) = self.output.fit(permit, page.frame_bytes as usize).await else {
                 return Ok(false);
             };
             let sending = state.sending.lock().await;
             if claimer.is_overdue() || self.credit.is_stopped() || state.has_new_nak.swap(false, Ordering::Relaxed) {
-                page.put_back(claimer);
+                claimer.put_page_back();
                 claimer.forget_if_overdue();
                 break;
             }
@@ -354,28 +358,28 @@ impl Session {
             credit.bytes = credit.bytes.saturating_sub(size);
             self.credit.spend_bytes(size);
             self.context.charge_session(Rate::Read, size);
-            claimer.sent(size);
             metrics.record_read(count, size);
             let age_us = micros(claimer.claimed_at.elapsed());
-            let (mut frames, mut acknowledged) = (Vec::with_capacity(page.frames.len()), Vec::new());
-            for (batch, ranges) in page.frames {
+            let sent = claimer.end_page(u64::MAX);
+            for run in &sent {
+                let range = [(run.first, run.first.plus(run.count))];
                 if self.spec.ack() == AckPolicy::All {
-                    state.sent.lock().add(&ranges);
-                } else if self.spec.ack() == AckPolicy::None {
-                    acknowledged.extend(ranges.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]));
+                    state.sent.lock().add(&range);
                 }
                 if let Some(isolation) = &self.isolation {
-                    let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, batch.attempt));
-                    isolation.sent(claimer.access.place.index, &ranges, ack_wait);
+                    let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, run.attempt));
+                    isolation.sent(claimer.access.place.index, &range, ack_wait);
                 }
-                frames.push(Ok(response(Out::Batch(v1::ConsumeBatch { age_us, ..batch }))));
             }
+            let frames = page.frames.into_iter();
+            let frames =
+                Vec::from_iter(frames.map(|batch| Ok(response(Out::Batch(v1::ConsumeBatch { age_us, ..batch })))));
             if self.output.send_all(frames, Some(permit)).await.is_err() {
                 return Ok(false);
             }
             drop(sending);
-            if !acknowledged.is_empty() {
-                claimer.acknowledge(acknowledged).await?;
+            if self.spec.ack() == AckPolicy::None && !sent.is_empty() {
+                claimer.acknowledge(ranges_of(&sent)).await?;
             }
         }
         claimer.give_back().await?;
