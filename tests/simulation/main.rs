@@ -432,6 +432,12 @@ fn missing_repair_is_caught() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn resending_in_a_new_session_is_caught() {
+    assert_caught("forgotten_producer", Some("a publisher's messages are stored once"));
+}
+
+#[test]
 fn skipped_fsync_is_caught() {
     assert_caught("skipped_sync", None);
 }

@@ -68,6 +68,8 @@ pub struct Scenario {
     damage: bool,
     /// A planted bug: the damaged files have no parity.
     loses_parity: bool,
+    /// A planted bug: after a slow ack, the publisher resends the message in a new session.
+    forgets_producer: bool,
     phases: fn(&mut World) -> crate::invariants::Verdict,
 }
 
@@ -80,7 +82,9 @@ impl Scenario {
             "rescued_region" => ([3, 1], true, true),
             "replicated_planned" => ([1, 3], false, false),
             "replicated_forced" => ([3, 3], true, false),
-            "client_sessions" | "damaged_files" | "lost_parity" | "stalled_shutdown" => ([3, 0], false, false),
+            "client_sessions" | "damaged_files" | "lost_parity" | "forgotten_producer" | "stalled_shutdown" => {
+                ([3, 0], false, false)
+            }
             _ => return None,
         };
         Some(Self {
@@ -91,6 +95,7 @@ impl Scenario {
             shared: false,
             damage: ["damaged_files", "lost_parity"].contains(&name),
             loses_parity: name == "lost_parity",
+            forgets_producer: name == "forgotten_producer",
             phases: match name {
                 "stalled_shutdown" => World::run_stalled_shutdown,
                 _ if nodes[1] == 0 => World::run_sessions,

@@ -134,11 +134,16 @@ impl Clients {
             for _ in 0..=self.api.random(5) {
                 sent += 1;
                 let message = Message::new(format!("{STREAM}.{}", sent % 7), payload(0, sent));
-                acks.push(publisher.publish(&message).await?);
+                acks.push((publisher.publish(&message).await?, message));
                 self.api.pause(20).await;
             }
-            for ack in acks {
+            for (ack, message) in acks {
+                let since = host::now();
                 ack.await?;
+                if self.api.scenario.forgets_producer && host::now() > since + 300 * MS {
+                    let next = self.client()?.publisher(STREAM).retry_for(RETRY_FOR).open().await?;
+                    next.publish(&message).await?.await?;
+                }
                 self.seen.lock().acked[0] += 1;
             }
             self.api.pause(200).await;
