@@ -48,6 +48,19 @@ pub fn append_to_pb(
     (append, bytes + 128)
 }
 
+/// Commands below this size are copied out of the session's receive buffer.
+const DETACHED_BYTES_MAX: usize = 64 << 10;
+
+/// The caches of entries and batches count only a command's own size, so it must not keep a much larger buffer alive.
+fn detach(mut entry: pb::LogEntry) -> pb::LogEntry {
+    if let Some(pb::log_entry::Payload::Command(command)) = &mut entry.payload
+        && command.len() < DETACHED_BYTES_MAX
+    {
+        *command = bytes::Bytes::copy_from_slice(command);
+    }
+    entry
+}
+
 pub fn append_from_pb(append: pb::Append) -> io::Result<AppendEntriesRequest<Mainstem>> {
     Ok(AppendEntriesRequest {
         vote: vote(append.vote.as_ref())?,
@@ -55,6 +68,7 @@ pub fn append_from_pb(append: pb::Append) -> io::Result<AppendEntriesRequest<Mai
         entries: append
             .entries
             .into_iter()
+            .map(detach)
             .map(entry_from_pb)
             .collect::<io::Result<_>>()?,
         leader_commit: append.commit.as_ref().map(log_id_from_pb),
@@ -113,4 +127,25 @@ pub fn heartbeat_from_pb(call: &pb::Heartbeat) -> io::Result<AppendEntriesReques
         entries: Vec::new(),
         leader_commit: call.commit.as_ref().map(log_id_from_pb),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_entry_releases_the_receive_buffer() {
+        let buffer = bytes::Bytes::from(vec![7; 1 << 20]);
+        let entry = pb::LogEntry {
+            id: Some(Default::default()),
+            payload: Some(pb::log_entry::Payload::Command(buffer.slice(..100))),
+        };
+        let append = pb::Append {
+            vote: Some(Default::default()),
+            entries: vec![entry],
+            ..Default::default()
+        };
+        let request = append_from_pb(append).expect("a valid request");
+        assert!(request.entries.len() == 1 && buffer.is_unique());
+    }
 }
