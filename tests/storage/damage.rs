@@ -581,3 +581,35 @@ fn manifest_with_corrupt_record_type_is_rejected() {
         drop(open(dir.path()).unwrap());
     }
 }
+
+#[test]
+fn store_with_recorded_damage_stays_writable() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |store: &Store, round: u64| {
+        let mut batch = store.state().batch();
+        for n in 0..2_000 {
+            let subject = format!("s.{:x}", content(n, 16));
+            batch.put_posting(ShardId::new(1), &subject, Sequence::new(round), &[0]);
+        }
+        store.state().write(batch)?;
+        store.state().flush()
+    };
+    let store = open(dir.path()).unwrap();
+    write(&store, 1).unwrap();
+    store.close().unwrap();
+    drop(store);
+    let tables = fs::read_dir(dir.path().join("state"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let tables = tables.filter(|file| file.extension().is_some_and(|end| end == "sst"));
+    let table = tables.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    let mut bytes = fs::read(&table).unwrap();
+    bytes[20_000..30_000].fill(0);
+    fs::write(table, bytes).unwrap();
+    mainstem::storage::record_damage(dir.path(), "a damaged index").unwrap();
+    let store = open(dir.path()).unwrap();
+    // Four tables would start a compaction.
+    for round in 2..12 {
+        write(&store, round).unwrap();
+    }
+}

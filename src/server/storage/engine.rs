@@ -151,7 +151,9 @@ fn open_state_once(
     db.set_bytes_per_sync(1 << 20);
 
     let family = format!("{string};memtable_insert_with_hint_prefix_extractor=fixed:9");
+    let may_compact = dir.parent().is_none_or(crate::datadir::rebuild::may_compact);
     let mut index = base_options(&family)?;
+    index.set_disable_auto_compactions(!may_compact);
     index.set_write_buffer_size(opts.state_write_buffer_bytes);
     index.set_compression_type(DBCompressionType::Lz4);
     index.set_target_file_size_base(16 << 20);
@@ -173,7 +175,8 @@ fn open_state_once(
     batches.set_target_file_size_base(16 << 20);
     batches.set_max_bytes_for_level_base(128 << 20);
     // A compaction could delete the blob files that a salvage has yet to read.
-    batches.set_disable_auto_compactions(crate::damage::tables::requested(dir).is_ok_and(|all| !all.is_empty()));
+    let is_salvaging = crate::damage::tables::requested(dir).is_ok_and(|all| !all.is_empty());
+    batches.set_disable_auto_compactions(is_salvaging || !may_compact);
     batches.set_block_based_table_factory(&table(cache));
 
     let families = [

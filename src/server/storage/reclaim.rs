@@ -193,23 +193,26 @@ impl Reclaim {
         self.is_low = self.state.space().low;
         self.flush_waiting_trims()?;
         self.remove_trimmed()?;
-        if !self.leftovers_compacted {
+        let may_compact = crate::datadir::rebuild::may_compact(&self.opts.dir);
+        if may_compact && !self.leftovers_compacted {
             self.compact_left_over();
             self.leftovers_compacted = true;
         }
         let is_waiting = !self.pending.is_empty() || !self.state.0.garbage.dropped.lock().is_empty();
-        if is_waiting && !self.stop.is_closing() && Instant::now() >= self.compact_not_before {
+        if may_compact && is_waiting && !self.stop.is_closing() && Instant::now() >= self.compact_not_before {
             let started = Instant::now();
             self.compact_removed()?;
             self.compact_not_before = Instant::now() + started.elapsed() * COMPACT_PAUSE_FACTOR;
         }
-        if !self.stop.is_closing() && (self.is_low || Instant::now() >= self.collect_not_before) {
+        if may_compact && !self.stop.is_closing() && (self.is_low || Instant::now() >= self.collect_not_before) {
             let started = Instant::now();
             self.collect_garbage(quiet)?;
             self.collect_not_before = Instant::now() + started.elapsed() * COLLECT_PAUSE_FACTOR;
         }
         if !self.stop.is_closing() {
-            self.compact_indexes();
+            if may_compact {
+                self.compact_indexes();
+            }
             self.shorten_idle_log();
         }
         let limits = self.garbage_limits(quiet);

@@ -174,6 +174,12 @@ pub fn record_damage(dir: &Path, what: &str) -> io::Result<()> {
     identity::write_atomically(dir, DAMAGED_FILE, what)
 }
 
+/// Returns whether the databases of a data directory may be compacted. A compaction that meets recorded corruption would
+/// stop the store again, and the cluster may need the node's votes until it is rebuilt.
+pub(crate) fn may_compact(dir: &Path) -> bool {
+    !dir.join(DAMAGED_FILE).exists()
+}
+
 /// Returns the recorded corruption, if there is any and the directory is not in use.
 pub fn recorded_damage(dir: &Path) -> Option<String> {
     let what = fs::read(dir.join(DAMAGED_FILE)).ok()?;

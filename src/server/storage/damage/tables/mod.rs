@@ -198,6 +198,9 @@ impl StateDb {
         }
         self.0.shared.salvage.is_needed.send_replace(false);
         self.0.shared.salvage.errors.store(0, Ordering::Relaxed);
+        if !dir.parent().is_none_or(crate::datadir::rebuild::may_compact) {
+            return Ok(());
+        }
         let enabled = self
             .0
             .db
