@@ -1,4 +1,4 @@
-//! Verifies that other nodes can read a group's state, before a damaged node gives up its own copy.
+//! Verifies that other nodes can read a group's state, before a damaged node discards its own copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
