@@ -22,7 +22,7 @@ const STREAM: &str = "events";
 const CONSUMER: &str = "worker";
 const EXACTLY_ONCE: &str = "a publisher's messages are stored once and in order";
 const SURVIVES: &str = "a session survives the faults";
-/// Longer than any outage, so that no client gives up.
+/// Longer than any outage, so that no client times out.
 const RETRY_FOR: Duration = Duration::from_secs(600);
 
 /// Maximum time for which a pause or a partition can hold back a delivery.
