@@ -122,10 +122,9 @@ impl LocalNode {
 
     /// Returns the replicas that the catalog assigns to this node but that can never run here.
     pub fn permanently_failed_replicas(&self) -> Vec<ReplicaId> {
-        let own = self.facts.node;
         let mut found = self.local_replicas_where(|group, replica| self.groups.needs_replacement(group, replica));
         // A replaced catalog replica keeps running until it is notified.
-        let meta = self.view.node(own).map(|node| ReplicaId::new(node.meta_replica_id));
+        let meta = self.groups.owner(GroupId::META);
         let is_over = |meta: &ReplicaId| {
             !self.groups.is_serving(GroupId::META) && self.groups.needs_replacement(GroupId::META, *meta)
         };
@@ -136,9 +135,12 @@ impl LocalNode {
     /// Returns the local replicas that can never contribute to a quorum again. Either a replica has a failure that a
     /// restart cannot repair, or its group started a voter change and the nodes of the new voters were then removed.
     pub fn unrecoverable(&self) -> Vec<ReplicaId> {
-        self.local_replicas_where(|group, replica| {
+        let mut found = self.local_replicas_where(|group, replica| {
             self.groups.is_unrecoverable(group, replica) || self.is_stranded(group)
-        })
+        });
+        let meta = self.groups.owner(GroupId::META);
+        found.extend(meta.filter(|meta| self.groups.is_unrecoverable(GroupId::META, *meta)));
+        found
     }
 
     /// Returns true if the local replica of the group has failed in a way that a restart cannot repair. The shards of

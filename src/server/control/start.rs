@@ -215,7 +215,16 @@ impl Control {
         };
         let damage = self.local.groups.damage_found();
         let started = self.local.groups.start_as(GroupId::META, replica, origin).await;
-        if founds && self.local.view.cluster().is_none() {
+        if started.is_err() && self.local.groups.damage_found() > damage {
+            // The second start omits the state. The replica then votes until the catalog's leader has replaced it.
+            let voting = self
+                .local
+                .groups
+                .start_as(GroupId::META, replica, StartMode::Join)
+                .await;
+            voting.or(started)?;
+            tracing::error!(%replica, "this node's copy of the catalog is damaged; waiting for a new one");
+        } else if founds && self.local.view.cluster().is_none() {
             started?.wait_ready(START_TIMEOUT).await?;
             let settings = pb::ClusterSettings {
                 replace_after_us: micros(self.local.facts.replace_after),
@@ -225,9 +234,6 @@ impl Control {
             self.found_cluster(start.cluster_id, Some(settings), key_file).await?;
             self.register_as_leader().await?;
         } else if let Err(error) = started {
-            if self.local.groups.damage_found() > damage {
-                return Err(error.into());
-            }
             // Start the other known groups anyway. This replica is retried or replaced later.
             tracing::error!(%replica, %error, "cannot start this node's catalog replica");
         }
@@ -330,7 +336,8 @@ impl Control {
             }
             // The other voters may have no leader because they need the old replica's vote. Keep it until a leader
             // confirms that it is no longer a voter. Leaders at cluster version 1 do not send this confirmation.
-            if Feature::KeepFormerVoter.is_active(self.local.view.feature_level())
+            let is_version_unknown = known.is_none() && self.local.groups.is_unrecoverable(id, former);
+            if (is_version_unknown || Feature::KeepFormerVoter.is_active(self.local.view.feature_level()))
                 && !self.catalog.liveness.has_no_vote(former)
             {
                 return;

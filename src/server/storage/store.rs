@@ -352,10 +352,13 @@ impl Store {
         state.db.compact_range_cf(state.batches(), None::<&[u8]>, None::<&[u8]>);
     }
 
-    /// Stores an index record of a shard that fails its checksum.
+    /// Stores an index record that fails its checksum, for a shard or else for the catalog.
     #[doc(hidden)]
-    pub fn corrupt_producer_for_test(&self, shard: crate::model::ShardId) {
-        let key = super::keys::Key::Producer(shard, 1).encode();
+    pub fn corrupt_index_for_test(&self, shard: Option<crate::model::ShardId>) {
+        use super::keys::Key;
+        let key = shard
+            .map_or(Key::Meta(1, b""), |shard| Key::Producer(shard, 1))
+            .encode();
         let written = self.state.0.db.put_opt(key, [1; 16], &super::engine::unlogged());
         written.expect("the record can be written");
     }

@@ -66,6 +66,13 @@ fn damage(node: &Node, first: u64, last: u64) {
     harness::damage::remove_parity(node.data());
 }
 
+/// Damages the state of a shard, or else of the catalog, in a way that parity cannot repair.
+fn damage_index(node: &Node, shard: Option<u64>) {
+    let store = mainstem::storage::Store::open(mainstem::storage::StoreOptions::new(node.data()), None).unwrap();
+    store.corrupt_index_for_test(shard.map(mainstem::model::ShardId::new));
+    store.close().unwrap();
+}
+
 async fn sequences(node: &Node) -> Vec<u64> {
     let read = node.api().await.read_all("s").await.unwrap();
     assert!(read.iter().all(|m| m.record.payload == payload(m.sequence)));
@@ -191,9 +198,7 @@ async fn damaged_majority_is_rebuilt_and_does_not_stop_the_other_groups() {
     }
     stop(&mut cluster.nodes).await;
     for node in &cluster.nodes[1..] {
-        let store = mainstem::storage::Store::open(mainstem::storage::StoreOptions::new(node.data()), None).unwrap();
-        store.corrupt_producer_for_test(mainstem::model::ShardId::new(shard));
-        store.close().unwrap();
+        damage_index(node, Some(shard));
     }
     cluster.start_all().await;
     harness::until("the other stream is writable", async || {
@@ -211,6 +216,32 @@ async fn damaged_majority_is_rebuilt_and_does_not_stop_the_other_groups() {
             node.has_logged(&["the previous data was quarantined"])
         })
         .await;
+    }
+    cluster.wait().healthy().await;
+    for node in &cluster.nodes {
+        assert_eq!(sequences(node).await, Vec::from_iter(1..=COUNT));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn catalog_is_rebuilt_from_its_only_intact_replica() {
+    let mut cluster = Cluster::start(3, options()).await;
+    cluster.wait().settled().await;
+    run(&cluster[0], "stream create s --subjects s.* --replicas 3", 0);
+    publish(&cluster[0], "s", 1..=COUNT).await;
+    stop(&mut cluster.nodes).await;
+    cluster.nodes[..2].iter().for_each(|node| damage_index(node, None));
+    cluster.nodes.iter_mut().for_each(Node::launch);
+    for node in &mut cluster.nodes[..2] {
+        for line in [
+            "replacing this node's catalog replica",
+            "the previous data was quarantined",
+        ] {
+            harness::until(line, async || node.has_logged(&[line])).await;
+        }
+    }
+    for node in &mut cluster.nodes {
+        node.ready().await;
     }
     cluster.wait().healthy().await;
     for node in &cluster.nodes {

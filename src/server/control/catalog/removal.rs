@@ -11,6 +11,7 @@ use tokio::sync::MutexGuard;
 
 use super::Catalog;
 use crate::AdminError;
+use crate::base::blocking::run_blocking;
 use crate::local::LocalNode;
 use crate::machine::MetaRejection;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
@@ -43,6 +44,8 @@ struct PingResults {
     nodes: BTreeSet<NodeId>,
     /// The replicas that are caught up, as reported by each group's leader.
     current: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
+    /// The replicas that may still vote, but are no copy of the data.
+    damaged: BTreeSet<u64>,
 }
 
 impl PingResults {
@@ -83,6 +86,7 @@ impl<'a> RemovalCheck<'a> {
                 OPTIONAL_CHANGE_TIMEOUT,
             )
         } else if let Op::ReplaceMetaReplica(replace) = &*op {
+            self.verify_own_copy().await?;
             // Do not wait, because the placement planner retries a rejected replacement automatically.
             (NodeId::new(replace.node_id), Duration::ZERO, Duration::ZERO)
         } else {
@@ -118,6 +122,10 @@ impl<'a> RemovalCheck<'a> {
             for replica in meta.report().replicas.iter().filter(|replica| replica.matched < probe) {
                 current.remove(&replica.replica);
             }
+            // A replacement may rely on a damaged voter, because the leader's intact copy stays.
+            if matches!(op, Op::RemoveNode(_)) {
+                current.retain(|replica| !responses.damaged.contains(&replica.get()));
+            }
             let vote = self.quorum_impact(node, &wanted, (&sets, &current), &responses);
             let may_go = match &vote {
                 QuorumImpact::Safe => true,
@@ -140,6 +148,17 @@ impl<'a> RemovalCheck<'a> {
                 return Err(AdminError::Refused(refusal));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks that the leader can send a snapshot, before another node discards its copy of the catalog.
+    async fn verify_own_copy(&self) -> Result<(), AdminError> {
+        let state = self.local.groups.state().clone();
+        match run_blocking(move || state.view_group(GroupId::META, |view| view.pieces(|_| true))).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(AdminError::NotReady(
+                "the leader cannot read its copy of the catalog".into(),
+            )),
         }
     }
 
@@ -181,7 +200,6 @@ impl<'a> RemovalCheck<'a> {
             .map(|(node, _)| *node)
             .filter(|node| *node != removed)
             .collect();
-        // A damaged replica votes, but is no copy of the data.
         let damaged = BTreeSet::from_iter(pongs.iter().flat_map(|(_, pong)| pong.unrecoverable.clone()));
         let groups = pongs.into_iter().flat_map(|(_, pong)| pong.groups);
         let led = groups.filter(|group| group.leads).map(|group| {
@@ -192,6 +210,7 @@ impl<'a> RemovalCheck<'a> {
         PingResults {
             nodes,
             current: led.collect(),
+            damaged,
         }
     }
 
@@ -317,6 +336,7 @@ mod tests {
         let mut answers = PingResults {
             nodes: [1, 2, 3].map(NodeId::new).into(),
             current: BTreeMap::new(),
+            damaged: BTreeSet::new(),
         };
         let nodes = [
             record(1, pb::NodeState::Active),

@@ -26,7 +26,12 @@ impl Planner<'_> {
             .map(|(node, replica)| (*node, *replica))
             .filter(|(node, replica)| self.reports.is_damaged(*node, *replica))
             .collect();
-        if let Some((node, replica)) = damaged.first().copied() {
+        // One of two voters cannot be replaced, so a third node must get its vote first.
+        let gains_voter = meta.voters.len() == 2 && self.meta_voters(&replicas).0.len() > 2;
+        if let Some((node, replica)) = damaged
+            .into_iter()
+            .find(|(_, replica)| !(gains_voter && meta.voters.contains(replica)))
+        {
             let why = format!("its log on {} is damaged", self.name(node));
             let left = meta.voters.iter().filter(|id| **id != replica).count();
             let others = replicas

@@ -270,8 +270,7 @@ impl Groups {
             replica,
             uptime,
             damaged,
-            // A node cannot run without the catalog's state.
-            may_vote: damaged && !only_voter && id != GroupId::META,
+            may_vote: damaged && !only_voter,
             only_voter,
         };
         self.failures.record(id, failure);
