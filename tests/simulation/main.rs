@@ -408,6 +408,16 @@ fn damaged_files() {
     run_seeds("damaged_files", &seeds(10));
 }
 
+#[test]
+fn damaged_log() {
+    run_seeds("damaged_log", &seeds(10));
+}
+
+#[test]
+fn lost_batch() {
+    run_seeds("lost_batch", &seeds(10));
+}
+
 /// Maximum number of seeds within which a planted bug must be caught.
 const CAUGHT_WITHIN: u64 = 40;
 
@@ -428,6 +438,7 @@ fn assert_caught(scenario: &'static str, by: Option<&str>) {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn missing_repair_is_caught() {
+    assert_caught("damaged_log_without_parity", None);
     assert_caught("lost_parity", None);
 }
 

@@ -14,17 +14,7 @@ impl World {
         let all = 1..=self.nodes.len();
         if self.rng.one_in(2) {
             self.count("damage to stopped nodes");
-            for run in self.nodes.iter_mut().filter_map(|node| node.run.as_mut()) {
-                run.stop.cancel();
-                run.deadline = Some(0);
-            }
-            let mut running: Vec<NodeNo> = all.clone().collect();
-            while !running.is_empty() {
-                self.run_for(20 * MS)?;
-                running.retain(|no| self.nodes[no - 1].run.is_some());
-                // Keep the stopped nodes down until the last one has exited.
-                self.nodes.iter_mut().for_each(|node| node.restart_at = None);
-            }
+            self.stop_every_node()?;
         } else {
             self.count("damage to running nodes");
         }
@@ -34,6 +24,41 @@ impl World {
             node.restart_at = node.run.is_none().then(crate::env::host::now);
         }
         self.run_for(5_000 * MS)
+    }
+
+    /// Shuts all nodes down cleanly, and keeps them down.
+    pub fn stop_every_node(&mut self) -> Verdict {
+        for run in self.nodes.iter_mut().filter_map(|node| node.run.as_mut()) {
+            run.stop.cancel();
+            run.deadline = Some(0);
+        }
+        while self.nodes.iter().any(|node| node.run.is_some()) {
+            self.run_for(20 * MS)?;
+            self.nodes.iter_mut().for_each(|node| node.restart_at = None);
+        }
+        Ok(())
+    }
+
+    /// Flips a bit of `bytes` wherever a stopped node has them in a file with this extension, and starts the node.
+    pub fn damage_and_start(&mut self, no: NodeNo, extension: &str, bytes: &[u8]) {
+        let dir = self.node(no).disk.dir().to_owned();
+        let (mut files, mut is_found) = (mainstem_harness::files(&dir), false);
+        files.retain(|file| file.extension().is_some_and(|end| end == extension));
+        for path in files {
+            let content = std::fs::read(&path).unwrap();
+            if let Some(at) = content.windows(bytes.len()).position(|at| at == bytes) {
+                let file = std::fs::File::options().write(true).open(path).unwrap();
+                file.write_all_at(&[bytes[0] ^ 1], at as u64).unwrap();
+                is_found = true;
+            }
+        }
+        assert!(is_found, "no .{extension} file of n{no} has the message");
+        if self.scenario.loses_parity {
+            mainstem_harness::damage::remove_parity(&dir);
+        }
+        self.note(format_args!("n{no} has a damaged message in a .{extension} file"));
+        let node = self.node(no);
+        (node.is_damaged, node.restart_at) = (true, Some(crate::env::host::now()));
     }
 
     /// Flips a bit in one of the files that Mainstem reads.

@@ -6,6 +6,7 @@
 mod api;
 mod checks;
 mod clients;
+mod containment;
 mod damage;
 mod faults;
 mod history;
@@ -64,8 +65,8 @@ pub struct Scenario {
     rescue: bool,
     /// The link shares names and users. The seed decides this.
     shared: bool,
-    /// Damages a file of each node.
-    damage: bool,
+    /// Injects the faults of a scenario with one cluster.
+    session_faults: fn(&mut World, &sessions::Clients) -> crate::invariants::Verdict,
     /// A planted bug: the damaged files have no parity.
     loses_parity: bool,
     /// A planted bug: after a slow ack, the publisher resends the message in a new session.
@@ -82,9 +83,14 @@ impl Scenario {
             "rescued_region" => ([3, 1], true, true),
             "replicated_planned" => ([1, 3], false, false),
             "replicated_forced" => ([3, 3], true, false),
-            "client_sessions" | "damaged_files" | "lost_parity" | "forgotten_producer" | "stalled_shutdown" => {
-                ([3, 0], false, false)
-            }
+            "client_sessions"
+            | "damaged_files"
+            | "lost_parity"
+            | "forgotten_producer"
+            | "stalled_shutdown"
+            | "damaged_log"
+            | "damaged_log_without_parity"
+            | "lost_batch" => ([3, 0], false, false),
             _ => return None,
         };
         Some(Self {
@@ -93,8 +99,13 @@ impl Scenario {
             forced,
             rescue,
             shared: false,
-            damage: ["damaged_files", "lost_parity"].contains(&name),
-            loses_parity: name == "lost_parity",
+            session_faults: match name {
+                "damaged_files" | "lost_parity" => |world, _| world.damage_every_node(),
+                "damaged_log" | "damaged_log_without_parity" => World::damage_applied_entries,
+                "lost_batch" => World::lose_batch,
+                _ => |world, _| world.inject_faults(world.scenario.chaos),
+            },
+            loses_parity: ["lost_parity", "damaged_log_without_parity"].contains(&name),
             forgets_producer: name == "forgotten_producer",
             phases: match name {
                 "stalled_shutdown" => World::run_stalled_shutdown,

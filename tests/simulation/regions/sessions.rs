@@ -41,7 +41,7 @@ struct Seen {
 }
 
 #[derive(Clone)]
-struct Clients {
+pub struct Clients {
     api: Api,
     seen: Arc<Mutex<Seen>>,
 }
@@ -73,11 +73,7 @@ impl World {
         for _ in 0..2 {
             self.spawn_client(clients.clone().work());
         }
-        if self.scenario.damage {
-            self.damage_every_node()?;
-        } else {
-            self.inject_faults(self.scenario.chaos)?;
-        }
+        (self.scenario.session_faults)(self, &clients)?;
         self.api.history().is_quiet = true;
         self.heal();
         self.run_until("last publishes", || publishers.iter().all(|task| task.is_finished()))?;
@@ -105,7 +101,12 @@ impl Clients {
         nodes.map(|no| address(no, port).to_string()).collect()
     }
 
-    fn client(&self) -> Result<Client, ClientError> {
+    /// Returns the number of acknowledged messages of each publisher.
+    pub fn acked(&self) -> [u64; 2] {
+        self.seen.lock().acked
+    }
+
+    pub fn client(&self) -> Result<Client, ClientError> {
         let mut config = ClientConfig::new(self.addresses(CLIENT_PORT));
         config.retry_for = RETRY_FOR;
         Client::new(config)
