@@ -11,19 +11,19 @@ use tonic::codec::CompressionEncoding;
 use crate::harness::http::Http;
 use crate::harness::{self, Failure, Node, Options};
 
-/// Returns a request of 1 MB in which the first list of messages or strings has only empty items.
+/// Returns a request in which the first list of messages or strings has only empty items.
 #[allow(clippy::wildcard_enum_match_arm)]
-fn with_empty_items(message: &MessageDescriptor, depth: usize) -> Option<Vec<u8>> {
+fn with_empty_items(message: &MessageDescriptor, depth: usize, items: usize) -> Option<Vec<u8>> {
     message.fields().find_map(|field| {
         let mut encoded = Vec::new();
         encode_key(field.number(), WireType::LengthDelimited, &mut encoded);
         match field.kind() {
             Kind::Message(_) | Kind::String | Kind::Bytes if field.is_list() => {
                 encoded.push(0);
-                Some(encoded.repeat(1_000_000 / encoded.len()))
+                Some(encoded.repeat(items))
             }
             Kind::Message(inner) if depth > 0 && !field.is_map() => {
-                let inner = with_empty_items(&inner, depth - 1)?;
+                let inner = with_empty_items(&inner, depth - 1, items)?;
                 encode_varint(inner.len() as u64, &mut encoded);
                 Some([encoded, inner].concat())
             }
@@ -32,27 +32,43 @@ fn with_empty_items(message: &MessageDescriptor, depth: usize) -> Option<Vec<u8>
     })
 }
 
+/// Sends one encoded request to a method of any kind. Returns the headers, frames and trailers of the response as text.
+async fn call(node: &Node, path: &str, body: &[u8]) -> String {
+    let socket = tokio::net::TcpStream::connect(node.client_addr()).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    tokio::spawn(connection);
+    let request = http::Request::post(format!("http://{}{path}", node.client_addr()));
+    let request = request.header("content-type", "application/grpc").body(()).unwrap();
+    let (response, mut stream) = client.send_request(request, false).unwrap();
+    let frame = [&[0][..], &(body.len() as u32).to_be_bytes(), body].concat();
+    stream.send_data(frame.into(), true).unwrap();
+    let (head, mut body) = response.await.unwrap().into_parts();
+    let mut text = format!("{:?}", head.headers);
+    while let Some(Ok(data)) = body.data().await {
+        body.flow_control().release_capacity(data.len()).unwrap();
+        text += &String::from_utf8_lossy(&data);
+    }
+    format!("{text}{:?}", body.trailers().await).replace("%20", " ")
+}
+
+/// `CONCURRENT=n` also sends each method that many requests just below the limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_method_stops_decoding_at_the_limit() {
     let node = Node::start(Options::plain()).await;
     let http = Http::new(node.client_addr()).header("content-type", "application/proto");
     let (pool, mut tested) = (DescriptorPool::decode(DESCRIPTOR_SET).unwrap(), 0);
     for service in pool.services() {
-        let is_unary =
-            |method: &prost_reflect::MethodDescriptor| !method.is_client_streaming() && !method.is_server_streaming();
-        for method in service.methods().filter(is_unary) {
-            let Some(body) = with_empty_items(&method.input(), 2) else {
+        for method in service.methods() {
+            let Some(body) = with_empty_items(&method.input(), 2, 400_000) else {
                 continue;
             };
-            let reply = http
-                .post(&format!("/{}/{}", service.full_name(), method.name()), body)
-                .await;
-            assert!(
-                reply.text().contains("too many values"),
-                "{}: {}",
-                method.name(),
-                reply.text()
-            );
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            let reply = call(&node, &path, &body).await;
+            assert!(reply.contains("too many values"), "{path}: {reply}");
+            let body = with_empty_items(&method.input(), 2, 290_000).unwrap();
+            let calls = (0..harness::setting("CONCURRENT", 0)).map(|_| call(&node, &path, &body));
+            futures_util::future::join_all(calls).await;
+            println!("{path}: a peak of {} MiB so far", node.memory().0 >> 20);
             tested += 1;
         }
     }

@@ -104,7 +104,7 @@ pub(super) fn acks_by_shard(
         }
     }
     if let Some((shard, _)) = by_shard.iter().find(|(_, settled)| weight(settled) > CALL_WEIGHT_MAX) {
-        let why = format!("too many acks for shard {shard} in one call or frame: send at most a million at a time");
+        let why = format!("too many acks for shard {shard} in one call or frame: send fewer at a time");
         return Err(ServiceError::new(reason::BAD_REQUEST, why));
     }
     Ok(by_shard)
