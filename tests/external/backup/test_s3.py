@@ -137,7 +137,8 @@ def test_wrong_settings_give_clear_errors(site: Site) -> None:
     site.s3("PUT", "empty")
     assert "no complete backup run" in site.cli("backup verify --from s3://empty", code=3)
     assert "check that the bucket exists" in site.cli("backup run nightly --to s3://absent/prod", code=1)
-    assert "AWS_ALLOW_HTTP" in site.cli("backup ls --from s3://empty", code=2, AWS_ALLOW_HTTP="")
+    for value in ("", "false"):
+        assert "AWS_ALLOW_HTTP" in site.cli("backup ls --from s3://empty", code=2, AWS_ALLOW_HTTP=value)
     for name, value in [
         ("AWS_ACCESS_KEY_ID", "test\n"),
         ("AWS_REGION", "us-east-1\n"),
@@ -198,3 +199,19 @@ def test_encrypted_run_survives_an_outage_of_a_store_without_bulk_deletes(site: 
     assert encryption == {"AES256"}
     assert not [key for key in site.keys("flaky") if key.startswith("leases/")]
     site.cli("backup verify --from s3://flaky")
+
+
+def test_stalled_upload_is_retried(site: Site) -> None:
+    site.s3("PUT", "stalled")
+    site.cli("stream create slow")
+    site.cli("pub slow first")
+    statuses = [400, 400]
+
+    def fault(request: http.server.BaseHTTPRequestHandler) -> int | None:
+        request.error_message_format = "<Error><Code>RequestTimeout</Code></Error>"
+        return statuses.pop() if statuses and request.command == "PUT" and "/data/" in request.path else None
+
+    with proxy(site, fault) as endpoint:
+        site.cli("backup run stalled --stream slow --to s3://stalled", AWS_ENDPOINT_URL=endpoint)
+    assert not statuses
+    site.cli("backup verify --from s3://stalled")

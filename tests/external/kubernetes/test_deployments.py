@@ -185,6 +185,22 @@ def test_rolling_update(chart: Deployment) -> None:
     chart.cli("user whoami --tls-ca /etc/mainstem/ca.crt --tls-server-name eu.example.com")
 
 
+def test_upgrade_is_refused_while_a_pod_is_down(chart: Deployment) -> None:
+    others = chart.pods("[12]")
+    # Only hosts that already have a node stay schedulable.
+    hosts = " ".join({f"host{number}" for number in range(6)} - {pod.spec["nodeName"] for pod in others})
+    chart.kubectl(f"cordon {hosts}")
+    try:
+        chart.kubectl("delete pod eu-0")
+        until("the pod is gone", lambda: not chart.pods(0))
+        with pytest.raises(CommandError, match="pre-upgrade"):
+            chart.upgrade("extraHosts={other.example.com}")
+        assert chart.pods("[12]") == others
+    finally:
+        chart.kubectl(f"uncordon {hosts}")
+    chart.wait_until_healthy(3)
+
+
 def test_lost_volume(chart: Deployment) -> None:
     with chart.publishing("repaired"):
         chart.cli(f"stream create single --replicas 1 --placement zone={chart.members('zone')['eu-1']}")

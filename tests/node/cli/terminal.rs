@@ -202,3 +202,19 @@ async fn irreversible_edit_asks_for_confirmation() {
     // There is no prompt without a terminal.
     assert_contains(&cli.stderr("stream edit s --deny-delete"), "cannot be undone");
 }
+
+#[tokio::test]
+async fn destructive_prompt_names_the_cluster_and_the_loss() {
+    let node = Node::start(Options::plain().flag("--cluster-name", "prod")).await;
+    let cli = Cli { node: &node };
+    create_job(&cli);
+    let mut terminal = Terminal::start(&cli, &["stream", "rm", "s"]);
+    terminal.wait_for("[y/N]");
+    terminal.press("n\n");
+    let (code, text) = terminal.finish();
+    assert!(
+        code == Some(1) && text.contains("cluster prod") && text.contains("1 message"),
+        "{text}"
+    );
+    cli.ok(&words("stream info s"));
+}
