@@ -23,11 +23,14 @@ use super::message::{Expect, Message, StoredMessage};
 use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
 use crate::coalescer::Coalescer;
+use crate::connection::Channel;
 use crate::current::proto::get_request::By;
 use crate::current::{Client, Purge, proto};
 use crate::idempotency::Idempotency;
 use crate::message;
 use crate::model::instruction::{TTL, span_us};
+use crate::model::micros;
+use crate::wire::v1::key_value_service_client::KeyValueServiceClient;
 
 /// Limits for coalescing concurrent calls into one request.
 const GET_BATCH_MAX: usize = 1_000;
@@ -62,10 +65,10 @@ pub struct EntryDetails {
 /// Concurrent reads and writes on a bucket and its clones are coalesced into shared requests.
 #[derive(Debug, Clone)]
 pub struct Bucket {
-    client: Client,
-    name: String,
+    pub(crate) client: Client,
+    pub(crate) name: String,
     stream: String,
-    ttl: Option<Duration>,
+    pub(crate) ttl: Option<Duration>,
     /// The queue that coalesces concurrent reads. Clones of the bucket share it, as they do `puts`.
     gets: Arc<Coalescer<String, StoredMessage>>,
     puts: Arc<Coalescer<Message, u64>>,
@@ -126,6 +129,17 @@ impl Bucket {
 
     fn explain(&self, error: ClientError) -> ClientError {
         about_bucket(&self.name, error)
+    }
+
+    /// Calls a method of `KeyValueService` that is safe to retry, in the cluster that writes the bucket.
+    pub(crate) async fn call<T, F>(&self, call: impl Fn(KeyValueServiceClient<Channel>) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let (connection, call) = (&self.client.connection, |channel| {
+            call(KeyValueServiceClient::new(channel))
+        });
+        Box::pin(connection.call_for_stream(Some(&self.stream), Idempotency::Safe, call)).await
     }
 
     async fn last(&self, key: &str) -> Result<Option<StoredMessage>, ClientError> {
@@ -209,7 +223,31 @@ impl Bucket {
     /// Sets the value of a key that has no value. If the key has one, the call fails with an error for which
     /// [`ClientError::is_expectation_failed`] is `true`.
     pub async fn create(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
-        let value = value.into();
+        self.name().check_key(key).map_err(invalid(reason::BAD_MESSAGE))?;
+        let request = message!(proto::PutKeyRequest {
+            namespace: self.client.namespace(),
+            bucket: self.name.clone(),
+            key: key.to_owned(),
+            value: value.into(),
+            if_revision: Some(0),
+            ttl_us: self.ttl.map(micros),
+            request_id: format!("{:032x}", rand::random::<u128>()),
+        });
+        let created = self.call(|mut service| {
+            let request = self.client.request(request.clone());
+            async move { service.put(request).await }
+        });
+        match created.await {
+            Ok(response) => Ok(response.revision),
+            // Unlike the service, this library accepts a TTL in a bucket without expiry markers.
+            Err(error) if error.may_be_unknown_method() || error.reason == "HEADER_NOT_ALLOWED" => {
+                self.create_by_publishing(key, request.value).await
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn create_by_publishing(&self, key: &str, value: Bytes) -> Result<u64, ClientError> {
         let mut revision = 0;
         let mut conflict = None;
         // Loop, because the delete marker of a removed key can expire or be compacted between reading its revision and

@@ -1,28 +1,32 @@
 //! Distributed locks with leases, stored as keys in a bucket.
 
+mod by_key;
+
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use mainstem_protocol::kv::Entry;
-use mainstem_protocol::kv::format::{LockValue, fencing_token};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Code;
 
-use super::error::{ClientError, RetryClass};
+use super::error::{ClientError, RetryClass, reason};
 use super::kv::Bucket;
+use crate::message;
+use crate::model::micros;
+use crate::wire::v1;
 
-/// Number of times per lease period that a waiting client polls the lock.
+/// Number of times per lease period that a failed renewal is retried, or that an older server is polled.
 const POLLS_PER_LEASE: u32 = 20;
-const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Maximum wait of one call. It is short, because it counts towards the time for retries.
+const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Number of renewals per lease period.
 const RENEWALS_PER_LEASE: u32 = 5;
 
 /// A distributed lock, held until it is released, dropped or [lost](Lock::lost).
 ///
 /// A background task renews the lease. If the holder crashes or is partitioned, another client acquires the lock once
-/// the lease expires. Clocks need not be synchronized, because a waiting client measures the lease from the moment it
-/// observed the last renewal.
+/// the lease expires. Clocks need not be synchronized, because the server measures the lease. Waiting clients get the
+/// lock in the order of their arrival.
 ///
 /// A paused process may resume without noticing that its lease has expired. To guard against this, pass the fencing
 /// [token](Lock::token) to the protected resource, and have the resource reject tokens lower than the highest it has
@@ -42,20 +46,11 @@ enum LeaseState {
     Lost(Option<ClientError>),
 }
 
-fn lock_value(lease: Duration) -> Bytes {
-    LockValue::encode(lease, rand::random())
-}
-
-fn lease_of(entry: &Entry) -> Option<Duration> {
-    Some(LockValue::decode(entry.value.as_deref()?)?.lease)
-}
-
 impl Bucket {
     /// Waits until the lock is acquired. Other clients can acquire the lock once it has gone unrenewed for `lease`.
     ///
     /// The lease is raised to 500 ms, and then capped at the bucket's maximum age.
     pub async fn lock(&self, name: &str, lease: Duration) -> Result<Lock, ClientError> {
-        let lease = self.granted_lease(lease).await?;
         self.acquire(name, lease, None).await?.ok_or_else(|| {
             // Unreachable: without a deadline, `acquire` waits indefinitely.
             ClientError::bad_response("lock acquisition ended without a result")
@@ -64,77 +59,69 @@ impl Bucket {
 
     /// Like [`lock`](Self::lock), but waits at most `wait`. Returns `None` if another client still holds the lock.
     pub async fn try_lock(&self, name: &str, lease: Duration, wait: Duration) -> Result<Option<Lock>, ClientError> {
-        let lease = self.granted_lease(lease).await?;
         self.acquire(name, lease, Some(Instant::now() + wait)).await
     }
 
     async fn acquire(&self, name: &str, lease: Duration, until: Option<Instant>) -> Result<Option<Lock>, ClientError> {
-        let mine = lock_value(lease);
-        // The last observed revision, and when it was first observed.
-        let mut seen: Option<(u64, Instant)> = None;
-        let mut actual = None;
+        let (arrived, request_id) = (Instant::now(), format!("{:032x}", rand::random::<u128>()));
+        let left = || {
+            until.map_or(WAIT_MAX, |until| {
+                until.saturating_duration_since(Instant::now()).min(WAIT_MAX)
+            })
+        };
         loop {
-            let renewed = Instant::now();
-            let entry = self.last_entry_since(name, actual).await?;
-            let free_at = match entry.as_ref().map(|entry| (entry, lease_of(entry))) {
-                // This client wrote the value in the previous iteration, but the response arrived too late.
-                Some((entry, Some(_))) if entry.value.as_ref() == Some(&mine) => None,
-                Some((entry, Some(lease))) => {
-                    let since = match seen {
-                        Some((revision, since)) if revision == entry.revision => since,
-                        Some(_) | None => Instant::now(),
-                    };
-                    seen = Some((entry.revision, since));
-                    Some(since + lease)
-                }
-                Some((entry, None)) if entry.value.is_some() => {
-                    let message = format!("key {name:?} holds a value that is not a lock");
-                    return Err(ClientError::local(Code::FailedPrecondition, "NOT_A_LOCK", message)
-                        .with_retry(RetryClass::CannotWork));
-                }
-                Some((_, None)) | None => None,
-            };
-            if free_at.is_none_or(|free_at| free_at <= Instant::now()) {
-                let revision = entry.map_or(0, |entry| entry.revision);
-                match self.update_with_epoch(name, mine.clone(), revision).await {
-                    // Write again: most of the lease has already elapsed, so another client may hold the lock now or
-                    // soon.
-                    Ok(_) if renewed.elapsed() >= lease * 2 / 3 => continue,
-                    // Write again: the ack was lost, and the token depends on its epoch.
-                    Ok((_, None)) => continue,
-                    Ok((revision, Some(epoch))) => {
-                        return Ok(Some(self.hold((name, mine, revision), epoch, lease, renewed)));
+            let sent = Instant::now();
+            let acquired = self.call(|mut service| {
+                let mut request = tonic::Request::new(message!(v1::AcquireLockRequest {
+                    namespace: self.client.namespace(),
+                    bucket: self.name.clone(),
+                    key: name.to_owned(),
+                    lease_us: micros(self.ttl.map_or(lease, |ttl| lease.min(ttl))).max(1),
+                    wait_us: micros(left()),
+                    request_id: request_id.clone(),
+                    waited_us: micros(arrived.elapsed()),
+                }));
+                request.set_timeout(self.client.connection.config.call_timeout + left());
+                async move { service.acquire_lock(request).await }
+            });
+            match acquired.await {
+                Ok(lock) => {
+                    let lease = Duration::from_micros(lock.lease_us);
+                    let renewed = Instant::now().min(sent + Duration::from_micros(lock.waited_us));
+                    // After a slow response, too little of the lease remains. The repeated request restarts it.
+                    if renewed.elapsed() < lease / 2 {
+                        let holder = u128::from_str_radix(&lock.lock_id, 16);
+                        let holder = holder.map_err(|_| ClientError::bad_response("the lock's ID is invalid"))?;
+                        return Ok(Some(self.hold((name, holder, 0), lock.fencing_token, lease, renewed)));
                     }
-                    Err(error) if error.is_expectation_failed() => {
-                        actual = error.actual;
-                        continue;
-                    }
-                    Err(error) => return Err(error),
                 }
+                Err(error) if matches!(&*error.reason, "LOCK_HELD" | "KEY_CONTENDED") => {
+                    if left().is_zero() {
+                        return Ok(None);
+                    }
+                }
+                Err(error) if error.may_be_unknown_method() => {
+                    return Box::pin(self.acquire_by_key(name, self.granted_lease(lease).await?, until)).await;
+                }
+                Err(error) => return Err(error),
             }
-            let now = Instant::now();
-            if until.is_some_and(|until| until <= now) {
-                return Ok(None);
-            }
-            let next = now + (lease / POLLS_PER_LEASE).min(POLL_INTERVAL_MAX);
-            sleep_until(until.into_iter().chain(free_at).fold(next, Instant::min)).await;
         }
     }
 
-    fn hold(&self, (name, mine, revision): (&str, Bytes, u64), epoch: u64, lease: Duration, renewed: Instant) -> Lock {
+    fn hold(&self, (name, holder, revision): (&str, u128, u64), token: u64, lease: Duration, renewed: Instant) -> Lock {
         let (lose, state) = watch::channel(LeaseState::Held);
         let (release, released) = oneshot::channel();
         let held = LeaseKeeper {
             bucket: self.clone(),
             name: name.to_owned(),
-            value: mine,
+            holder,
             revision,
             lease,
             renewed,
         };
         tokio::spawn(held.run(lose, released));
         Lock {
-            token: fencing_token(epoch, revision),
+            token,
             lease,
             state,
             release: Some(release),
@@ -145,7 +132,8 @@ impl Bucket {
 struct LeaseKeeper {
     bucket: Bucket,
     name: String,
-    value: Bytes,
+    holder: u128,
+    /// The last revision that this client has written itself, or 0.
     revision: u64,
     lease: Duration,
     /// When the last successful renewal was started. No other client can acquire the lock until one lease period later.
@@ -162,7 +150,7 @@ impl LeaseKeeper {
         let error = loop {
             tokio::select! {
                 done = &mut released => {
-                    let outcome = self.bucket.delete(&self.name, Some(self.revision)).await;
+                    let outcome = self.release().await;
                     if let Ok(done) = done {
                         let _ = done.send(outcome);
                     }
@@ -187,23 +175,54 @@ impl LeaseKeeper {
 
     /// Renews the lease. Returns `false` if another client holds the lock.
     async fn renew(&mut self) -> Result<bool, ClientError> {
-        loop {
-            match self.bucket.update(&self.name, self.value.clone(), self.revision).await {
-                Ok(revision) => {
-                    self.revision = revision;
-                    return Ok(true);
-                }
-                Err(error) if error.is_expectation_failed() => {
-                    // An earlier renewal may have been stored although its response was lost. Other clients measure the
-                    // lease from that renewal, so renew again.
-                    let now = self.bucket.last_entry_since(&self.name, error.actual).await?;
-                    match now.filter(|now| now.value.as_ref() == Some(&self.value)) {
-                        Some(now) => self.revision = now.revision,
-                        None => return Ok(false),
-                    }
-                }
-                Err(error) => return Err(error),
+        let request = message!(v1::RenewLockRequest {
+            namespace: self.bucket.client.namespace(),
+            bucket: self.bucket.name.clone(),
+            key: self.name.clone(),
+            lock_id: format!("{:032x}", self.holder),
+        });
+        let renewed = self.bucket.call(|mut service| {
+            let request = self.bucket.client.request(request.clone());
+            async move { service.renew_lock(request).await }
+        });
+        match renewed.await {
+            Ok(response) => {
+                self.lease = Duration::from_micros(response.lease_us);
+                Ok(true)
             }
+            Err(error) if error.reason == "LOCK_LOST" => Ok(false),
+            Err(error) if error.may_be_unknown_method() => self.renew_by_key().await,
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn release(&mut self) -> Result<(), ClientError> {
+        let request = message!(v1::ReleaseLockRequest {
+            namespace: self.bucket.client.namespace(),
+            bucket: self.bucket.name.clone(),
+            key: self.name.clone(),
+            lock_id: format!("{:032x}", self.holder),
+        });
+        let attempts = AtomicU32::new(0);
+        let released = self.bucket.call(|mut service| {
+            attempts.fetch_add(1, Ordering::Relaxed);
+            let request = self.bucket.client.request(request.clone());
+            async move { service.release_lock(request).await }
+        });
+        match released.await {
+            // An earlier attempt may have released the lock.
+            Ok(response) if response.released || attempts.load(Ordering::Relaxed) > 1 => Ok(()),
+            Ok(_) => {
+                let message = format!("the lock {:?} was lost before it was released", self.name);
+                let error = ClientError::local(Code::FailedPrecondition, reason::EXPECTATION_FAILED, message);
+                Err(error.with_retry(RetryClass::CannotWork))
+            }
+            Err(error) if error.may_be_unknown_method() => {
+                // The renewal finds the current revision.
+                self.renew_by_key().await?;
+                self.bucket.delete(&self.name, Some(self.revision)).await
+            }
+            Err(error) => Err(error),
         }
     }
 }
@@ -252,53 +271,5 @@ impl Lock {
             // The lock had already been lost.
             _ => Ok(()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::{KeyFault, MockServer};
-
-    #[test]
-    fn lease_is_parsed_from_lock_value() {
-        let entry = |value: Option<Bytes>| Entry {
-            key: "l".into(),
-            value,
-            revision: 1,
-            time_us: 0,
-        };
-        let lease = Duration::from_millis(1_500);
-        assert_eq!(lease_of(&entry(Some(lock_value(lease)))), Some(lease));
-        assert_eq!(lease_of(&entry(Some("EUR".into()))), None);
-        assert_eq!(lease_of(&entry(None)), None);
-    }
-    /// Other clients measure the lease from the write, so another client may already hold the lock when a slow response
-    /// arrives.
-    #[tokio::test]
-    async fn slow_acquisition_is_renewed_before_returning() {
-        let server = MockServer::start(1).await;
-        server.state.lock().key.response_delay = Duration::from_millis(800);
-        let bucket = server.client().bucket("b");
-        let lock = bucket.acquire("l", Duration::from_secs(1), None).await;
-        let lock = lock.expect("no error").expect("it is free");
-        assert_eq!(lock.token(), 2, "it was stored twice");
-        assert!(lock.is_held());
-    }
-
-    /// A waiting client measures the lease from the last stored renewal.
-    #[tokio::test]
-    async fn lease_runs_from_renewal_whose_response_was_lost() {
-        let server = MockServer::start(1).await;
-        let bucket = server.client().bucket("b");
-        let lock = bucket.acquire("l", Duration::from_secs(3), None).await;
-        let (lock, started) = (lock.expect("no error").expect("it is free"), Instant::now());
-        // The first renewal is stored after 0.6 s.
-        server.state.lock().key.fault = KeyFault::LoseResponses;
-        sleep_until(started + Duration::from_millis(1_750)).await;
-        // The client discovers this after 1.9 s. No later renewal is stored.
-        server.state.lock().key.fault = KeyFault::DropWrites;
-        let lost = timeout_at(started + Duration::from_millis(3_300), lock.lost()).await;
-        assert!(lost.is_ok(), "another client may have the lock from 3.6 s on");
     }
 }

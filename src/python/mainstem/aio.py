@@ -15,7 +15,7 @@ from mainstem import rpc
 from mainstem.access import Identity
 from mainstem.admin import ConsumerInfo, ServerInfo, StreamInfo, SubjectInfo, consumer_spec, stream_spec
 from mainstem.batch import Compression
-from mainstem.bucket import STREAM_PREFIX, Bucket, Watch, stream_of, stream_settings
+from mainstem.bucket import STREAM_PREFIX, Bucket, Watch, create_bucket, stream_of
 from mainstem.combiner import Combiner, acks_of, call_publish
 from mainstem.config import DEFAULT_SERVER, Config, ConnectionState
 from mainstem.connection import Connection, Repeat
@@ -426,7 +426,7 @@ class Client(Live):
 
     async def create_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
         """Creates a bucket and returns it. Succeeds if an identical bucket exists."""
-        await self.create_stream(stream_of(name), **stream_settings(name, settings))
+        await create_bucket(self, name, settings)
         return self.bucket(name)
 
     async def buckets(self) -> list[str]:

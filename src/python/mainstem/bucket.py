@@ -12,13 +12,33 @@ from datetime import datetime
 from typing import TYPE_CHECKING, TypedDict
 
 from mainstem import rpc
-from mainstem.admin import NewStreamSettings
+from mainstem.admin import NewStreamSettings, stream_spec
 from mainstem.connection import Connection, Repeat, after_all
-from mainstem.errors import ExpectationFailed, MainstemError, MessageNotFound, Retry, Truncated, closed, invalid
+from mainstem.errors import (
+    ExpectationFailed,
+    MainstemError,
+    MessageNotFound,
+    Retry,
+    Truncated,
+    closed,
+    invalid,
+    may_be_unknown_method,
+)
 from mainstem.lock import Lock
-from mainstem.messages import SUBJECT_BYTES_MAX, Ack, Bytes, Rollup, Span, StartAt, StoredMessage, time_of
+from mainstem.messages import (
+    SUBJECT_BYTES_MAX,
+    Ack,
+    Bytes,
+    Rollup,
+    Span,
+    StartAt,
+    StoredMessage,
+    bytes_of,
+    span_us,
+    time_of,
+)
 from mainstem.reader import Reader, Sequential
-from mainstem.v1 import admin_pb2, read_pb2
+from mainstem.v1 import admin_pb2, key_value_pb2, read_pb2
 
 if TYPE_CHECKING:
     from mainstem.aio import Client
@@ -58,7 +78,7 @@ def stream_of(bucket: str) -> str:
 
 
 def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
-    """Returns the settings of the stream that stores a bucket. They must be identical in every client."""
+    """Returns the settings of the stream that stores a bucket. An older server relies on the client for them."""
     for setting in settings.keys() - BucketSettings.__annotations__.keys():
         raise TypeError(f"a bucket has no setting {setting!r}")
     history = settings.get("history", 1)
@@ -80,6 +100,30 @@ def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
         max_age=settings.get("max_age"),
         max_message_bytes=size,
     )
+
+
+async def create_bucket(client: Client, name: str, settings: BucketSettings) -> None:
+    stream, fallback = stream_of(name), stream_settings(name, settings)
+    spec, _ = stream_spec(client._namespace, stream, fallback)
+    # The service does not create buckets that are too small for expiry markers.
+    if spec.HasField("delete_marker_ttl_us"):
+        request = key_value_pb2.CreateBucketRequest(
+            namespace=spec.namespace,
+            bucket=name,
+            history=spec.max_per_subject,
+            replicas=spec.replicas,
+            shards=spec.shards,
+            max_age_us=spec.limits.max_age_us if spec.limits.HasField("max_age_us") else None,
+            marker_ttl_us=spec.delete_marker_ttl_us,
+            max_value_bytes=settings.get("max_value_bytes"),
+        )
+        try:
+            await client._connection.call(rpc.CREATE_BUCKET, request)
+            return
+        except MainstemError as error:
+            if not may_be_unknown_method(error):
+                raise
+    await client.create_stream(stream, **fallback)
 
 
 @dataclass(frozen=True)
@@ -173,6 +217,22 @@ class Bucket:
 
     async def create(self, key: str, value: Bytes, *, ttl: Span | None = None) -> int:
         """Like `put`, but raises `ExpectationFailed` if the key has a value."""
+        self._subject(key)
+        request = key_value_pb2.PutKeyRequest(
+            namespace=self._client._namespace,
+            bucket=self.name,
+            key=key,
+            value=bytes_of(value, "value"),
+            if_revision=0,
+            ttl_us=None if ttl is None else span_us(ttl, "ttl"),
+            request_id=uuid.uuid4().hex,
+        )
+        try:
+            return (await self._connection.call(rpc.PUT_KEY, request, repeat=Repeat.BY_ID, stream=self.stream)).revision
+        except MainstemError as error:
+            # Unlike the service, this library accepts a TTL in a bucket without expiry markers.
+            if not may_be_unknown_method(error) and error.reason != "HEADER_NOT_ALLOWED":
+                raise
         revision = 0
         while True:
             try:

@@ -52,6 +52,7 @@ _RETRY_IF_NO_EFFECT = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED}
 _RETRY_IF_IDEMPOTENT = {*_RETRY_IF_NO_EFFECT, StatusCode.UNKNOWN, StatusCode.CANCELLED, StatusCode.INTERNAL}
 _REDIRECTED_METHODS = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_MANY)}
 _REDIRECTED_METHODS |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
+_REDIRECTED_METHODS |= {method.path for method in (rpc.PUT_KEY, rpc.ACQUIRE_LOCK, rpc.RENEW_LOCK, rpc.RELEASE_LOCK)}
 # These follow only a mirror's redirect. Another stream of the same name may be unrelated, and acks can delete messages.
 _CONSUMER_METHODS = {rpc.CONSUME.path, rpc.CONSUME_SESSION.path, rpc.PULL.path, rpc.SETTLE.path}
 

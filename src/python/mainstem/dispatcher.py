@@ -12,7 +12,7 @@ from typing import Any
 from mainstem import rpc
 from mainstem.buffer import D, Delivered, is_common
 from mainstem.connection import Connection, may_repeat
-from mainstem.errors import MainstemError, TimedOut, Unsupported, closed, invalid, lost, timed_out
+from mainstem.errors import MainstemError, TimedOut, closed, invalid, lost, may_be_unknown_method, timed_out
 from mainstem.feed import IDLE_TIMEOUT, ConsumerOptions, Feed
 from mainstem.outbox import AckBatcher, Verdict
 from mainstem.tasks import CLOSE_SECONDS, call_in, keep, wait_for_event, within
@@ -33,11 +33,6 @@ _RETURN_TIMEOUT = 1.5
 # A loop over prefetched messages never has to wait. It yields at this interval, for as many iterations of the event
 # loop as a frame needs to pass through grpc.aio, so that acks are sent and `go_away` is seen.
 _YIELD_INTERVAL, _YIELD_ITERATIONS = 0.01, 8
-
-
-def _may_be_older(error: MainstemError) -> bool:
-    """Whether the server may have only `Consume`. A linked cluster denies methods that it does not know."""
-    return isinstance(error, Unsupported) or error.reason == "REMOTE_DENIED"
 
 
 class Dispatcher(Feed[D]):
@@ -176,7 +171,7 @@ class Dispatcher(Feed[D]):
         try:
             return await self._connection.call(rpc.PULL, request, stream=self.options.stream, wait=wait)
         except MainstemError as error:
-            if not _may_be_older(error):
+            if not may_be_unknown_method(error):
                 raise
         response = await self._consume([], self._fetch_token, count, wait)
         return PullResponse(
@@ -255,7 +250,7 @@ class Dispatcher(Feed[D]):
                 request = SettleRequest(acks=acks[start : start + _SETTLE_ACKS_MAX])
                 stale += len((await self._connection.call(rpc.SETTLE, request, stream=self.options.stream)).stale)
         except MainstemError as error:
-            if not _may_be_older(error):
+            if not may_be_unknown_method(error):
                 raise
             return None
         return stale == 0

@@ -10,10 +10,12 @@ import time
 import uuid
 from typing import TYPE_CHECKING
 
+from mainstem import rpc
 from mainstem.connection import Connection
-from mainstem.errors import AccessDenied, ExpectationFailed, LockLost, MainstemError
+from mainstem.errors import AccessDenied, ExpectationFailed, LockLost, MainstemError, may_be_unknown_method
 from mainstem.messages import Span, seconds_of, span_us
 from mainstem.tasks import Live, keep, wait_for_event, within
+from mainstem.v1 import key_value_pb2 as wire
 
 if TYPE_CHECKING:
     from mainstem.bucket import Bucket
@@ -23,6 +25,8 @@ _log = logging.getLogger(__name__)
 _LEASE_MIN_MS = 500
 _POLLS_PER_LEASE, _POLL_INTERVAL_MAX = 20, 1.0
 _RENEWALS_PER_LEASE = 5
+# The longest wait that the server allows in one call.
+_WAIT_MAX = 30.0
 # The lock counts as lost after this fraction of the lease without a renewal. The rest is for stopping the work.
 _VALID = 2 / 3
 # The position of the bucket's epoch in a fencing token.
@@ -34,7 +38,7 @@ class Lock(Live):
     """A lock that one client holds at a time. Created by `Bucket.lock`; it is not reentrant.
 
     The lease is renewed in the background. If the holder dies or is disconnected, another client acquires the lock when
-    the lease ends. No clocks are compared: a waiting client measures the lease from the last renewal that it saw.
+    the lease ends. The server measures the lease, and serves waiting clients in the order of their arrival.
     The lease is capped at the bucket's maximum age.
 
     A paused process can continue without noticing that its lease has ended. Pass the fencing `token` to the protected
@@ -48,7 +52,8 @@ class Lock(Live):
         self._bucket = bucket
         self._lease_ms = max(span_us(lease, "lease") // 1_000, _LEASE_MIN_MS)
         self._lease = self._lease_ms / 1e3
-        self._record = b""
+        self._connection = connection
+        self._id = ""
         self._revision = 0
         self._valid_until = 0.0
         self._renewing: asyncio.Task[None] | None = None
@@ -77,10 +82,42 @@ class Lock(Live):
         """Waits for the lock. Returns false if another client still holds it after the `timeout`."""
         seconds = seconds_of(timeout, "timeout")
         end = math.inf if seconds is None else time.monotonic() + seconds
+        arrived, request_id = time.monotonic(), uuid.uuid4().hex
+        while True:
+            sent = time.monotonic()
+            request = wire.AcquireLockRequest(
+                namespace=self._connection.config.namespace,
+                bucket=self._bucket.name,
+                key=self.name,
+                lease_us=self._lease_ms * 1_000,
+                request_id=request_id,
+                waited_us=round((sent - arrived) * 1e6),
+            )
+            wait = min(max(end - sent, 0.0), _WAIT_MAX)
+            try:
+                lock = await self._connection.call(rpc.ACQUIRE_LOCK, request, stream=self._bucket.stream, wait=wait)
+            except MainstemError as error:
+                if may_be_unknown_method(error):
+                    return await self._acquire_by_key(end)
+                if error.reason not in ("LOCK_HELD", "KEY_CONTENDED"):
+                    raise
+                if time.monotonic() >= end:
+                    return False
+                continue
+            self._lease, since = lock.lease_us / 1e6, min(sent + lock.waited_us / 1e6, time.monotonic())
+            # After a slow response, too little of the lease remains. The repeated request restarts it.
+            if time.monotonic() < since + self._lease / 2:
+                self.token = lock.fencing_token
+                self._hold(lock.lock_id, 0, since)
+                return True
+
+    async def _acquire_by_key(self, end: float) -> bool:
+        """Acquires the lock on a server without `KeyValueService`."""
         # With a longer lease, the lock's value could expire while the lock is held.
         lease_ms = min(self._lease_ms, await self._bucket._max_age_us() // 1_000 or self._lease_ms)
         self._lease = lease_ms / 1e3
-        record = f"lease_ms={lease_ms} by={uuid.uuid4().hex}".encode()
+        lock_id = uuid.uuid4().hex
+        record = self._record(lock_id)
         seen_revision, free_at = 0, 0.0
         actual: int | None = None
         while True:
@@ -106,13 +143,16 @@ class Lock(Live):
             # After a slow response, another client may already count the lease as over.
             if ack.sequence and time.monotonic() < begun + self._lease * _VALID:
                 self.token = (max(ack.epoch - 1, 0) << _EPOCH_SHIFT) + ack.sequence
-                self._hold(record, ack.sequence, begun)
+                self._hold(lock_id, ack.sequence, begun)
                 return True
 
-    def _hold(self, record: bytes, revision: int, since: float) -> None:
+    def _record(self, lock_id: str) -> bytes:
+        return f"lease_ms={round(self._lease * 1e3)} by={lock_id}".encode()
+
+    def _hold(self, lock_id: str, revision: int, since: float) -> None:
         if self._renewing:
             self._renewing.cancel()
-        self._record, self._revision = record, revision
+        self._id, self._revision = lock_id, revision
         self._valid_until = since + self._lease * _VALID
         self._releasing, self._denial = asyncio.Event(), None
         self._renewing = keep(asyncio.create_task(self._renew(since)))
@@ -126,7 +166,7 @@ class Lock(Live):
             if self._releasing.is_set():
                 return
             try:
-                if not self.is_held or not await within(self._write(self._record), self._valid_until - begun):
+                if not self.is_held or not await within(self._write(release=False), self._valid_until - begun):
                     break
             except AccessDenied as denial:
                 self._denial = denial.copy(message=f"the lock {self.name!r} was lost: {denial.message}")
@@ -140,11 +180,31 @@ class Lock(Live):
         self._valid_until = 0.0
         _log.warning("the lock %s of bucket %s was lost", self.name, self._bucket.name)
 
-    async def _write(self, record: bytes | None) -> bool:
-        """Renews the lock, or deletes it without a record. Returns false if this client no longer has it."""
+    async def _write(self, *, release: bool) -> bool:
+        """Renews or releases the lock. Returns false if this client no longer has it."""
+        call, stream, namespace = self._connection.call, self._bucket.stream, self._connection.config.namespace
+        lock = {"namespace": namespace, "bucket": self._bucket.name, "key": self.name, "lock_id": self._id}
+        try:
+            if not release:
+                self._lease = (await call(rpc.RENEW_LOCK, wire.RenewLockRequest(**lock), stream=stream)).lease_us / 1e6
+                return True
+            retries: list[float] = []
+            request = wire.ReleaseLockRequest(**lock)
+            response = await call(rpc.RELEASE_LOCK, request, stream=stream, again=retries.append)
+            # An earlier attempt may have released the lock.
+            return response.released or bool(retries)
+        except MainstemError as error:
+            if error.reason == "LOCK_LOST":
+                return False
+            if not may_be_unknown_method(error):
+                raise
+        return await self._write_by_key(release=release)
+
+    async def _write_by_key(self, *, release: bool) -> bool:
+        record = self._record(self._id)
         while True:
             try:
-                if record is None:
+                if release:
                     await self._bucket.delete(self.name, revision=self._revision)
                 else:
                     self._revision = await self._bucket.update(self.name, record, self._revision)
@@ -152,7 +212,7 @@ class Lock(Live):
             except ExpectationFailed as error:
                 # An earlier renewal may have been stored although its response was lost.
                 entry = await self._bucket._last_entry_since(self.name, error.actual)
-                if entry is None or entry.value != self._record:
+                if entry is None or entry.value != record:
                     return False
                 self._revision = entry.revision
 
@@ -179,7 +239,7 @@ class Lock(Live):
         self._valid_until = 0.0
         if self._denial:
             raise self._denial.copy()
-        if not was_held or not await self._write(None):
+        if not was_held or not await self._write(release=True):
             raise LockLost(f"the lock {self.name!r} was lost before it was released", reason="LOCK_LOST")
 
     async def end(self, timeout: float) -> None:

@@ -118,7 +118,7 @@ class HeaderList(tuple[Any, ...]):
 _NO_HEADERS = HeaderList()
 
 
-def _bytes(value: Bytes, what: str) -> bytes:
+def bytes_of(value: Bytes, what: str) -> bytes:
     if type(value) is bytes:
         return value
     if isinstance(value, str):
@@ -229,17 +229,17 @@ class Message:
         requires `allow_rollup`.
         """
         self.subject = _subject(subject)
-        self.payload = _bytes(payload, "payload")
-        self.key = None if key is None else _bytes(key, "key")
+        self.payload = bytes_of(payload, "payload")
+        self.key = None if key is None else bytes_of(key, "key")
         if self.key is not None and not 0 < len(self.key) <= 1_024:
             raise invalid(f"the key has {len(self.key)} bytes; it must have 1-1024", "BAD_MESSAGE")
         self.id = None if id is None else _name(id, "message id")
         pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
-        checked = [(_name(name, "name of a header"), _bytes(value, "header")) for name, value in pairs]
+        checked = [(_name(name, "name of a header"), bytes_of(value, "header")) for name, value in pairs]
         if ttl is not None:
             checked.append(("Mainstem-TTL", b"%dus" % span_us(ttl, "ttl")))
         if rollup is not None:
-            checked.append(("Mainstem-Rollup", _bytes(rollup, "rollup")))
+            checked.append(("Mainstem-Rollup", bytes_of(rollup, "rollup")))
         if schedule:
             check_schedule(schedule, "Message")
             checked += _schedule_headers(**schedule)

@@ -12,6 +12,7 @@ from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as consumer
 from mainstem.v1 import delivery_pb2 as delivery
 from mainstem.v1 import gateway_pb2 as gateway
+from mainstem.v1 import key_value_pb2 as kv
 from mainstem.v1 import publish_pb2 as publish
 from mainstem.v1 import read_pb2 as read
 
@@ -67,6 +68,13 @@ GET_MANY = Unary(_V1 + "ReadService/GetMany", read.GetManyRequest, read.GetManyR
 LIST_SUBJECTS = Unary(_V1 + "ReadService/ListSubjects", read.ListSubjectsRequest, read.ListSubjectsResponse)
 READ_SESSION = Streaming(_V1 + "ReadService/ReadSession", read.ReadSessionRequest, read.ReadSessionResponse)
 
+_KEY_VALUE = _V1 + "KeyValueService/"
+CREATE_BUCKET = Unary(_KEY_VALUE + "CreateBucket", kv.CreateBucketRequest, kv.CreateBucketResponse)
+PUT_KEY = Unary(_KEY_VALUE + "Put", kv.PutKeyRequest, kv.PutKeyResponse)
+ACQUIRE_LOCK = Unary(_KEY_VALUE + "AcquireLock", kv.AcquireLockRequest, kv.AcquireLockResponse)
+RENEW_LOCK = Unary(_KEY_VALUE + "RenewLock", kv.RenewLockRequest, kv.RenewLockResponse)
+RELEASE_LOCK = Unary(_KEY_VALUE + "ReleaseLock", kv.ReleaseLockRequest, kv.ReleaseLockResponse)
+
 CREATE_CONSUMER = Unary(_CONSUMERS + "CreateConsumer", consumer.CreateConsumerRequest, consumer.CreateConsumerResponse)
 GET_CONSUMER = Unary(_CONSUMERS + "GetConsumer", consumer.GetConsumerRequest, consumer.GetConsumerResponse)
 LIST_CONSUMERS = Unary(_CONSUMERS + "ListConsumers", consumer.ListConsumersRequest, consumer.ListConsumersResponse)
@@ -95,6 +103,11 @@ def limit_wait(request: Message, remaining: float) -> float:
     remaining = max(remaining, 0.0)
     if isinstance(request, delivery.PullRequest | consumer.ConsumeRequest):
         request.wait_us = round(remaining * 1e6)
+    elif isinstance(request, kv.AcquireLockRequest):
+        # A retry keeps its place among the waiters.
+        wait_us = round(remaining * 1e6)
+        request.waited_us += max(request.wait_us - wait_us, 0)
+        request.wait_us = wait_us
     return remaining
 
 

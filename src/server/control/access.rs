@@ -3,21 +3,16 @@
 //! Each node enforces access from its own copy of the catalog, so a committed change is not yet in force everywhere.
 //! After a change, [`AccessAdmin`] therefore asks every node to confirm it, and names the nodes that do not.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-
-use bytes::Bytes;
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, join_all};
-use prost::Message;
 
 use super::catalog::Catalog;
 use super::local::LocalNode;
 use super::{AdminError, Origin, unexpected_response};
-use crate::base::RetryClass;
 use crate::machine::MetaOutcome;
-use crate::model::{NodeId, micros};
-use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
+use crate::model::micros;
+use crate::node_calls::{NodeCalls, Responder};
+use crate::raft::transport::PeerMethod;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
 
@@ -45,9 +40,7 @@ impl AccessAdmin {
             catalog,
             denials: OnceLock::new(),
         });
-        if let Some(peers) = &admin.local.peers {
-            peers.serve_calls([PeerMethod::Access], Arc::new(AccessService(Arc::downgrade(&admin))));
-        }
+        NodeCalls(&admin.local).serve(&admin);
         admin
     }
 
@@ -119,29 +112,19 @@ impl AccessAdmin {
         (tables, silent)
     }
 
-    /// Calls all nodes concurrently. Returns each node's name and response, sorted by name.
     async fn call_all(&self, call: pb::AccessCall) -> Vec<(String, Option<pb::AccessState>)> {
-        let mut nodes = self.local.view.nodes();
-        nodes.retain(|node| node.state() != pb::NodeState::Removed);
-        nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        let calls = nodes.into_iter().map(|node| async move {
-            let state = self.call(NodeId::new(node.node_id), call).await;
-            (node.name, state)
-        });
-        join_all(calls).await
+        NodeCalls(&self.local)
+            .call_all(self, call, CONFIRM_TIMEOUT + TRANSIT_TIMEOUT)
+            .await
     }
+}
 
-    async fn call(&self, node: NodeId, call: pb::AccessCall) -> Option<pb::AccessState> {
-        let Some(peers) = self.local.peers_for(node) else {
-            return Some(self.state(call).await);
-        };
-        let (payload, timeout) = (call.encode_to_vec().into(), CONFIRM_TIMEOUT + TRANSIT_TIMEOUT);
-        let response = peers.call(node, PeerMethod::Access, payload, timeout).await;
-        pb::AccessState::decode(response.ok()?).ok()
-    }
+impl Responder for AccessAdmin {
+    const METHOD: PeerMethod = PeerMethod::Access;
+    type Call = pb::AccessCall;
+    type Response = pb::AccessState;
 
-    /// Responds to a call with the state of this node.
-    async fn state(&self, call: pb::AccessCall) -> pb::AccessState {
+    async fn respond(&self, call: pb::AccessCall) -> pb::AccessState {
         let timeout = Duration::from_micros(call.wait_us).min(CONFIRM_TIMEOUT);
         let is_confirmed = self.local.confirm_access(call.revision, timeout).await;
         let mut state = pb::AccessState::default();
@@ -152,25 +135,5 @@ impl AccessAdmin {
             state.denials = self.denials.get().map(|source| source());
         }
         state
-    }
-}
-
-struct AccessService(Weak<AccessAdmin>);
-
-impl PeerService for AccessService {
-    fn call(&self, _: NodeId, _: PeerMethod, payload: Bytes) -> BoxFuture<'static, Result<Bytes, CallFailure>> {
-        let admin = self.0.upgrade();
-        async move {
-            let admin = admin.ok_or_else(|| CallFailure {
-                message: AdminError::Stopping.to_string(),
-                retry: RetryClass::DidNotHappen,
-            })?;
-            let call = pb::AccessCall::decode(payload).map_err(|error| CallFailure {
-                message: format!("cannot decode the request: {error}"),
-                retry: RetryClass::CannotWork,
-            })?;
-            Ok(admin.state(call).await.encode_to_vec().into())
-        }
-        .boxed()
     }
 }

@@ -26,6 +26,7 @@ mod leader_log;
 mod local;
 pub mod membership;
 pub mod mirrors;
+pub mod node_calls;
 pub mod operations;
 mod origin;
 mod orphaned_mirror;

@@ -78,6 +78,7 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
         PeerMethod::Unspecified
         | PeerMethod::Access
         | PeerMethod::Upgrade
+        | PeerMethod::LockTurn
         | PeerMethod::NodeReport
         | PeerMethod::GroupAdmin
         | PeerMethod::Publish

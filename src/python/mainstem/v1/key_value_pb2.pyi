@@ -169,20 +169,22 @@ class WatchKeysResponse(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[KeyEntry, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., caught_up: bool = ...) -> None: ...
 
 class AcquireLockRequest(_message.Message):
-    __slots__ = ("namespace", "bucket", "key", "lease_us", "wait_us", "request_id")
+    __slots__ = ("namespace", "bucket", "key", "lease_us", "wait_us", "request_id", "waited_us")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     LEASE_US_FIELD_NUMBER: _ClassVar[int]
     WAIT_US_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    WAITED_US_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     bucket: str
     key: str
     lease_us: int
     wait_us: int
     request_id: str
-    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., lease_us: _Optional[int] = ..., wait_us: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
+    waited_us: int
+    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., lease_us: _Optional[int] = ..., wait_us: _Optional[int] = ..., request_id: _Optional[str] = ..., waited_us: _Optional[int] = ...) -> None: ...
 
 class AcquireLockResponse(_message.Message):
     __slots__ = ("lock_id", "fencing_token", "lease_us", "waited_us")

@@ -7,6 +7,7 @@ mod id_budget;
 pub(super) mod in_flight;
 mod index;
 pub(super) mod subscriptions;
+mod tail_history;
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Bound;
@@ -24,6 +25,7 @@ use id_budget::IdBudget;
 use in_flight::InFlightPublishes;
 use index::{IndexEntry, ShardIndex};
 use subscriptions::Subscriptions;
+use tail_history::TailHistory;
 
 /// The state of a shard as of the last applied log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -197,6 +199,7 @@ pub struct ShardHandle {
     budget: Arc<RecentBudget>,
     id_budget: Arc<IdBudget>,
     index_entry: Mutex<Option<IndexEntry>>,
+    tail_history: Mutex<TailHistory>,
     /// Publishes that this node has proposed as the leader and not yet applied.
     pub in_flight: Arc<InFlightPublishes>,
     pub subscriptions: Arc<Subscriptions>,
@@ -220,6 +223,7 @@ impl ShardHandle {
             budget,
             id_budget,
             index_entry: Mutex::default(),
+            tail_history: Mutex::default(),
             in_flight: Arc::default(),
             subscriptions: Arc::default(),
         })
@@ -300,6 +304,12 @@ impl ShardHandle {
         *self.positions.borrow()
     }
 
+    /// Returns a lower bound of the time since a message was stored. It does not depend on any wall clock.
+    pub fn age_of(&self, sequence: Sequence) -> std::time::Duration {
+        let applied = self.tail_history.lock().applied_by(sequence);
+        applied.map(|time| time.elapsed()).unwrap_or_default()
+    }
+
     /// Returns a receiver that is notified when the positions change.
     pub fn watch(&self) -> watch::Receiver<Positions> {
         self.positions.subscribe()
@@ -346,6 +356,9 @@ impl ShardHandle {
         if let Some(entry) = &mut *self.index_entry.lock() {
             entry.update(&positions);
         }
+        self.tail_history
+            .lock()
+            .record(positions.tail, std::time::Instant::now());
         self.subscriptions.advance(positions.tail, || {
             self.positions.send_if_modified(|known| {
                 self.id_budget.update(known.ids, positions.ids);

@@ -1,9 +1,10 @@
-//! Records when this node first saw the last renewal of each contended lock.
+//! Records the earliest time at which the last renewal of each contended lock is known to have been stored.
 //!
-//! A lease is measured from that moment on the monotonic clock, so no clocks are compared. The record lets several short
-//! calls outlast one lease. Losing a record only delays a takeover.
+//! A lease is measured from that moment on the monotonic clock, so no clocks are compared. Losing a record only delays a
+//! takeover.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use mainstem_protocol::kv::Entry;
 use parking_lot::Mutex;
@@ -29,17 +30,18 @@ fn id_of(key: &Key) -> u128 {
 }
 
 impl ObservedLeases {
-    /// Returns when this node first saw `entry`.
-    pub fn observe(&self, key: &Key, entry: &Entry) -> Instant {
+    /// Records that `entry` is at least `age` old. Returns the earliest time at which it is known to have existed.
+    pub fn observe(&self, key: &Key, entry: &Entry, age: Duration) -> Instant {
         let (id, renewal) = (id_of(key), (entry.revision, entry.time_us));
+        let since = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
         let mut records = self.0.lock();
-        if let Some(known) = records.get(&id).filter(|known| known.renewal == renewal) {
+        if let Some(known) = records.get_mut(&id).filter(|known| known.renewal == renewal) {
+            known.since = known.since.min(since);
             return known.since;
         }
         if records.len() >= RECORDS_MAX {
             records.retain(|_, _| rand::random());
         }
-        let since = Instant::now();
         records.insert(id, Observation { renewal, since });
         since
     }

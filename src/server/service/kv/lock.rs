@@ -7,6 +7,7 @@ use mainstem_protocol::kv::format::{self, LockValue};
 use mainstem_protocol::message::Message;
 use tokio::time::Instant;
 
+use super::lock_queue::{POLL_INTERVAL, Place};
 use super::write::{ATTEMPTS_MAX, contended};
 use super::{Key, KeyValueHandler};
 use crate::base::reason;
@@ -17,19 +18,17 @@ use crate::{Permission, RequestContext, ServiceError, StreamView, Subjects};
 const LEASE_DEFAULT: Duration = Duration::from_secs(15);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-enum LockState {
-    Free {
-        revision: u64,
-    },
-    Held {
-        shard: u32,
-        revision: u64,
-        remaining: Duration,
-    },
-}
-
 fn lock_message(key: &Key, lease: Duration, holder: u128) -> Message {
     format::value_message(key.subject(), LockValue::encode(lease, holder), None)
+}
+
+fn lock_held(key: &Key, remaining: Duration) -> ServiceError {
+    let message = if remaining.is_zero() {
+        format!("the lock on {key} is passing to a client that has waited longer")
+    } else {
+        format!("{key} is locked; unless it is renewed, the lease ends in {remaining:.1?}")
+    };
+    ServiceError::new(reason::LOCK_HELD, message)
 }
 
 fn parse_lock_id(id: &str) -> Result<u128, ServiceError> {
@@ -43,10 +42,8 @@ impl KeyValueHandler {
         context: &RequestContext,
         request: v1::AcquireLockRequest,
     ) -> Result<v1::AcquireLockResponse, ServiceError> {
-        let received = Instant::now();
-        let deadline = received + Duration::from_micros(request.wait_us).min(WAIT_MAX);
         let key = Key::new(request.namespace, request.bucket, request.key)?;
-        let requested = match request.lease_us {
+        let lease = match request.lease_us {
             0 => LEASE_DEFAULT,
             lease_us => Duration::from_micros(lease_us),
         };
@@ -55,41 +52,71 @@ impl KeyValueHandler {
         } else {
             key.hash_with(&request.request_id)
         };
-        let mut conflicts = 0;
-        while conflicts < ATTEMPTS_MAX || Instant::now() < deadline {
-            let lease = format::granted_lease(requested, &self.admit_lock(context, &key).await?.spec);
-            match self.lock_state(context, &key, holder).await? {
-                LockState::Free { revision } => {
-                    let (waited, message) = (received.elapsed(), lock_message(&key, lease, holder));
-                    if let Some(written) = self.compare_and_set(context, &key, message, revision).await? {
-                        self.leases.forget(&key);
-                        let response = v1::AcquireLockResponse {
-                            lock_id: format!("{holder:032x}"),
-                            fencing_token: format::fencing_token(written.epoch, written.revision),
-                            lease_us: micros(lease),
-                            waited_us: micros(waited),
-                        };
-                        return Ok(response);
+        let lock = key.hash_with("") as u64;
+        let mut place = Place::new(self.lock_queues.clone(), lock, holder as u64, request.waited_us);
+        let wait = Duration::from_micros(request.wait_us).min(WAIT_MAX);
+        let result = self
+            .acquire_in_turn(context, &key, (lease, holder), wait, &mut place)
+            .await;
+        // Leave before responding, so that the caller's next request does not queue behind this one.
+        place.leave().await;
+        result
+    }
+
+    async fn acquire_in_turn(
+        &self,
+        context: &RequestContext,
+        key: &Key,
+        (requested, holder): (Duration, u128),
+        wait: Duration,
+        place: &mut Place,
+    ) -> Result<v1::AcquireLockResponse, ServiceError> {
+        let (received, mut conflicts) = (Instant::now(), 0);
+        let left = || wait.saturating_sub(received.elapsed());
+        while conflicts < ATTEMPTS_MAX || !left().is_zero() {
+            let stream = self.admit_lock(context, key).await?;
+            let entry = self.last(context, key).await?.map(|last| last.entry);
+            let shard = self.publish.broker.shard_of_subject(&stream, &key.subject())?.place;
+            let revision = entry.as_ref().map_or(0, |entry| entry.revision);
+            let not_a_lock =
+                || ServiceError::new(reason::NOT_A_LOCK, format!("{key} holds a value that is not a lock"));
+            let value = entry.as_ref().and_then(|entry| entry.value.as_deref());
+            let held = value
+                .map(|value| LockValue::decode(value).ok_or_else(not_a_lock))
+                .transpose()?;
+            // A caller that already has the lock has lost the response to its acquisition.
+            if held.is_none_or(|held| held.holder != Some(holder)) {
+                let turn = place.poll(&shard, revision, left()).await;
+                let remaining = held.zip(entry).map_or(Duration::ZERO, |(held, entry)| {
+                    let renewed = self.leases.observe(key, &entry, Duration::from_micros(turn.age_us));
+                    held.lease.saturating_sub(renewed.elapsed())
+                });
+                if !turn.is_first || !remaining.is_zero() {
+                    if left().is_zero() {
+                        return Err(lock_held(key, remaining));
                     }
-                    conflicts += 1;
-                }
-                LockState::Held {
-                    shard,
-                    revision,
-                    remaining,
-                } => {
-                    let now = Instant::now();
-                    if now >= deadline {
-                        let message =
-                            format!("{key} is locked; unless it is renewed, the lease ends in {remaining:.1?}");
-                        return Err(ServiceError::new(reason::LOCK_HELD, message));
+                    if turn.is_first {
+                        let until = Instant::now() + remaining.min(left()).min(POLL_INTERVAL);
+                        self.wait_for_change(context, key, (shard.index, revision), until)
+                            .await?;
                     }
-                    let until = now + remaining.min(deadline - now);
-                    self.wait_for_change(context, &key, (shard, revision), until).await?;
+                    continue;
                 }
             }
+            let lease = format::granted_lease(requested, &stream.spec);
+            let (waited, message) = (received.elapsed(), lock_message(key, lease, holder));
+            if let Some(written) = self.compare_and_set(context, key, message, revision).await? {
+                self.leases.forget(key);
+                return Ok(v1::AcquireLockResponse {
+                    lock_id: format!("{holder:032x}"),
+                    fencing_token: format::fencing_token(written.epoch, written.revision),
+                    lease_us: micros(lease),
+                    waited_us: micros(waited),
+                });
+            }
+            conflicts += 1;
         }
-        Err(contended(&key))
+        Err(contended(key))
     }
 
     pub async fn renew_lock(
@@ -138,34 +165,6 @@ impl KeyValueHandler {
                 Err(error) => resolver.refresh_view_or_fail(key.explain(error), &mut retries).await?,
             }
         }
-    }
-
-    /// A lock that `holder` already has counts as free, because the response to its acquisition was lost.
-    async fn lock_state(&self, context: &RequestContext, key: &Key, holder: u128) -> Result<LockState, ServiceError> {
-        let Some(last) = self.last(context, key).await? else {
-            return Ok(LockState::Free { revision: 0 });
-        };
-        let (shard, revision) = (last.shard, last.entry.revision);
-        let Some(value) = &last.entry.value else {
-            return Ok(LockState::Free { revision });
-        };
-        let Some(lock) = LockValue::decode(value) else {
-            return Err(ServiceError::new(
-                reason::NOT_A_LOCK,
-                format!("{key} holds a value that is not a lock"),
-            ));
-        };
-        let remaining = lock
-            .lease
-            .saturating_sub(self.leases.observe(key, &last.entry).elapsed());
-        if remaining.is_zero() || lock.holder == Some(holder) {
-            return Ok(LockState::Free { revision });
-        }
-        Ok(LockState::Held {
-            shard,
-            revision,
-            remaining,
-        })
     }
 
     /// Waits until the key has a later revision, or the deadline passes.

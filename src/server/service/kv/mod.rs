@@ -7,6 +7,7 @@ mod bucket;
 mod generation;
 mod leases;
 mod lock;
+mod lock_queue;
 mod requirements;
 mod watch;
 mod write;
@@ -19,6 +20,7 @@ use mainstem_protocol::kv::{BucketSettings, Entry};
 use self::bucket::{Bucket, Key};
 pub use self::generation::BucketGeneration;
 use self::leases::ObservedLeases;
+use self::lock_queue::LockQueues;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::model::instruction::MARKER_BYTES;
@@ -31,12 +33,12 @@ pub struct KeyValueHandler {
     read: Arc<ReadHandler>,
     streams: Arc<StreamHandler>,
     leases: ObservedLeases,
+    lock_queues: Arc<LockQueues>,
 }
 
 /// The last revision of a key, which may be a delete marker.
 struct LastEntry {
     entry: Entry,
-    shard: u32,
     memory: BytePermit,
 }
 
@@ -52,7 +54,9 @@ fn to_proto(entry: Entry) -> v1::KeyEntry {
 
 impl KeyValueHandler {
     pub(super) fn new(publish: Arc<PublishHandler>, read: Arc<ReadHandler>, streams: Arc<StreamHandler>) -> Arc<Self> {
+        let tasks = publish.admission.tasks.clone();
         Arc::new(Self {
+            lock_queues: LockQueues::new(publish.broker.clone(), publish.control.clone(), tasks),
             publish,
             read,
             streams,
@@ -219,7 +223,6 @@ impl KeyValueHandler {
         };
         match self.read.get(context, request).await {
             Ok((response, memory)) => Ok(response.message.map(|message| LastEntry {
-                shard: message.shard,
                 entry: key.bucket.entry(message),
                 memory,
             })),

@@ -6,7 +6,8 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{call, put, start};
-use crate::harness::until;
+use crate::harness::http::Http;
+use crate::harness::{Cluster, Options, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const HOUR_US: u64 = 3_600_000_000;
@@ -89,4 +90,39 @@ async fn lease_is_capped_at_the_maximum_age() {
     let (_node, http, _) = start("max_age=10m").await;
     let lock = call(&http, "AcquireLock", json!({"leaseUs": HOUR_US})).await.ok();
     assert_eq!(lock["leaseUs"], "600000000");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expiry_and_order_hold_across_nodes_and_leaders() {
+    let mut cluster = Cluster::start(3, Options::plain()).await;
+    cluster.wait().settled().await;
+    cluster[0].cli_output("kv create b --replicas 3");
+    let nodes = Vec::from_iter(cluster.nodes.iter().map(|node| Http::new(node.client_addr())));
+    call(&nodes[0], "AcquireLock", json!({"leaseUs": 1})).await.ok();
+    cluster[0].cli_output("shard leader step-down KV_b");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    // No caller has watched the lease expire.
+    let client = mainstem::client::Client::connect(&cluster[1].client_addr())
+        .await
+        .unwrap();
+    let first = client
+        .bucket("b")
+        .try_lock("k", HOUR, Duration::ZERO)
+        .await
+        .unwrap()
+        .unwrap();
+
+    let waiters = (0..6).map(async |number: u64| {
+        let request = json!({"leaseUs": HOUR_US, "waitUs": HOUR_US, "waitedUs": number * HOUR_US});
+        let http = &nodes[number as usize % 3];
+        let lock = call(http, "AcquireLock", request).await.ok();
+        call(http, "ReleaseLock", id(&lock)).await.ok();
+        token(&lock)
+    });
+    let (tokens, again) = tokio::join!(join_all(waiters), async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        first.release().await.unwrap();
+        client.bucket("b").lock("k", HOUR).await.unwrap().token()
+    });
+    assert!(tokens.iter().rev().chain([&again]).is_sorted(), "{tokens:?} {again}");
 }
