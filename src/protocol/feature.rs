@@ -147,6 +147,7 @@ features! {
     JetStreamRules = 4, "NATS: mirrors, start positions of sources, sourced buckets and JetStream's transforms";
 
     AbsentReplicas = 5, "A lost batch blocks no other shard while a replica is offline.";
+    IndependentAckWait = 5, "A consumer's backoff does not shorten its explicit ack wait.";
 }
 
 #[cfg(test)]

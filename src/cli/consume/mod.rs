@@ -363,10 +363,9 @@ impl ConsumeArgs {
         taken: &Received,
         spec: &ConsumerSpec,
     ) -> Result<Outcome, Failure> {
-        let waits = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
         // Extend the deadline within the consumer's inactivity timeout too. Otherwise older servers would remove the
         // consumer as inactive.
-        let timeout_us = waits.unwrap_or(30_000_000).min(spec.inactive_us.unwrap_or(u64::MAX));
+        let timeout_us = spec.shortest_ack_wait_us().min(spec.inactive_us.unwrap_or(u64::MAX));
         let third = Duration::from_micros(timeout_us) / 3;
         let running = self.run_command(command, &taken.message, taken.attempt);
         tokio::pin!(running);

@@ -285,8 +285,11 @@ impl ConsumerArgs {
                     .update_consumer(&args.which.stream, spec, paths)
                     .await
                     .map_err(flag_names::failure)?;
-                let has_backoff = consumer.spec.as_ref().is_some_and(|spec| !spec.backoff_us.is_empty());
-                if has_wait && has_backoff {
+                let is_overridden = consumer
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.ack_wait_us != Some(spec.ack_wait_us_of(1)));
+                if has_wait && is_overridden {
                     output::status("the consumer's backoff overrides --ack-wait; remove it with `--backoff none`");
                 }
                 show(&consumer, args.format.format, now)

@@ -174,12 +174,15 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
             if spec.backoff_us.is_empty() {
                 show_duration_us(spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US))
             } else {
-                spec.backoff_us
-                    .iter()
-                    .copied()
-                    .map(show_duration_us)
-                    .collect::<Vec<_>>()
-                    .join(", then ")
+                let steps = Vec::from_iter(spec.backoff_us.iter().copied().map(show_duration_us)).join(", then ");
+                if spec.independent_ack_wait {
+                    format!(
+                        "{steps}; without a nak, at least {}",
+                        show_duration_us(spec.ack_wait_us())
+                    )
+                } else {
+                    steps
+                }
             },
         ),
     ];

@@ -99,7 +99,8 @@ pub(super) struct Settings {
     /// Redeliver a message that is not acknowledged within this time [default: 30s]
     #[arg(long, alias = "wait", value_name = "DURATION", value_parser = units::duration)]
     ack_wait: Option<Duration>,
-    /// The ack wait and the default nak delay of each attempt, e.g. `1s,10s,1m`; the last value repeats. `none`: use --ack-wait
+    /// Delay after each failed attempt, e.g. `1s,10s,1m`, or `none`; the last value repeats. It is also the ack wait, unless a
+    /// longer --ack-wait is given
     #[arg(long, value_name = "DURATIONS", value_delimiter = ',', value_parser = duration_or_none)]
     backoff: Vec<OrNone>,
     /// Maximum deliveries of a message before it becomes a dead letter; 0 or -1 for no limit [default: 0]

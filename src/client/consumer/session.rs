@@ -191,7 +191,6 @@ impl Session {
         (self.consumer_id, self.reset_revision) = (consumer.id, consumer.reset_revision);
         let spec = consumer.spec.unwrap_or_default();
         self.spec = spec.clone();
-        let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
         self.is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
         self.keeps_order =
             self.is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
@@ -200,7 +199,7 @@ impl Session {
             Duration::MAX
         } else {
             // Stay below the server's ack wait, which started before the messages were sent.
-            Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US).max(DELIVERY_TIME_MIN_US)).mul_f64(0.9)
+            Duration::from_micros(spec.shortest_ack_wait_us().max(DELIVERY_TIME_MIN_US)).mul_f64(0.9)
         };
         outbox.set_ack_wait(self.ack_wait);
         self.buffer.configure(self.keeps_order, self.ack_wait);

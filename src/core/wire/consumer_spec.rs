@@ -1,5 +1,7 @@
 //! Validates consumer specs, fills in their defaults, and compares them.
 
+use mainstem_protocol::feature::Feature;
+
 use super::options::{self, CONSUMER, SpecOption};
 use super::spec::{SpecError, check_metadata, check_name, editable_paths, namespace, shortened};
 use super::spec_details::{Bounded, Details, OutOfRange, differences, invalid, out_of_range};
@@ -234,6 +236,18 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
     }
     let why = format!("immutable after the consumer is created: {text}");
     Err(mask_error(&fixed.join(", "), &why))
+}
+
+/// Decides how the backoff affects the ack wait of a new consumer, or after an edit of either setting.
+///
+/// JetStream defines the ack wait as the first step of the backoff, so its consumers keep their meaning.
+pub fn with_ack_wait_rule(mut spec: ConsumerSpec, level: u32) -> ConsumerSpec {
+    let is_longer = spec
+        .backoff_us
+        .first()
+        .is_some_and(|step| spec.ack_wait_us > Some(*step));
+    spec.independent_ack_wait = is_longer && Feature::IndependentAckWait.is_active(level);
+    spec
 }
 
 /// Returns whether `new` may match a subject that `old` does not match.

@@ -205,6 +205,8 @@ class Feed(Generic[D]):
         spec = self._spec = consumer.spec
         if spec.ack != wire.ACK_POLICY_NONE:
             shortest_us = min(spec.backoff_us or [spec.ack_wait_us or ACK_WAIT_US])
+            if spec.independent_ack_wait:
+                shortest_us = max(shortest_us, spec.ack_wait_us)
             self.buffer.ack_wait = max(shortest_us, _DELIVERY_TIME_MIN_US) / 1e6
             ordered = (wire.CONSUMER_SHARING_EXCLUSIVE, wire.CONSUMER_SHARING_KEYED)
             self.buffer.in_order = spec.sharing in ordered or spec.ack == wire.ACK_POLICY_ALL

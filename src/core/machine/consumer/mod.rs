@@ -29,7 +29,7 @@ use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::machine::LoadError;
-use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_PENDING_MAX, ACK_WAIT_DEFAULT_US};
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_PENDING_MAX};
 use crate::model::{Filter, Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
@@ -638,10 +638,5 @@ const WAIT_MAX_US: u64 = u64::MAX / 4;
 
 /// Returns the ack wait for delivery number `attempt`.
 pub fn ack_wait_us(spec: &ConsumerSpec, attempt: u32) -> u64 {
-    let back_off = spec.backoff_us.get(attempt.max(1) as usize - 1);
-    let back_off = back_off.or(spec.backoff_us.last()).copied();
-    back_off
-        .or(spec.ack_wait_us)
-        .unwrap_or(ACK_WAIT_DEFAULT_US)
-        .clamp(1, WAIT_MAX_US)
+    spec.ack_wait_us_of(attempt).clamp(1, WAIT_MAX_US)
 }

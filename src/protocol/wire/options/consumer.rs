@@ -5,6 +5,7 @@ use super::Unit::{Bytes, Messages, Micros, Plain};
 use super::display::line;
 use super::value::{choice, nonzero, optional};
 use super::{Slot, SpecOption, Value};
+use crate::feature::Feature;
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::wire::v1::ConsumerSpec;
 
@@ -70,4 +71,5 @@ pub const CONSUMER: &[Row] = &[
     ]),
     option!(replay, |s| choice(s.replay().into(), s.replay().as_str_name(), REPLAY)).editable().flag("replay")
         .lines(&[line(InfoFeatures, 2, "replay", "at the original pace")]),
+    option!(independent_ack_wait).since(Feature::IndependentAckWait).without_json(),
 ];

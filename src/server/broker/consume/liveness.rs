@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::dispatcher::Dispatcher;
 use crate::model::TimeUs;
-use crate::model::limits::ACK_WAIT_DEFAULT_US;
 use crate::wire::v1::ConsumerSpec;
 
 const SILENCE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
@@ -17,8 +16,7 @@ const SILENCE_TIMEOUT_MAX: Duration = Duration::from_secs(6);
 /// A live client gives prefetched messages back after about two thirds of the ack wait. If the session's node fails
 /// before then, the session is silent for at least the last third of the ack wait.
 pub fn silence_timeout(spec: &ConsumerSpec) -> Option<Duration> {
-    let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
-    let ack_wait = Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US));
+    let ack_wait = Duration::from_micros(spec.shortest_ack_wait_us());
     (spec.max_deliver > 0).then(|| (ack_wait / 3).clamp(SILENCE_TIMEOUT_MIN, SILENCE_TIMEOUT_MAX))
 }
 

@@ -88,7 +88,10 @@ impl ConsumerHandler {
                         starts: self.directory.starts_of(&stream, &mut shards, &spec, None).await?,
                         id: rand::random_range(1..=u64::MAX),
                         revision: 1,
-                        spec: Some(spec.clone()),
+                        spec: Some(consumer_spec::with_ack_wait_rule(
+                            spec.clone(),
+                            self.broker.view().feature_level(),
+                        )),
                         created_us: self.broker.clock().now_us(),
                         ..pb::ConsumerRecord::default()
                     };
@@ -311,7 +314,14 @@ impl ConsumerHandler {
             return Err(conflict_error(Conflict::Revision(now)));
         }
         let spec = consumer_spec::apply_mask(&resolved.spec(), &wanted, &request.paths);
-        let spec = spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
+        let mut spec = spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
+        if request
+            .paths
+            .iter()
+            .any(|path| path == "ack_wait_us" || path == "backoff_us")
+        {
+            spec = consumer_spec::with_ack_wait_rule(spec, self.broker.view().feature_level());
+        }
         crate::wire::raised_limits::check_consumer(&spec, self.broker.view().feature_level())
             .map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         context.require_deliver_subject(&wanted.namespace, &spec, resolved.record.spec.as_ref())?;

@@ -21,7 +21,7 @@ use crate::broker::error::ReadError;
 use crate::broker::read::reader::{Delivery, ShardReader, Step};
 use crate::broker::{Broker, ShardAccess};
 use crate::machine::Claimed;
-use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US, DELIVERY_TIME_MIN_US};
+use crate::model::limits::{ACK_PENDING_DEFAULT, DELIVERY_TIME_MIN_US};
 use crate::model::{Sequence, micros};
 use crate::read::filters_of;
 use crate::wire::{internal as pb, v1};
@@ -54,9 +54,7 @@ pub(super) enum ClaimError {
 
 /// Returns how long a claimed message may still be sent: the shortest ack wait, or [`DELIVERY_TIME_MIN_US`] if longer.
 pub(super) fn ack_wait(spec: &v1::ConsumerSpec) -> Duration {
-    let waits = spec.backoff_us.iter().copied();
-    let shortest = waits.min().or(spec.ack_wait_us).unwrap_or(ACK_WAIT_DEFAULT_US);
-    Duration::from_micros(shortest.max(DELIVERY_TIME_MIN_US))
+    Duration::from_micros(spec.shortest_ack_wait_us().max(DELIVERY_TIME_MIN_US))
 }
 
 impl From<ReadError> for ClaimError {
