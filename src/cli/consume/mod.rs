@@ -335,14 +335,14 @@ impl ConsumeArgs {
                 }
             };
             done.messages += u64::from(self.exec.is_none() || fate != Outcome::Unused);
-            if fate == Outcome::Failed {
+            if matches!(fate, Outcome::Failed(_)) {
                 done.failed += 1;
                 if bounds_retries {
                     *failures.entry(position).or_default() += 1;
                 }
                 done.dead += u64::from(spec.max_deliver > 0 && taken.attempt >= spec.max_deliver);
             }
-            let delay = if fate == Outcome::Failed {
+            let delay = if matches!(fate, Outcome::Failed(_)) {
                 self.retry_delay(spec, taken.attempt)
             } else {
                 Duration::ZERO
@@ -388,7 +388,7 @@ impl ConsumeArgs {
         Ok(if status.success() {
             Outcome::Done
         } else {
-            Outcome::Failed
+            Outcome::Failed(status)
         })
     }
 

@@ -13,7 +13,7 @@ pub(super) enum Outcome {
     /// The message was not processed. It is released for redelivery, and this delivery does not count towards the
     /// consumer's delivery limit.
     Unused,
-    Failed,
+    Failed(std::process::ExitStatus),
 }
 
 pub(super) enum Source<'a> {
@@ -111,20 +111,27 @@ impl<'a> Source<'a> {
 
     /// Records the outcome of a message. A failed message is redelivered after `retry_after`.
     pub(super) fn settle(&mut self, taken: Received, fate: Outcome, retry_after: Duration) {
+        let reason = match fate {
+            Outcome::Failed(status) => format!("the command failed with {status}"),
+            Outcome::Done | Outcome::Unused => String::new(),
+        };
         match (self, taken.handle) {
             (_, Handle::Session(delivered)) => match fate {
                 Outcome::Done => delivered.ack(),
-                Outcome::Failed => delivered.nak(retry_after),
+                Outcome::Failed(_) => delivered.nak_with(retry_after, &reason),
                 // The message is redelivered after the session ends.
                 Outcome::Unused => {}
             },
             (Source::Calls(calls), Handle::Call(token)) => {
                 let (list, kind) = match fate {
                     Outcome::Done => (&mut calls.acks, AckKind::Done),
-                    Outcome::Failed => (&mut calls.acks, AckKind::Return),
+                    Outcome::Failed(_) => (&mut calls.acks, AckKind::Return),
                     Outcome::Unused => (&mut calls.unused, AckKind::Unused),
                 };
-                list.push(TokenAck::new(token, kind).with_delay(retry_after));
+                list.push(TokenAck {
+                    reason,
+                    ..TokenAck::new(token, kind).with_delay(retry_after)
+                });
             }
             (Source::Session(_), Handle::Call(_)) => {}
         }

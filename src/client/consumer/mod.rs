@@ -475,6 +475,11 @@ impl Delivered {
         self.send(self.build_ack(AckKind::Return, delay), None);
     }
 
+    /// Like [`nak`](Self::nak). If this was the last allowed attempt, the dead letter has the first 256 bytes of `reason`.
+    pub fn nak_with(self, delay: Duration, reason: &str) {
+        self.send_with_reason(self.build_ack(AckKind::Return, delay), reason);
+    }
+
     /// Reports that the message is still being processed, which restarts its ack wait.
     pub fn in_progress(&self) {
         if let Some(guard) = &self.key_guard {
@@ -491,13 +496,12 @@ impl Delivered {
 
     /// Like [`term`](Self::term), but stores a reason with the dead letter. The reason is truncated to 256 bytes.
     pub fn term_with(self, reason: &str) {
+        self.send_with_reason(self.build_ack(AckKind::Dead, Duration::ZERO), reason);
+    }
+
+    fn send_with_reason(&self, mut ack: Ack, reason: &str) {
         let kept = reason.char_indices().take_while(|(at, _)| *at < DEAD_REASON_BYTES_MAX);
-        self.send(
-            message!(Ack {
-                reason: kept.map(|(_, char)| char).collect(),
-                ..self.build_ack(AckKind::Dead, Duration::ZERO)
-            }),
-            None,
-        );
+        ack.reason = kept.map(|(_, char)| char).collect();
+        self.send(ack, None);
     }
 }

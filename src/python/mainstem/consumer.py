@@ -52,10 +52,13 @@ async def ack(message: Delivered, *, confirm: bool = False) -> None:
     await message._tie.feed.answer([message], wire.ACK_KIND_DONE, confirm=confirm)
 
 
-async def nak(message: Delivered, delay: Span | None = None) -> None:
-    """Requests redelivery after `delay`. Default: the consumer's back-off for this attempt, or no delay."""
+async def nak(message: Delivered, delay: Span | None = None, *, reason: str = "") -> None:
+    """Requests redelivery after `delay`. Default: the consumer's back-off for this attempt, or no delay.
+
+    If this was the last allowed attempt, the dead letter has the first 256 bytes of the reason.
+    """
     delay_us = message.retry_delay_us if delay is None else span_us(delay, "delay")
-    await message._tie.feed.answer([message], wire.ACK_KIND_RETURN, delay_us=delay_us)
+    await message._tie.feed.answer([message], wire.ACK_KIND_RETURN, delay_us=delay_us, reason=_shortened(reason))
 
 
 async def in_progress(message: Delivered) -> None:
@@ -65,10 +68,13 @@ async def in_progress(message: Delivered) -> None:
 
 async def term(message: Delivered, reason: str = "") -> None:
     """Makes the message a dead letter, with the first 256 bytes of the reason."""
+    await message._tie.feed.answer([message], wire.ACK_KIND_DEAD, reason=_shortened(reason))
+
+
+def _shortened(reason: str) -> str:
     if not isinstance(reason, str):
         raise TypeError(f"the reason is a str, not {type(reason).__name__}: pass str(reason)")
-    text = reason[:256].encode(errors="replace").decode()
-    await message._tie.feed.answer([message], wire.ACK_KIND_DEAD, reason=text)
+    return reason[:256].encode(errors="replace").decode()
 
 
 class DeadLetter(Delivered):
@@ -77,7 +83,7 @@ class DeadLetter(Delivered):
     __slots__ = ("reason",)
 
     reason: str
-    """The reason given to `term`; may be empty."""
+    """The reason given to `term` or to the last `nak`, such as a handler's exception; may be empty."""
 
     def _fields(self) -> tuple[str, ...]:
         return *super()._fields(), "reason"
@@ -190,9 +196,10 @@ class Consumer(Live, Generic[D]):
         async def handle(message: D) -> None:
             try:
                 await invoke(handler, message)
-            except Exception:
+            except Exception as error:
                 if not message.is_settled:
-                    await nak(message, None if message.retry_delay_us else _HANDLER_RETRY_DELAY)
+                    delay = None if message.retry_delay_us else _HANDLER_RETRY_DELAY
+                    await nak(message, delay, reason=f"{type(error).__name__}: {error}")
                 raise
             if not message.is_settled:
                 await ack(message)

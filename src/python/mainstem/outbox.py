@@ -44,14 +44,21 @@ class Verdict:
             ack = wire.Ack(shard=message.shard, sequence=message.sequence, count=1, kind=self.kind, reason=self.reason)
             acks.append(ack)
         else:
-            _append(acks, message.at, self.kind, self.delay_us, message.session, message.attempt)
+            # An ack with a reason is not merged with others.
+            own: list[wire.Ack] = []
+            _append(
+                own if self.reason else acks, message.at, self.kind, self.delay_us, message.session, message.attempt
+            )
+            if own:
+                own[0].reason = self.reason
+                acks += own
 
 
 def _append(acks: list[wire.Ack], place: Place, kind: Any, delay_us: int, session: int, attempt: int) -> None:
     """Extends the last ack if the message follows it."""
     if acks:
         last = acks[-1]
-        is_next = (last.shard, last.sequence + last.count) == place
+        is_next = (last.shard, last.sequence + last.count) == place and not last.reason
         if is_next and (last.kind, last.delay_us, last.session, last.attempt) == (kind, delay_us, session, attempt):
             last.count += 1
             return

@@ -27,3 +27,23 @@ def test_backoff_does_not_shorten_an_explicit_ack_wait(jobs):
         assert not both.fetch(wait=0)
         held.nak()
         assert both.fetch(wait=60)[0].attempt == 2
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while not (result := condition()):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    return result
+
+
+def test_dead_letter_has_the_last_error(jobs):
+    jobs.create_consumer("jobs", "w", ack_wait=300, backoff=[0.01], max_deliver=2)
+    jobs.publish("jobs.a", "1")
+
+    def fail(message):
+        raise ConnectionError(f"attempt {message.attempt}")
+
+    with jobs.consumer("jobs", "w").subscribe(fail, on_error=lambda _: None):
+        [letter] = until(lambda: list(jobs.dead_letters("jobs", "w")))
+    assert letter.reason == "ConnectionError: attempt 2"

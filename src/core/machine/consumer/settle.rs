@@ -123,7 +123,11 @@ impl ConsumerState {
                     } else {
                         max_deliver
                     };
-                    Some(returned(run, time.plus_us(settled.delay_us), max_deliver))
+                    let run = returned(run, time.plus_us(settled.delay_us), max_deliver);
+                    if run.state == RunState::Dead && Feature::NakReasons.is_active(level) {
+                        self.reasons.add(range, &settled.reason);
+                    }
+                    Some(run)
                 }
                 SettledKind::Unused if is_held => Some(unseen_run(run)),
                 // The ack wait of the last allowed attempt expired before the message reached the application, because

@@ -72,9 +72,11 @@ pub(super) async fn ack(call: Call, body: Body) -> Result<StatusCode, ApiError> 
         query.micros("delay")?,
         query.text("reason")?,
     );
-    if (delay.is_some() && kind != AckKind::Return) || (why.is_some() && kind != AckKind::Dead) {
+    if (delay.is_some() && kind != AckKind::Return)
+        || (why.is_some() && !matches!(kind, AckKind::Dead | AckKind::Return))
+    {
         return Err(ApiError::bad_request(
-            "`delay` requires kind=nak, and `reason` requires kind=dead",
+            "`delay` requires kind=nak, and `reason` requires kind=nak or kind=dead",
         ));
     }
     let ack = v1::TokenAck {

@@ -70,7 +70,7 @@ pub(super) fn acks_by_shard(
             | SettledKind::Passed
             | SettledKind::Revived => (0, 0),
         };
-        let mut reason = if kind == SettledKind::Dead {
+        let mut reason = if matches!(kind, SettledKind::Dead | SettledKind::Returned) {
             ack.reason
         } else {
             String::new()
