@@ -3,6 +3,7 @@
 mod admin;
 mod buffer;
 mod failover;
+mod handler;
 mod keys;
 mod outbox;
 mod pull;
@@ -301,7 +302,8 @@ impl Stream for Consumer {
 
 /// A delivered message that has not been acknowledged yet. Dereferences to [`StoredMessage`].
 ///
-/// Dropping it sends nothing, so the message is redelivered after the consumer's ack wait.
+/// Dropping it sends nothing, so the message is redelivered after the consumer's ack wait. For work that can take longer,
+/// use [`Consumer::run`] or [`keep_during`](Self::keep_during).
 #[derive(Debug)]
 pub struct Delivered {
     message: StoredMessage,

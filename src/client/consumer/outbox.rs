@@ -285,6 +285,10 @@ impl Outbox {
         self.state.lock().late.ack_wait = ack_wait;
     }
 
+    pub fn ack_wait(&self) -> Duration {
+        self.state.lock().late.ack_wait
+    }
+
     /// Records that all queued acks may reach the server too late to prevent a redelivery.
     pub fn note_waiting_late(&self) {
         let mut places = Vec::new();

@@ -191,11 +191,13 @@ class Consumer(Live, Generic[D]):
 
         Unless the handler settles the message itself, it is acknowledged when the handler returns. If the handler
         raises an exception, it is redelivered after the consumer's back-off, or after a second without one.
+        A running handler keeps its message beyond the ack wait, provided that it does not block the event loop.
         """
 
         async def handle(message: D) -> None:
             try:
-                await invoke(handler, message)
+                with self._feed.keeping(message):
+                    await invoke(handler, message)
             except Exception as error:
                 if not message.is_settled:
                     delay = None if message.retry_delay_us else _HANDLER_RETRY_DELAY

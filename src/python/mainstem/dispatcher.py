@@ -6,7 +6,8 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from mainstem import rpc
@@ -26,6 +27,7 @@ _VOIDED = (
 )
 _SETTLE_ACKS_MAX = 1_000
 _RETRY_INTERVAL = 0.1
+_PROGRESS_SECONDS_MAX = 3_600.0
 # The longest wait that the server allows in one call.
 _FETCH_SECONDS = 30.0
 # How long `close` tries to reconnect merely to return prefetched messages.
@@ -215,6 +217,28 @@ class Dispatcher(Feed[D]):
             raise lost(_VOIDED)
         if confirm and uses_session:
             await self._wait_for_confirmation({message.shard for message in messages})
+
+    @contextmanager
+    def keeping(self, message: Delivered) -> Iterator[None]:
+        """Restarts the message's ack wait in time, for as long as the block runs."""
+
+        def schedule() -> asyncio.TimerHandle:
+            left = min(message.stale_at - time.monotonic(), _PROGRESS_SECONDS_MAX)
+            return asyncio.get_running_loop().call_later(left / 2, report)
+
+        timer: asyncio.TimerHandle
+
+        def report() -> None:
+            nonlocal timer
+            if not message.is_settled and not self.is_closed and self._spec.ack != wire.ACK_POLICY_NONE:
+                self.queue(self.settle(message, wire.ACK_KIND_IN_PROGRESS))
+                timer = schedule()
+
+        timer = schedule()
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     def _needs_call(self, message: Delivered) -> bool:
         """Whether the message was fetched from a copy of the stream that the session may not be using."""

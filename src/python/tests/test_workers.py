@@ -47,3 +47,19 @@ def test_dead_letter_has_the_last_error(jobs):
     with jobs.consumer("jobs", "w").subscribe(fail, on_error=lambda _: None):
         [letter] = until(lambda: list(jobs.dead_letters("jobs", "w")))
     assert letter.reason == "ConnectionError: attempt 2"
+
+
+def test_running_handler_keeps_its_message(jobs):
+    jobs.create_consumer("jobs", "w", keyed=True, backoff=[2])
+    calls = []
+
+    def handle(message):
+        calls.append(message.payload)
+        time.sleep(5 if message.payload == b"debit" else 0)
+        calls.append("end")
+
+    with jobs.consumer("jobs", "w").subscribe(handle), jobs.consumer("jobs", "w").subscribe(handle):
+        jobs.publish("jobs.a", "debit")
+        jobs.publish("jobs.a", "close")
+        until(lambda: len(calls) >= 4)
+    assert calls == [b"debit", "end", b"close", "end"]
