@@ -149,6 +149,7 @@ features! {
     AbsentReplicas = 5, "A lost batch blocks no other shard while a replica is offline.";
     IndependentAckWait = 5, "A consumer's backoff does not shorten its explicit ack wait.";
     NakReasons = 5, "A dead letter has the reason of its last nak.";
+    StrictOrder = 5, "`consumer create --strict-order`";
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub(super) enum Ack {
 pub(super) enum Sharing {
     /// Messages are distributed among the clients
     Shared,
-    /// One client gets all messages in order; another takes over when it disconnects
+    /// One client gets all messages in order, but later ones overtake a retry unless --strict-order is set
     Exclusive,
     /// Messages are distributed by key (or subject); each key goes to one client at a time, in order
     Keyed,

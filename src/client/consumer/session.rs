@@ -207,7 +207,8 @@ impl Session {
             0 => ACK_PENDING_DEFAULT,
             max => max.into(),
         };
-        self.may_hold_acks = !self.is_keyed && pending_max.min(self.credit.messages) >= ACK_LINGER_WINDOW_MIN;
+        self.may_hold_acks =
+            !self.is_keyed && !spec.strict_order && pending_max.min(self.credit.messages) >= ACK_LINGER_WINDOW_MIN;
         self.used = v1::ReadCredit::default();
         outbox.set_cumulative_acks(spec.ack() == v1::AckPolicy::All);
         self.session_id = opened.session;

@@ -117,6 +117,8 @@ impl ConsumerConfig {
                 Sharing::Keyed => v1::ConsumerSharing::Keyed,
             });
         }
+        /// Makes an exclusive consumer keep its order across retries, by delivering one message per shard at a time.
+        "strict_order": fn strict_order(spec, enabled: bool) { spec.strict_order = enabled; }
         /// Delivers messages without their payloads.
         "headers_only": fn headers_only(spec, enabled: bool) { spec.headers_only = enabled; }
         /// Removes the consumer after it has been unused for this long; at least 10 seconds. `None` keeps it.

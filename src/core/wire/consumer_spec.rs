@@ -111,6 +111,10 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
         let why = "a keyed consumer needs explicit acks, because the next message of a key waits for the previous ack";
         return Err(SpecError::new("ack", why.to_owned()));
     }
+    if spec.strict_order && (sharing != ConsumerSharing::Exclusive || ack == AckPolicy::None) {
+        let why = "it needs an exclusive consumer with acks; a keyed consumer always keeps the order of each key";
+        return Err(SpecError::new("strict_order", why.to_owned()));
+    }
     let is_repeated = spec.max_deliver > 0 || !spec.backoff_us.is_empty() || spec.ack_wait_us.is_some();
     if ack == AckPolicy::None && is_repeated {
         let why =

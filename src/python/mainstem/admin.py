@@ -346,6 +346,8 @@ class ConsumerSettings(TypedDict, total=False):
     filters: str | Iterable[str]
     """A message is delivered if it matches any filter. Default: all messages. An update keeps the position."""
     headers_only: bool
+    strict_order: bool
+    """An exclusive consumer keeps its order across retries, by delivering one message per shard at a time."""
 
 
 class NewConsumerSettings(ConsumerSettings, total=False):
@@ -356,7 +358,7 @@ class NewConsumerSettings(ConsumerSettings, total=False):
     ack: Literal["explicit", "all", "none"]
     """"explicit" requires an ack for each message, "all" makes acks cumulative, and "none" requires no acks."""
     exclusive: bool
-    """One session receives all messages in order. By default, the sessions share them."""
+    """One session receives all messages in order. Later messages overtake a retry, unless `strict_order` is set."""
     keyed: bool
     """The sessions share the messages, but each subject or key goes to one session at a time, in order."""
     last_per_subject: bool
@@ -371,6 +373,7 @@ _PLAIN_CONSUMER_SETTINGS = {
     "last_per_subject",
     "max_ack_pending",
     "max_deliver",
+    "strict_order",
 }
 _REPLAY = {"instant": consumer.REPLAY_POLICY_INSTANT, "original": consumer.REPLAY_POLICY_ORIGINAL}
 _SHARING = {"exclusive": consumer.CONSUMER_SHARING_EXCLUSIVE, "keyed": consumer.CONSUMER_SHARING_KEYED}

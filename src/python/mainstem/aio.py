@@ -491,7 +491,9 @@ class Client(Live):
         """Creates a consumer. Succeeds if an identical consumer exists."""
         spec, _ = consumer_spec(self._namespace, stream, name, settings)
         request = wire.CreateConsumerRequest(spec=spec)
-        return ConsumerInfo.of((await self._connection.call(rpc.CREATE_CONSUMER, request)).consumer)
+        newer = "strict_order" if spec.strict_order else ""
+        response = await self._connection.call(rpc.CREATE_CONSUMER, request, newer=newer, version=5)
+        return ConsumerInfo.of(response.consumer)
 
     async def update_consumer(self, stream: str, name: str, **settings: Unpack[ConsumerSettings]) -> ConsumerInfo:
         """Changes the given settings of a consumer."""

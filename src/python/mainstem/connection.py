@@ -326,10 +326,10 @@ class Connection(Live):
             raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
         address.forwards_until = time.monotonic() + _DISCOVERY_INTERVAL
 
-    async def _require_version_2(self, address: Address, what: str) -> None:
-        """Checks for cluster version 2. An older server would ignore new fields, and could purge all messages."""
+    async def _require_version(self, address: Address, version: int, what: str) -> None:
+        """Checks for a cluster version. An older server would ignore new fields, and could purge all messages."""
         info = await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _PROBE_TIMEOUT)
-        if "cluster-version-2" not in info.features:
+        if f"cluster-version-{version}" not in info.features:
             message = (
                 f"node {info.node_name!r} is too old for {what}, so the request was not sent: upgrade every node "
                 "first, and check the result with `mainstem cluster upgrade`"
@@ -460,6 +460,7 @@ class Connection(Live):
         wait: float = 0.0,
         again: Callable[[float], None] | None = None,
         newer: str = "",
+        version: int = 2,
         earlier: tuple[float, float] | None = None,
     ) -> A:
         """Makes a call, retrying when that is safe. Every address is tried at least once.
@@ -467,7 +468,7 @@ class Connection(Live):
         - `wait`: the seconds for which a long poll waits, in total over all attempts. This time counts towards neither
           the timeout nor `retry_for`.
         - `again`: called with the seconds since the first attempt, before retrying an unknown outcome.
-        - `newer`: describes the part of the request that requires cluster version 2.
+        - `newer`: describes the part of the request that requires the cluster version `version`.
         - `earlier`: the monotonic and wall-clock time of an earlier request that may have had the same effect.
         """
         started, wall = earlier or (time.monotonic(), time.time())
@@ -493,7 +494,7 @@ class Connection(Live):
             try:
                 # Publishes are frequent, so skip the check once version 2 is known to be active.
                 if newer and not (self._has_version_2 and method.path == rpc.PUBLISH.path):
-                    await self._require_version_2(address, newer)
+                    await self._require_version(address, version, newer)
                 try:
                     wait = rpc.limit_wait(request, wait_until - time.monotonic())
                     answer = await attempt(address, method, request, self.config.timeout + wait)

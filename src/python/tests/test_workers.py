@@ -63,3 +63,23 @@ def test_running_handler_keeps_its_message(jobs):
         jobs.publish("jobs.a", "close")
         until(lambda: len(calls) >= 4)
     assert calls == [b"debit", "end", b"close", "end"]
+
+
+@pytest.mark.parametrize("filters", [[], ["jobs.a"]])
+def test_strict_order_holds_across_retries(jobs, filters):
+    settings = {"ack_wait": 300, "backoff": [0.2], "max_deliver": 3}
+    jobs.create_consumer("jobs", "w", exclusive=True, strict_order=True, filters=filters, **settings)
+    for number in "12345":
+        jobs.publish("jobs.a", number)
+        if filters:
+            jobs.publish("jobs.b", "0")
+    calls = []
+
+    def handle(message):
+        calls.append(int(message.payload))
+        assert calls != [1]
+        assert calls[-1] != 3
+
+    with jobs.consumer("jobs", "w").subscribe(handle, concurrency=4, on_error=lambda _: None):
+        until(lambda: 5 in calls)
+    assert calls == [1, 1, 2, 3, 3, 3, 4, 5]

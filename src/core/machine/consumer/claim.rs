@@ -43,6 +43,8 @@ impl ConsumerState {
         }
         let claimed = if self.is_keyed() {
             self.claim_by_key(claim)
+        } else if self.spec().strict_order {
+            self.claim_first(claim, tail)
         } else {
             self.claim_in_turn(claim, tail)
         };
@@ -230,6 +232,34 @@ impl ConsumerState {
             push_merged(claimed, first, count, attempt);
         }
         ControlFlow::Continue(())
+    }
+
+    /// Returns the first pending messages, if they must be settled before any other is delivered.
+    pub(super) fn blocking_run(&self) -> Option<(u64, Run)> {
+        if !self.spec().strict_order {
+            return None;
+        }
+        self.runs.from(self.runs.first_pending()?).next()
+    }
+
+    /// Assigns the first unsettled message, if it is ready. With filters, it assigns a range, from which the node that
+    /// serves the client sends only the first match.
+    fn claim_first(&mut self, claim: &pb::Claim, tail: Sequence) -> Vec<Claimed> {
+        let max = if self.has_filters() {
+            claim.max
+        } else {
+            claim.max.min(1)
+        };
+        let mut claimed = Vec::new();
+        if let Some((first, run)) = self.blocking_run() {
+            if max > 0 && matches!(run.state, RunState::Waiting { from } if from <= self.time) {
+                let count = run.count.min(max);
+                push_merged(&mut claimed, first, count, self.assign(claim, first, (run, count)));
+            }
+        } else if let Some((first, count)) = self.claim_new(claim, max, tail) {
+            push_merged(&mut claimed, first, count, 1);
+        }
+        claimed
     }
 
     /// Assigns messages whose keys no session is processing. All ready messages of a key go to the same session, up to

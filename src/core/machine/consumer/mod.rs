@@ -352,6 +352,10 @@ impl ConsumerState {
         let first_pending = self.runs.first_pending().unwrap_or(self.next);
         let next_time = if refill.is_some() || self.deferred.has_unreleased() {
             Some(TimeUs::new(0))
+        } else if let Some((_, run)) = self.blocking_run()
+            && let RunState::Held { due: time, .. } | RunState::Waiting { from: time } = run.state
+        {
+            Some(time)
         } else {
             self.runs.next_time(self.delivery_capacity() > 0)
         };
@@ -399,7 +403,7 @@ impl ConsumerState {
         } else {
             self.delivery_capacity() > 0
         };
-        has_room && self.runs.len() < RUNS_MAX
+        has_room && self.runs.len() < RUNS_MAX && self.blocking_run().is_none()
     }
 
     /// Returns how many more messages may be delivered for the first time before `max_ack_pending` is reached.

@@ -72,4 +72,11 @@ pub const CONSUMER: &[Row] = &[
     option!(replay, |s| choice(s.replay().into(), s.replay().as_str_name(), REPLAY)).editable().flag("replay")
         .lines(&[line(InfoFeatures, 2, "replay", "at the original pace")]),
     option!(independent_ack_wait).since(Feature::IndependentAckWait).without_json(),
+    option!(strict_order).since(Feature::StrictOrder).editable().flag("strict-order")
+        .help("With --sharing exclusive, keep the order across retries by delivering one message per shard at a time")
+        .form(10, "Strict order", "Only for an exclusive consumer")
+        .lines(&[
+            line(InfoFeatures, 5, "order", "kept across retries"),
+            line(ConsoleDelivery, 9, "Order", "kept across retries"),
+        ]),
 ];

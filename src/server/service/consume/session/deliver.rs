@@ -153,6 +153,9 @@ impl Session {
             let take_credit = async {
                 self.context.throttle(Rate::Read).await;
                 let mut credit = self.credit.take(shards).await;
+                if self.spec.strict_order {
+                    self.grant_back(std::mem::replace(&mut credit.messages, 1) - 1);
+                }
                 credit.bytes = credit.bytes.min(self.context.burst(Rate::Read).div_ceil(shards));
                 credit
             };
