@@ -49,25 +49,19 @@ func tail(node *grpc.ClientConn) error {
 }
 
 func work(node *grpc.ClientConn) error {
-	session, err := pb.NewDecodedServiceClient(node).ConsumeSession(ctx)
+	session, err := pb.NewDecodedServiceClient(node).Work(ctx)
 	if err != nil {
 		return err
 	}
 	// If Send fails, the next Recv returns the reason.
-	open := &pb.ConsumeOpen{Stream: "jobs", Consumer: "workers"}
-	session.Send(&pb.ConsumeSessionRequest{Frame: &pb.ConsumeSessionRequest_Open{Open: open}})
+	session.Send(&pb.WorkRequest{Open: &pb.WorkOpen{Stream: "jobs", Consumer: "workers"}})
 	for {
-		response, err := session.Recv()
+		job, err := session.Recv()
 		if err != nil {
 			return err
 		}
-		for _, job := range response.Deliveries {
-			fmt.Printf("processed %s\n", job.Message.Message.Payload)
-			acks := &pb.ConsumeAcks{Acks: []*pb.Ack{{Shard: job.Message.Shard, Sequence: job.Message.Sequence}}}
-			session.Send(&pb.ConsumeSessionRequest{Frame: &pb.ConsumeSessionRequest_Acks{Acks: acks}})
-			credit := &pb.ReadCredit{Messages: 1}
-			session.Send(&pb.ConsumeSessionRequest{Frame: &pb.ConsumeSessionRequest_Credit{Credit: credit}})
-		}
+		fmt.Printf("processed %s\n", job.Message.Message.Payload)
+		session.Send(&pb.WorkRequest{Result: &pb.JobResult{Id: job.Id}})
 	}
 }
 

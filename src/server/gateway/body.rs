@@ -16,7 +16,7 @@ use crate::service::ServiceError;
 
 /// Returns true if the gRPC method at `path` is a session of the public protocol, as opposed to a unary call.
 pub(super) fn is_session(path: &str) -> bool {
-    ["Session", "/Tail", "/Watch", "/WatchEvents"]
+    ["Session", "/Tail", "/Watch", "/WatchEvents", "/Work"]
         .iter()
         .any(|end| path.ends_with(end))
 }

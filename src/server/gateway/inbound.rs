@@ -36,7 +36,9 @@ pub(super) fn operation_of(path: &str) -> LinkOperation {
         ("GatewayBus", "JetStreamSession") => return LinkOperation::Session,
         ("GatewayBus", "JetStreamSubjects") => RemoteRight::Read,
         ("GatewayBus", _) => RemoteRight::Messages,
-        ("DeliveryService", "Pull" | "Settle") | ("DecodedService", "Tail" | "ConsumeSession") => RemoteRight::Read,
+        ("DeliveryService", "Pull" | "Settle") | ("DecodedService", "Tail" | "ConsumeSession" | "Work") => {
+            RemoteRight::Read
+        }
         ("ConsumerService", "Consume" | "ConsumeSession" | "GetConsumer" | "ListConsumers") => RemoteRight::Read,
         ("ReadService", _) | ("StreamService", "GetStream" | "ListStreams") | ("ServerService", _) => RemoteRight::Read,
         ("ConsumerService", "CreateConsumer" | "UpdateConsumer" | "DeleteConsumer" | "ListDeadLetters") => {

@@ -239,6 +239,10 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "Consume" => ("consume", request!(ConsumeRequest, stream: stream, consumer: "worker")),
         "Pull" => ("consume", encode(json!({"stream": stream, "consumer": "worker"}))),
         "Settle" => ("consume", encode(json!({"acks": [{"token": ack_token(stream)}]}))),
+        "Work" => (
+            "consume",
+            encode(json!({"open": {"stream": stream, "consumer": "worker"}})),
+        ),
         "ConsumeSession" => {
             let open = v1::ConsumeOpen {
                 stream: stream.into(),

@@ -16,6 +16,7 @@ pub(super) mod priorities;
 pub(super) mod restarts;
 pub(super) mod settings;
 mod tokens;
+mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

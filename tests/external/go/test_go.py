@@ -34,7 +34,11 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = gopath / "src/example"
     directory.mkdir(parents=True)
     env = {**os.environ, "SOURCE": str(ROOT), "GO111MODULE": "off", "GOPATH": f"{gopath}:/usr/share/gocode"}
-    command = ["bash", "-ec", GENERATE + "go build -trimpath"]
+    command = [
+        "bash",
+        "-ec",
+        GENERATE + 'go build -trimpath; cp -r "$SOURCE/docs/examples/go/worker" .; cd worker; go build -trimpath',
+    ]
     subprocess.run(command, cwd=directory, env=env, check=True, timeout=BUILD_TIMEOUT_SECONDS)
     return directory / "example"
 
@@ -98,3 +102,14 @@ def test_program_survives_a_leader_kill(
             program.kill()
     assert printed("read") == list(range(300))
     assert list(dict.fromkeys(printed("processed"))) == list(range(300))
+
+    assert len(example.with_name("worker").joinpath("main.go").read_text().splitlines()) <= 40
+    shell("mainstem pub jobs 300")
+    with (
+        output.open("w") as out,
+        subprocess.Popen([example.parent / "worker/worker", *addresses], stderr=out) as worker,
+    ):
+        try:
+            wait_until(lambda: 300 in printed("processed"), "the job of the small worker")
+        finally:
+            worker.kill()

@@ -8,6 +8,48 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class WorkRequest(_message.Message):
+    __slots__ = ("open", "result")
+    OPEN_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    open: WorkOpen
+    result: JobResult
+    def __init__(self, open: _Optional[_Union[WorkOpen, _Mapping]] = ..., result: _Optional[_Union[JobResult, _Mapping]] = ...) -> None: ...
+
+class WorkOpen(_message.Message):
+    __slots__ = ("namespace", "stream", "consumer", "concurrency", "client")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    stream: str
+    consumer: str
+    concurrency: int
+    client: str
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., concurrency: _Optional[int] = ..., client: _Optional[str] = ...) -> None: ...
+
+class Job(_message.Message):
+    __slots__ = ("id", "message", "attempt")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    message: _types_pb2.StoredMessage
+    attempt: int
+    def __init__(self, id: _Optional[int] = ..., message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ...) -> None: ...
+
+class JobResult(_message.Message):
+    __slots__ = ("id", "error", "dead")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    DEAD_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    error: str
+    dead: bool
+    def __init__(self, id: _Optional[int] = ..., error: _Optional[str] = ..., dead: bool = ...) -> None: ...
+
 class TailRequest(_message.Message):
     __slots__ = ("namespace", "stream", "shards", "start", "filters", "stop_at_tail", "consistency", "watch")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]

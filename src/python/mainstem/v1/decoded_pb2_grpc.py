@@ -27,6 +27,11 @@ class DecodedServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeSessionRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_decoded__pb2.DecodedConsumeResponse.FromString,
                 )
+        self.Work = channel.stream_stream(
+                '/mainstem.v1.DecodedService/Work',
+                request_serializer=mainstem_dot_v1_dot_decoded__pb2.WorkRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_decoded__pb2.Job.FromString,
+                )
 
 
 class DecodedServiceServicer(object):
@@ -50,6 +55,15 @@ class DecodedServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Work(self, request_iterator, context):
+        """Sends a consumer's messages as jobs, and receives one result for each. The server limits the number of open jobs, keeps the order
+        of keys, and restarts the ack wait of a job for as long as the call lasts. After a retryable error, call it again on any node; the
+        open jobs are then redelivered. If the client closes its side, the call succeeds once all results are durable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DecodedServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -62,6 +76,11 @@ def add_DecodedServiceServicer_to_server(servicer, server):
                     servicer.ConsumeSession,
                     request_deserializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeSessionRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_decoded__pb2.DecodedConsumeResponse.SerializeToString,
+            ),
+            'Work': grpc.stream_stream_rpc_method_handler(
+                    servicer.Work,
+                    request_deserializer=mainstem_dot_v1_dot_decoded__pb2.WorkRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_decoded__pb2.Job.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -106,5 +125,22 @@ class DecodedService(object):
         return grpc.experimental.stream_stream(request_iterator, target, '/mainstem.v1.DecodedService/ConsumeSession',
             mainstem_dot_v1_dot_consumer__pb2.ConsumeSessionRequest.SerializeToString,
             mainstem_dot_v1_dot_decoded__pb2.DecodedConsumeResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Work(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(request_iterator, target, '/mainstem.v1.DecodedService/Work',
+            mainstem_dot_v1_dot_decoded__pb2.WorkRequest.SerializeToString,
+            mainstem_dot_v1_dot_decoded__pb2.Job.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::regions::{self, Forward};
@@ -38,6 +38,17 @@ impl DecodedService for Grpc {
         let session = stream::once(consume(self.0.clone(), request));
         Ok(Response::new(session.try_flatten().boxed()))
     }
+
+    type WorkStream = Frames<v1::Job>;
+
+    async fn work(&self, request: Request<Streaming<v1::WorkRequest>>) -> Result<Response<Self::WorkStream>, Status> {
+        let ((metadata, extensions, input), service) = (request.into_parts(), self.0.clone());
+        let connect = move |frames| {
+            let request = Request::from_parts(metadata.clone(), extensions.clone(), frames);
+            stream::once(consume(service.clone(), request)).try_flatten().boxed()
+        };
+        Ok(Response::new(self.0.delivery.work(input.boxed(), Box::new(connect))))
+    }
 }
 
 /// Serves `Tail`. The request's extensions must contain the caller's `RequestContext`.
@@ -58,7 +69,7 @@ pub(crate) async fn tail(
 
 async fn consume(
     service: Arc<Service>,
-    request: Request<Streaming<v1::ConsumeSessionRequest>>,
+    request: Request<impl Stream<Item = Result<v1::ConsumeSessionRequest, Status>> + Send + Unpin + 'static>,
 ) -> Result<Frames<v1::DecodedConsumeResponse>, Status> {
     let (metadata, extensions, input) = request.into_parts();
     let request = Request::from_parts(metadata, extensions, ());

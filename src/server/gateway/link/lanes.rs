@@ -24,7 +24,7 @@ impl Lane {
     /// Returns the widest lane that is useful for the gRPC method at `path`.
     pub(crate) fn preferred_for(path: &str) -> Self {
         match path.rsplit('/').next() {
-            Some("ReadSession" | "ConsumeSession" | "Tail" | "Watch") => Self::Wide,
+            Some("ReadSession" | "ConsumeSession" | "Tail" | "Watch" | "Work") => Self::Wide,
             // The responses are small acks, and the window does not apply to requests.
             Some("PublishSession") => Self::Narrow,
             _ => Self::Normal,

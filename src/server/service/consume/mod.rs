@@ -16,6 +16,7 @@ mod session;
 mod start;
 mod tokens;
 mod unary;
+mod work;
 
 use std::sync::Arc;
 
