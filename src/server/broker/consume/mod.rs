@@ -423,6 +423,7 @@ impl Consumers {
         let id = group.id;
         let (reply, answer) = oneshot::channel();
         let received = Instant::now();
+        shared.sessions.record(&consume, std::time::Instant::now());
         let call = Call {
             received,
             waited: Duration::ZERO,

@@ -90,7 +90,7 @@ fn consumer_report(
             dead_letters: status.dead,
             skipped,
             tail: at.tail.get(),
-            sessions: u32::try_from(status.sessions.len()).unwrap_or(u32::MAX),
+            sessions: shared.sessions.count(status.consumer.id),
             ..v1::ConsumerShard::default()
         }),
         unused_us: 0,

@@ -35,7 +35,7 @@ impl ReportBudget {
                 pending: status.pending.saturating_sub(status.new_messages),
                 acknowledged: status.acknowledged,
                 dead_letters: status.dead,
-                sessions: u32::try_from(status.sessions.len()).unwrap_or(u32::MAX),
+                sessions: shard.sessions.count(status.consumer.id),
                 ack_floor: match status.pending {
                     0 => first_unclaimed(shard, &status, at).get(),
                     _ => status.ack_floor,

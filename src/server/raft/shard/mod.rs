@@ -6,6 +6,7 @@ mod consumer_statuses;
 mod id_budget;
 pub(super) mod in_flight;
 mod index;
+mod sessions;
 pub(super) mod subscriptions;
 mod tail_history;
 
@@ -203,6 +204,7 @@ pub struct ShardHandle {
     /// Publishes that this node has proposed as the leader and not yet applied.
     pub in_flight: Arc<InFlightPublishes>,
     pub subscriptions: Arc<Subscriptions>,
+    pub sessions: sessions::LiveSessions,
 }
 
 impl ShardHandle {
@@ -226,6 +228,7 @@ impl ShardHandle {
             tail_history: Mutex::default(),
             in_flight: Arc::default(),
             subscriptions: Arc::default(),
+            sessions: sessions::LiveSessions::default(),
         })
     }
 
