@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Server commands", &["dev", "server", "deploy"]),
     ("Messaging commands", &["stream", "pub", "sub", "consumer", "consume"]),
     ("Key-value commands", &["kv", "counter", "lock"]),
-    ("Cluster commands", &["info", "cluster", "node", "shard"]),
+    ("Cluster commands", &["info", "cluster", "node", "shard", "client"]),
     ("Multi-region commands", &["gateway", "mirror", "region", "certs"]),
     (
         "Backup and recovery commands",

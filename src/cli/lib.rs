@@ -8,6 +8,7 @@ mod authority;
 mod backup;
 mod bench;
 mod certs;
+mod clients;
 mod cluster;
 mod confirm;
 mod connect;
@@ -83,6 +84,8 @@ pub enum Command {
     Shard(shard::ShardArgs),
     /// List, drain and remove nodes
     Node(node::NodeArgs),
+    /// List and disconnect clients
+    Client(clients::ClientArgs),
     /// List, export and delete shards that a node stores but the catalog does not list
     Quarantine(quarantine::QuarantineArgs),
     /// Manage links to other clusters
@@ -180,6 +183,7 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::Bench(args) => block_on(args.run(globals)),
         Command::Cluster(args) => block_on(args.run(globals)),
         Command::Shard(args) => block_on(args.run(globals)),
+        Command::Client(args) => block_on(args.run(globals)),
         Command::Node(args) => block_on(args.run(globals)),
         Command::Quarantine(args) => block_on(args.run(globals)),
         Command::Gateway(args) => block_on(args.run(globals)),

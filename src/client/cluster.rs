@@ -68,6 +68,27 @@ impl ClusterEvents {
 }
 
 impl Client {
+    /// Lists the connected clients that have `filter` in one of their names. Requires an administrator.
+    pub async fn list_clients(&self, filter: &str) -> Result<v1::ListClientsResponse, ClientError> {
+        let request = message!(v1::ListClientsRequest {
+            filter: filter.to_owned()
+        });
+        let call = async |c| cluster(c).list_clients(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Closes the connection with this ID, and returns its description. Requires an administrator.
+    pub async fn disconnect_client(&self, id: &str) -> Result<v1::ConnectedClient, ClientError> {
+        let request = message!(v1::DisconnectClientRequest { id: id.to_owned() });
+        let call = async |c| cluster(c).disconnect_client(self.request(request.clone())).await;
+        Ok(self
+            .connection
+            .call(Idempotency::Unsafe, call)
+            .await?
+            .client
+            .unwrap_or_default())
+    }
+
     fn address(&self, stream: String, index: u32) -> v1::ShardAddress {
         message!(v1::ShardAddress {
             namespace: self.namespace(),

@@ -95,6 +95,7 @@ reasons! {
     BAD_USER: InvalidArgument, CannotWork, "The name, roles or credentials of the user or role are invalid. The error text says why.";
     BATCH_LARGER_THAN_STREAM: InvalidArgument, CannotWork, "The batch exceeds the stream's limits, so it would not fit even if the stream were empty.";
     BATCH_TOO_LARGE: InvalidArgument, CannotWork, "The batch exceeds 8 MiB. Use smaller batches, or publish fewer messages per request.";
+    CLIENT_NOT_FOUND: NotFound, CannotWork, "No connected client has this ID.";
     CLIENT_TOO_OLD: FailedPrecondition, CannotWork, "The next batch has a subject of more than 255 bytes, and the client has not announced version 2 of the [batch format](batch.md). Upgrade the client.";
     CLUSTER_NOT_FOUND: NotFound, CannotWork, "No linked cluster has this name. List the links with `mainstem gateway ls`.";
     CLUSTER_UNREACHABLE: Unavailable, DidNotHappen, "This node cannot reach the other cluster. Retry, or connect to that cluster directly.";

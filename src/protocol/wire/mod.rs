@@ -1,6 +1,7 @@
 //! Generated code of the public protocol and its conversion to and from the model.
 
 mod ack;
+mod clients;
 mod code;
 mod codec;
 mod convert_partition;

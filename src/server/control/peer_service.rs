@@ -79,6 +79,7 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
         | PeerMethod::Access
         | PeerMethod::Upgrade
         | PeerMethod::LockTurn
+        | PeerMethod::Clients
         | PeerMethod::NodeReport
         | PeerMethod::GroupAdmin
         | PeerMethod::Publish

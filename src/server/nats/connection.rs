@@ -48,6 +48,15 @@ pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, framing: Framing,
             .await;
         return close(socket).await;
     };
+    let connection = crate::service::ClientConnection::new(Some(peer));
+    let protocol = if framing == Framing::Tcp { "nats" } else { "websocket" };
+    let name = options.name.iter().chain(&options.lang).find(|name| !name.is_empty());
+    nats.service.clients.attach(
+        &connection,
+        &context,
+        protocol,
+        name.map_or(&[], |name| name.as_bytes()),
+    );
     let client = Client::new(&nats, id, peer, options, Access::new(context));
     let mut reader = Reader::register(nats.clone(), client.clone());
     let forwarder = reader.router.forwarder.clone();
@@ -58,7 +67,10 @@ pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, framing: Framing,
             biased;
             () = reader.run(input_half, input) => {}
             () = watch(&nats, &client, &forwarder, urls) => {}
+            // As in nats-server, no error is sent, so that the client reconnects.
+            () = std::future::poll_fn(|cx| connection.poll_closed(cx)) => { client.outbox.abort(&[]); }
         }
+        connection.close();
         drop(reader);
     };
     tokio::join!(biased; read, write(&client, output_half));

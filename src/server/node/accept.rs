@@ -231,6 +231,8 @@ pub struct Caller {
     pub exceeded_limit: Option<u32>,
     pub peer: Option<SocketAddr>,
     pub local: Option<SocketAddr>,
+    /// Set only by the client listener.
+    pub client: Option<Arc<crate::service::ClientConnection>>,
     /// The identity in the client's certificate. It is parsed once per connection.
     principal: Option<Arc<Principal>>,
 }
@@ -261,6 +263,7 @@ impl Connected for Accepted {
             principal: principal.map(Arc::new),
             peer: connection.peer_addr(),
             local: connection.local_addr(),
+            client: None,
             exceeded_limit: connection
                 .exceeded_limit()
                 .map(|max| u32::try_from(max).unwrap_or(u32::MAX)),

@@ -116,6 +116,7 @@ impl Admission {
             sessions: self.sessions.clone(),
             open,
             _user: user,
+            _connection: context.connection().map(|connection| connection.sessions.clone()),
         };
         let max = match kind {
             SessionKind::Publish | SessionKind::Consume => self.sessions_max,
@@ -236,6 +237,7 @@ pub struct SessionPermit {
     sessions: Arc<AtomicUsize>,
     open: metrics::Gauge,
     _user: Option<UserSession>,
+    _connection: Option<Arc<()>>,
 }
 
 impl SessionPermit {
@@ -245,6 +247,7 @@ impl SessionPermit {
             sessions: Arc::new(AtomicUsize::new(1)),
             open: metrics::Gauge::noop(),
             _user: None,
+            _connection: None,
         }
     }
 }

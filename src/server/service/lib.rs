@@ -13,6 +13,7 @@ mod admin;
 mod admission;
 pub use admission::readers_share;
 mod audit;
+mod clients;
 mod consume;
 mod copy_id;
 mod error;
@@ -78,6 +79,7 @@ pub use self::admin::streams::StreamHandler;
 pub use self::admin::upgrade::UpgradeHandler;
 pub use self::admission::{SessionPermit, SessionStream, drained};
 pub use self::audit::AuditLog;
+pub use self::clients::{ClientConnection, ClientHandler, HeldMessages};
 pub use self::consume::pull::{BoundConsumer, Puller};
 pub use self::consume::{ConsumerHandler, ConsumerReconciler, DeadLetterHandler, DeliveryHandler};
 pub use self::error::ServiceError;
@@ -117,6 +119,7 @@ pub struct Service {
     pub dead_letters: Arc<DeadLetterHandler>,
     pub streams: Arc<StreamHandler>,
     pub cluster: Arc<ClusterHandler>,
+    pub clients: Arc<ClientHandler>,
     pub links: Arc<LinkHandler>,
     pub mirrors: Arc<MirrorHandler>,
     pub access: Arc<AccessHandler>,
@@ -230,6 +233,7 @@ impl Service {
                 admission: admission.clone(),
                 audit: audit.clone(),
             }),
+            clients: ClientHandler::new(control.clone(), admission.clone(), audit.clone()),
             links: Arc::new(LinkHandler {
                 operations: operations.clone(),
                 admission: admission.clone(),

@@ -134,6 +134,7 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "UpdateSettings" | "SetRemote"
         | "RemoveRemote" | "UpdateUpgrade" => ("operate", Vec::new()),
         "VerifyData" => ("operate", Vec::new()),
+        "ListClients" | "DisconnectClient" => ("", Vec::new()),
         "AcceptLoss" => ("", Vec::new()),
         "ListQuarantined" | "ReadQuarantined" | "DropQuarantined" => ("", Vec::new()),
         "ListLockouts" => ("operate", Vec::new()),

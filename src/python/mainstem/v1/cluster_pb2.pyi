@@ -710,3 +710,77 @@ class UpdateSettingsResponse(_message.Message):
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     settings: ClusterSettings
     def __init__(self, settings: _Optional[_Union[ClusterSettings, _Mapping]] = ...) -> None: ...
+
+class ListClientsRequest(_message.Message):
+    __slots__ = ("filter",)
+    FILTER_FIELD_NUMBER: _ClassVar[int]
+    filter: str
+    def __init__(self, filter: _Optional[str] = ...) -> None: ...
+
+class ListClientsResponse(_message.Message):
+    __slots__ = ("clients", "omitted", "silent_nodes")
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    OMITTED_FIELD_NUMBER: _ClassVar[int]
+    SILENT_NODES_FIELD_NUMBER: _ClassVar[int]
+    clients: _containers.RepeatedCompositeFieldContainer[ConnectedClient]
+    omitted: int
+    silent_nodes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, clients: _Optional[_Iterable[_Union[ConnectedClient, _Mapping]]] = ..., omitted: _Optional[int] = ..., silent_nodes: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ConnectedClient(_message.Message):
+    __slots__ = ("id", "node", "protocol", "user", "address", "name", "connected_us", "sessions", "consumers")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CONNECTED_US_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    node: str
+    protocol: str
+    user: str
+    address: str
+    name: str
+    connected_us: int
+    sessions: int
+    consumers: _containers.RepeatedCompositeFieldContainer[ClientConsumer]
+    def __init__(self, id: _Optional[str] = ..., node: _Optional[str] = ..., protocol: _Optional[str] = ..., user: _Optional[str] = ..., address: _Optional[str] = ..., name: _Optional[str] = ..., connected_us: _Optional[int] = ..., sessions: _Optional[int] = ..., consumers: _Optional[_Iterable[_Union[ClientConsumer, _Mapping]]] = ...) -> None: ...
+
+class ClientConsumer(_message.Message):
+    __slots__ = ("namespace", "stream", "name", "held", "ranges")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    RANGES_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    stream: str
+    name: str
+    held: int
+    ranges: _containers.RepeatedCompositeFieldContainer[HeldRange]
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., name: _Optional[str] = ..., held: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[HeldRange, _Mapping]]] = ...) -> None: ...
+
+class HeldRange(_message.Message):
+    __slots__ = ("shard", "sequence", "count")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    sequence: int
+    count: int
+    def __init__(self, shard: _Optional[int] = ..., sequence: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
+
+class DisconnectClientRequest(_message.Message):
+    __slots__ = ("id",)
+    ID_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    def __init__(self, id: _Optional[str] = ...) -> None: ...
+
+class DisconnectClientResponse(_message.Message):
+    __slots__ = ("client",)
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    client: ConnectedClient
+    def __init__(self, client: _Optional[_Union[ConnectedClient, _Mapping]] = ...) -> None: ...

@@ -34,6 +34,16 @@ class ClusterServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_cluster__pb2.WatchEventsRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_cluster__pb2.ClusterEvent.FromString,
                 )
+        self.ListClients = channel.unary_unary(
+                '/mainstem.v1.ClusterService/ListClients',
+                request_serializer=mainstem_dot_v1_dot_cluster__pb2.ListClientsRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_cluster__pb2.ListClientsResponse.FromString,
+                )
+        self.DisconnectClient = channel.unary_unary(
+                '/mainstem.v1.ClusterService/DisconnectClient',
+                request_serializer=mainstem_dot_v1_dot_cluster__pb2.DisconnectClientRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_cluster__pb2.DisconnectClientResponse.FromString,
+                )
         self.StepDown = channel.unary_unary(
                 '/mainstem.v1.ClusterService/StepDown',
                 request_serializer=mainstem_dot_v1_dot_cluster__pb2.StepDownRequest.SerializeToString,
@@ -98,6 +108,20 @@ class ClusterServiceServicer(object):
     def WatchEvents(self, request, context):
         """Streams changes of leaders, nodes, replicas and problems. The first event is `watching`. The server polls every
         `interval_us`, so shorter-lived states may be missed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListClients(self, request, context):
+        """Lists the client connections of all nodes and protocols. Requires an administrator.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DisconnectClient(self, request, context):
+        """Closes a client's connection. The client may reconnect; revoke its key to keep it out. Requires an administrator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -183,6 +207,16 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.WatchEvents,
                     request_deserializer=mainstem_dot_v1_dot_cluster__pb2.WatchEventsRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_cluster__pb2.ClusterEvent.SerializeToString,
+            ),
+            'ListClients': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListClients,
+                    request_deserializer=mainstem_dot_v1_dot_cluster__pb2.ListClientsRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_cluster__pb2.ListClientsResponse.SerializeToString,
+            ),
+            'DisconnectClient': grpc.unary_unary_rpc_method_handler(
+                    servicer.DisconnectClient,
+                    request_deserializer=mainstem_dot_v1_dot_cluster__pb2.DisconnectClientRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_cluster__pb2.DisconnectClientResponse.SerializeToString,
             ),
             'StepDown': grpc.unary_unary_rpc_method_handler(
                     servicer.StepDown,
@@ -294,6 +328,40 @@ class ClusterService(object):
         return grpc.experimental.unary_stream(request, target, '/mainstem.v1.ClusterService/WatchEvents',
             mainstem_dot_v1_dot_cluster__pb2.WatchEventsRequest.SerializeToString,
             mainstem_dot_v1_dot_cluster__pb2.ClusterEvent.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ListClients(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ClusterService/ListClients',
+            mainstem_dot_v1_dot_cluster__pb2.ListClientsRequest.SerializeToString,
+            mainstem_dot_v1_dot_cluster__pb2.ListClientsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DisconnectClient(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ClusterService/DisconnectClient',
+            mainstem_dot_v1_dot_cluster__pb2.DisconnectClientRequest.SerializeToString,
+            mainstem_dot_v1_dot_cluster__pb2.DisconnectClientResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -54,6 +54,7 @@ impl<S: Sync> FromRequestParts<S> for Call {
         if context.mode() == v1::AccessMode::Closed && head.uri.path() != WHO_AM_I_PATH {
             context.require(Permission::Connect)?;
         }
+        service.clients.attach_http(head, &context, "http");
         let params = RawPathParams::from_request_parts(head, &()).await;
         let params = params.map_err(|error| ApiError::bad_request(error.body_text()))?;
         let query = Query::new(head.uri.query().unwrap_or_default())?;

@@ -50,6 +50,8 @@ macro_rules! routes {
 pub static ROUTES: &[Route] = routes! {
     Get "/" User => pages::overview::show;
     Get "/nodes" User => pages::nodes::list;
+    Get "/clients" User => pages::clients::list;
+    Post "/clients/disconnect" User => pages::clients::disconnect;
     Get "/streams" User => pages::streams::list;
     Get "/streams/{namespace}/{stream}" User => pages::stream::show;
     Get "/streams/{namespace}/{stream}/settings" User => pages::settings::show;

@@ -67,6 +67,7 @@ where
             let (mut parts, body) = request.into_parts();
             match admit(&service, parts.uri.path(), &parts.headers, &parts.extensions).await {
                 Ok(context) => {
+                    service.clients.attach_http(&parts, &context, "grpc");
                     parts.extensions.insert(context);
                     inner.call(http::Request::from_parts(parts, body)).await
                 }

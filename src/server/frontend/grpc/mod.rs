@@ -197,6 +197,8 @@ grpc!(ClusterService {
     cluster.remove_node: RemoveNodeRequest -> RemoveNodeResponse;
     cluster.update_settings: UpdateSettingsRequest -> UpdateSettingsResponse;
     cluster.plan: PlanRequest -> PlanResponse;
+    clients.list_clients: ListClientsRequest -> ListClientsResponse;
+    clients.disconnect_client: DisconnectClientRequest -> DisconnectClientResponse;
 }
     type WatchEventsStream = Frames<v1::ClusterEvent>;
 

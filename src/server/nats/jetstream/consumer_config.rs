@@ -142,6 +142,15 @@ pub(super) struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
+    /// Returns the ack wait of a delivery attempt, or `None` if it needs no ack.
+    pub fn ack_wait_of(&self, attempt: u32) -> Option<std::time::Duration> {
+        let step = self
+            .backoff
+            .get(attempt.saturating_sub(1) as usize)
+            .or(self.backoff.last());
+        (self.ack_policy != AckPolicy::None).then(|| std::time::Duration::from_nanos(*step.unwrap_or(&self.ack_wait)))
+    }
+
     /// Returns the configuration that NATS clients see.
     pub fn of(spec: &v1::ConsumerSpec) -> Self {
         let mut config = apply_overrides(Self::derive(spec), &spec.metadata);

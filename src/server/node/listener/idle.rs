@@ -1,10 +1,11 @@
-//! Closes idle connections that do not use HTTP/2.
+//! Closes the connections that an administrator disconnects, and idle ones that do not use HTTP/2.
 //!
 //! HTTP/2 connections have keepalive pings, and may be idle for any time. The HTTP library limits the time for an
 //! HTTP/1 request's headers, but not for a client that sends nothing at all or does not read its response.
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,12 +13,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
+use crate::accept::{Accepted, Caller};
+use crate::service::ClientConnection;
+
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A connection that fails after a time without traffic, unless it starts with the HTTP/2 preface.
 pub(super) struct IdleLimited<T> {
     inner: T,
+    client: Arc<ClientConnection>,
     /// The part of the preface that has not been received yet. `None` once the client has sent something else.
     expected: Option<&'static [u8]>,
     timeout: Duration,
@@ -25,14 +30,24 @@ pub(super) struct IdleLimited<T> {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<T> IdleLimited<T> {
-    pub fn new(inner: T) -> Self {
-        Self::with_timeout(inner, IDLE_TIMEOUT)
+impl IdleLimited<Accepted> {
+    pub fn new(inner: Accepted) -> Self {
+        let client = ClientConnection::new(inner.connect_info().peer);
+        Self::with_timeout(inner, client, IDLE_TIMEOUT)
     }
+}
 
-    fn with_timeout(inner: T, timeout: Duration) -> Self {
+impl<T> Drop for IdleLimited<T> {
+    fn drop(&mut self) {
+        self.client.close();
+    }
+}
+
+impl<T> IdleLimited<T> {
+    fn with_timeout(inner: T, client: Arc<ClientConnection>, timeout: Duration) -> Self {
         Self {
             inner,
+            client,
             expected: Some(HTTP2_PREFACE),
             timeout,
             timer: Some(Box::pin(tokio::time::sleep(timeout))),
@@ -49,6 +64,9 @@ impl<T> IdleLimited<T> {
     }
 
     fn watch<R>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
+        if self.client.poll_closed(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         let Some(timer) = &mut self.timer else { return polled };
         if polled.is_ready() {
             timer.as_mut().reset(Instant::now() + self.timeout);
@@ -58,11 +76,13 @@ impl<T> IdleLimited<T> {
     }
 }
 
-impl<T: Connected> Connected for IdleLimited<T> {
-    type ConnectInfo = T::ConnectInfo;
+impl Connected for IdleLimited<Accepted> {
+    type ConnectInfo = Caller;
 
-    fn connect_info(&self) -> T::ConnectInfo {
-        self.inner.connect_info()
+    fn connect_info(&self) -> Caller {
+        let mut caller = self.inner.connect_info();
+        caller.client = Some(self.client.clone());
+        caller
     }
 }
 
@@ -121,7 +141,7 @@ mod tests {
         ];
         for (start, stays_open) in starts {
             let (mut client, server) = duplex(64);
-            let mut server = IdleLimited::with_timeout(server, timeout);
+            let mut server = IdleLimited::with_timeout(server, Arc::default(), timeout);
             for byte in start {
                 client.write_u8(*byte).await.unwrap();
                 server.read_u8().await.unwrap();

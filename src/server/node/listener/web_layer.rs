@@ -71,6 +71,13 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(client) = request
+            .extensions_mut()
+            .get_mut::<Caller>()
+            .and_then(|caller| caller.client.take())
+        {
+            request.extensions_mut().insert(client);
+        }
         if is_grpc(&request) {
             let boxed: fn(Response<B>) -> Response<Body> = |response| response.map(Body::new);
             return Either::Left(self.grpc.call(request).map_ok(boxed));

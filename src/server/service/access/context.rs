@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,7 +12,6 @@ use super::failures::CredentialError;
 use super::permission::Scope;
 use super::rights::{Rights, key_hash, not_ready, satisfies};
 use super::{Gate, Permission, Subjects, explain};
-use crate::ServiceError;
 use crate::base::{ForwardedCaller, ForwardedMode};
 use crate::control::Origin;
 use crate::control::view::AccessView;
@@ -20,6 +19,7 @@ use crate::machine::meta::{Account, Route};
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::wire::internal as pb;
 use crate::wire::v1::{AccessMode, Action, credential::Kind};
+use crate::{ClientConnection, ServiceError};
 
 /// Maximum time between two checks of a credential that expires. The node's clock can jump, so a single timer is not
 /// enough.
@@ -73,6 +73,7 @@ struct Inner {
     user: Cow<'static, str>,
     identity: Identity,
     peer: Option<IpAddr>,
+    connection: OnceLock<Arc<ClientConnection>>,
     held: Mutex<Vec<Held>>,
     counts_denials: bool,
 }
@@ -113,6 +114,7 @@ impl RequestContext {
             user,
             identity,
             peer,
+            connection: OnceLock::new(),
             held: Mutex::default(),
             counts_denials: true,
         }))
@@ -125,6 +127,7 @@ impl RequestContext {
             user: "system".into(),
             identity: Identity::System,
             peer: None,
+            connection: OnceLock::new(),
             held: Mutex::default(),
             counts_denials: true,
         }))
@@ -138,6 +141,7 @@ impl RequestContext {
             user: self.0.user.clone(),
             identity: self.0.identity.clone(),
             peer: self.0.peer,
+            connection: OnceLock::new(),
             held: Mutex::default(),
             counts_denials: false,
         }))
@@ -168,6 +172,15 @@ impl RequestContext {
     /// Counts a NATS connection towards the user's session quota, until the result is dropped.
     pub fn open_connection(&self) -> Result<impl Send + use<>, ServiceError> {
         self.open_session()
+    }
+
+    /// Returns the caller's connection, if it is a client of this node.
+    pub fn connection(&self) -> Option<&Arc<ClientConnection>> {
+        self.0.connection.get()
+    }
+
+    pub(crate) fn set_connection(&self, connection: Arc<ClientConnection>) {
+        self.0.connection.get_or_init(|| connection);
     }
 
     pub fn peer(&self) -> Option<IpAddr> {

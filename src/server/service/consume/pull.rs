@@ -153,6 +153,12 @@ impl BoundConsumer {
         if self.resolved.stream.takeover.is_cancelled() {
             return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has failed over"));
         }
+        if let (Some(connection), Some(spec)) = (self.context.connection(), &self.resolved.record.spec) {
+            let stream = &self.resolved.stream.spec;
+            connection
+                .held([&stream.namespace, &stream.name, &spec.name], 0)
+                .settle(&acks);
+        }
         let mut settled = acks_by_shard(acks, 1)?.remove(&0).unwrap_or_default();
         for settled in &mut settled {
             settled.revision = revision;

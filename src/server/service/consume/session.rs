@@ -34,7 +34,7 @@ use crate::wire::settled::{ENTRY_WEIGHT, weight};
 use crate::wire::v1::consume_session_request::Frame as In;
 use crate::wire::v1::consume_session_response::Frame as Out;
 use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
-use crate::{Input, ServiceError, SessionKind};
+use crate::{HeldMessages, Input, ServiceError, SessionKind};
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
 
@@ -102,6 +102,7 @@ struct Session {
     shard_states: Vec<ShardState>,
     /// Delivers messages that may crash the client one at a time. Set only for a consumer with `max_deliver` and acks.
     isolation: Option<Isolation>,
+    held: Arc<HeldMessages>,
     /// Set to a reason to ask the client to disconnect. The client's acks are still processed.
     go_away: watch::Sender<Option<&'static str>>,
     /// The consumer has changed since the session opened. If the change was a reset, this session's acks are ignored,
@@ -163,8 +164,13 @@ async fn run(
             addresses: vec![leader],
         }))));
     }
+    let id = rand::random_range(1..=u64::MAX);
+    let held = context.connection().map_or_else(Arc::default, |connection| {
+        connection.set_name(&open.client);
+        connection.held([&resolved.stream.spec.namespace, &open.stream, &open.consumer], id)
+    });
     let session = Session {
-        id: rand::random_range(1..=u64::MAX),
+        id,
         previous_token: open.resume_token.clone(),
         spec: resolved.spec(),
         standing: pb::Standing {
@@ -181,7 +187,8 @@ async fn run(
         confirmations: Confirmations::default(),
         generation: watch::Sender::new(0),
         shard_states: resolved.shards.iter().map(|_| ShardState::default()).collect(),
-        isolation: Isolation::of(&resolved.spec()),
+        isolation: Isolation::of(&resolved.spec(), held.clone()),
+        held,
         go_away: watch::Sender::new(None),
         is_outdated: AtomicBool::new(false),
         handler,
@@ -201,6 +208,7 @@ async fn run(
         Err(error) => return session.output.send_last(Err(error)),
     };
     session.run(&mut input, &claimers).await;
+    session.held.clear();
 }
 
 impl Session {
@@ -260,8 +268,10 @@ impl Session {
             }
             all.push(ack);
         }
-        if let Some(isolation) = &self.isolation {
-            isolation.settle(&all);
+        if self.held.settle(&all)
+            && let Some(isolation) = &self.isolation
+        {
+            isolation.emptied.notify_waiters();
         }
         let settled = acks_by_shard(all, senders.len())?;
         let ticket = self.confirmations.add(acks.number, settled.len());

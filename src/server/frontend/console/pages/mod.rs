@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod buckets;
+pub mod clients;
 pub mod consumer;
 pub mod consumers;
 pub mod edit;

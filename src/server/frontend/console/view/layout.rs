@@ -18,16 +18,18 @@ pub enum Section {
     Streams,
     Consumers,
     Buckets,
+    Clients,
     Nodes,
     Regions,
     Access,
 }
 
-const NAVIGATION: [(Section, &str, &str, Icon); 7] = [
+const NAVIGATION: [(Section, &str, &str, Icon); 8] = [
     (Section::Overview, "/", "Overview", Icon::OVERVIEW),
     (Section::Streams, "/streams", "Streams", Icon::STREAMS),
     (Section::Consumers, "/consumers", "Consumers", Icon::CONSUMERS),
     (Section::Buckets, "/buckets", "Buckets", Icon::BUCKETS),
+    (Section::Clients, "/clients", "Clients", Icon::CLIENTS),
     (Section::Nodes, "/nodes", "Nodes", Icon::NODES),
     (Section::Regions, "/regions", "Regions", Icon::REGIONS),
     (Section::Access, "/access", "Access", Icon::ACCESS),
@@ -38,7 +40,7 @@ impl Section {
         match self {
             Self::Overview | Self::Streams | Self::Consumers | Self::Buckets => Permission::Connect,
             Self::Nodes | Self::Regions => Permission::OBSERVE_CLUSTER,
-            Self::Access => Permission::Admin,
+            Self::Clients | Self::Access => Permission::Admin,
         }
     }
 }
@@ -133,6 +135,7 @@ fn change_notice(call: &Call) -> Markup {
         "reset" => "The consumer was reset.",
         "purged" => "The messages were purged.",
         "deleted" => "Deleted.",
+        "disconnected" => "The client was disconnected.",
         _ => return html! {},
     };
     html! { div #done { (ui::notice(Tone::Good, html! { (text) })) } }

@@ -14,6 +14,7 @@ impl Icon {
     pub const STREAMS: Self = Self("M3 7c3-3 6 3 9 0s6 3 9 0M3 12c3-3 6 3 9 0s6 3 9 0M3 17c3-3 6 3 9 0s6 3 9 0");
     pub const CONSUMERS: Self = Self("M12 3v10M8 9l4 4 4-4M4 13v5a2 2 0 0 0 2 2h12a2 2 0 0 0 2-2v-5");
     pub const BUCKETS: Self = Self("M4 7a8 3 0 1 0 16 0A8 3 0 1 0 4 7l2 11c1 3 11 3 12 0l2-11");
+    pub const CLIENTS: Self = Self("M4 5h16v11H4zM2 20h20");
     pub const NODES: Self = Self("M4 4h16v6H4zM4 14h16v6H4zM7.5 7h.1M7.5 17h.1");
     pub const REGIONS: Self = Self("M3 12a9 9 0 1 0 18 0a9 9 0 1 0-18 0h18M12 3c-5 5-5 13 0 18c5-5 5-13 0-18");
     pub const ACCESS: Self = Self("M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3M12 15v1");

@@ -200,6 +200,9 @@ impl Account<'_> {
             Err(error) => return reject(&format!("400 Bad Request - {error}")),
         };
         pull.upstream = upstream;
+        pull.held = context
+            .connection()
+            .map(|connection| connection.held([&self.access.namespace, stream, name], 0));
         // The users of another cluster have no credential here, and their access mode depends on that cluster.
         let credential = match &self.access.link {
             Some(cluster) => format!("{cluster} {} {:?}", context.user(), context.mode()),

@@ -90,6 +90,8 @@ pub(in crate::jetstream) struct Pull {
     pub has_waited: bool,
     /// Takes the request back after a region failover. `None` for a request that is part of an ack.
     pub upstream: Option<Upstream>,
+    /// Records the deliveries for the list of clients.
+    pub held: Option<std::sync::Arc<crate::service::HeldMessages>>,
     expires_ns: u64,
     group: String,
     pub rank: Rank,
@@ -128,6 +130,7 @@ impl Pull {
             is_established: false,
             has_waited: false,
             upstream: None,
+            held: None,
             expires_ns,
             group: request.group,
             rank: Rank {

@@ -419,7 +419,7 @@ impl Task {
                 if !self.has_subscriber() || !self.push(&message, size, now) {
                     return Wait::Retry;
                 }
-            } else if !self.answer_pull(&message, size, now) {
+            } else if !self.answer_pull(&message, (stored.sequence, *attempt), size, now) {
                 break;
             }
             self.progress.delivered += 1;
@@ -454,7 +454,7 @@ impl Task {
     }
 
     /// Sends a message to the next request in turn. Returns `false` if no request accepted it.
-    fn answer_pull(&mut self, message: &Message<'_>, size: u64, now: Instant) -> bool {
+    fn answer_pull(&mut self, message: &Message<'_>, (sequence, attempt): (u64, u32), size: u64, now: Instant) -> bool {
         let end = |pull: &Pull, status| {
             self.nats
                 .respond(message.namespace, &pull.reply, pull.status(status), &[])
@@ -477,6 +477,9 @@ impl Task {
                 &mut pull.publisher,
             ) > 0
             {
+                if let (Some(held), Some(ack_wait)) = (&pull.held, self.config.ack_wait_of(attempt)) {
+                    held.sent(0, sequence..sequence + 1, ack_wait);
+                }
                 (pull.messages, pull.bytes, pull.has_received) =
                     (pull.messages - 1, pull.bytes.map(|bytes| bytes - size), true);
                 pull.heartbeat.reset(now);

@@ -369,9 +369,10 @@ impl Session {
                 if self.spec.ack() == AckPolicy::All {
                     state.sent.lock().add(&range);
                 }
-                if let Some(isolation) = &self.isolation {
+                if self.spec.ack() != AckPolicy::None {
                     let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, run.attempt));
-                    isolation.sent(claimer.access.place.index, &range, ack_wait);
+                    let sequences = run.first.get()..run.first.get() + run.count;
+                    self.held.sent(claimer.access.place.index, sequences, ack_wait);
                 }
             }
             let frames = page.frames.into_iter();
