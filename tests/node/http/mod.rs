@@ -1,5 +1,6 @@
 //! The HTTP API.
 
+mod clients;
 mod connect;
 mod guard;
 mod limits;

@@ -178,8 +178,9 @@ async fn openapi() -> impl IntoResponse {
     )
 }
 
-async fn not_found() -> ApiError {
-    ApiError::new(reason::METHOD_UNKNOWN, format!("unknown path; {ROUTES_HINT}")).with_status(StatusCode::NOT_FOUND)
+pub(crate) async fn not_found() -> Response {
+    let error = ApiError::new(reason::METHOD_UNKNOWN, format!("unknown path; {ROUTES_HINT}"));
+    error.with_status(StatusCode::NOT_FOUND).into_response()
 }
 
 async fn method_not_allowed(method: Method) -> ApiError {

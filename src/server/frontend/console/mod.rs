@@ -120,6 +120,13 @@ async fn finish_response(mut response: Response) -> Response {
 }
 
 async fn not_found(State(console): State<Arc<Console>>, request: Request) -> Response {
+    let is_grpc = request
+        .headers()
+        .get("content-type")
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    if !request.method().is_safe() && !is_grpc && !guard::is_from_browser(request.headers()) {
+        return crate::api::not_found().await;
+    }
     if let Err(rejection) = guard::check(&console.settings, Audience::Public, &request.into_parts().0) {
         return rejection.into_response();
     }

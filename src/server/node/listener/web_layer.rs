@@ -5,13 +5,13 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, Either, MapOk};
-use http::{Method, Request, Response, Version, header};
+use http::{Request, Response, Version, header};
 use tonic::body::Body;
 use tower::{BoxError, Layer, Service, ServiceExt as _};
 
 use crate::accept::Caller;
 use crate::frontend::api::is_api_request;
-use crate::frontend::console::{ConnectionInfo, is_from_browser};
+use crate::frontend::console::ConnectionInfo;
 
 /// Tower middleware that passes gRPC requests to the inner service, and all other requests to a router.
 #[derive(Clone)]
@@ -36,20 +36,15 @@ pub(super) struct WebService<S> {
 
 /// Returns true if the gRPC services may receive the request.
 ///
-/// The services accept any content type, so a web page could call them with a plain form or `fetch`. A request from a
-/// browser must therefore have gRPC's content type, as it does when a gRPC-Web proxy forwards it. Another site cannot
-/// send that type itself: it would need a CORS preflight, which succeeds only for `http.origins`, and DNS rebinding
+/// The services accept any content type, and report errors with status 200, which other clients would take for success.
+/// A request must therefore have gRPC's content type. That also keeps web pages out, because another site cannot
+/// send that type: it would need a CORS preflight, which succeeds only for `http.origins`, and DNS rebinding
 /// does not work because browsers use HTTP/2 only with TLS.
 fn is_grpc(request: &Request<Body>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
-    let has_type = |prefix: &[u8]| content_type.is_some_and(|value| value.as_bytes().starts_with(prefix));
-    let is_web = || {
-        request.method() != Method::POST
-            || has_type(b"application/x-www-form-urlencoded")
-            || is_api_request(request)
-            || is_from_browser(request.headers())
-    };
-    request.version() == Version::HTTP_2 && (has_type(b"application/grpc") || !is_web())
+    request.version() == Version::HTTP_2
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+        && !is_api_request(request)
 }
 
 impl<S, B> Service<Request<Body>> for WebService<S>
