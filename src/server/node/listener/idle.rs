@@ -6,7 +6,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -17,6 +17,9 @@ use crate::accept::{Accepted, Caller};
 use crate::service::ClientConnection;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A closing HTTP/1 connection discards input until the client pauses for the first time, and for at most the second.
+const LINGER_PAUSE: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A connection that fails after a time without traffic, unless it starts with the HTTP/2 preface.
@@ -28,6 +31,8 @@ pub(super) struct IdleLimited<T> {
     timeout: Duration,
     /// `None` for an HTTP/2 connection.
     timer: Option<Pin<Box<Sleep>>>,
+    /// Set once the write side is closed.
+    linger_until: Option<Instant>,
 }
 
 impl IdleLimited<Accepted> {
@@ -49,6 +54,7 @@ impl<T> IdleLimited<T> {
             inner,
             client,
             expected: Some(HTTP2_PREFACE),
+            linger_until: None,
             timeout,
             timer: Some(Box::pin(tokio::time::sleep(timeout))),
         }
@@ -95,7 +101,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for IdleLimited<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for IdleLimited<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for IdleLimited<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.inner).poll_write(cx, buf);
         self.watch(cx, polled)
@@ -118,8 +124,21 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for IdleLimited<T> {
         Pin::new(&mut self.inner).poll_flush(cx)
     }
 
+    /// Closing a socket with unread input resets it, which can destroy an early error response (RFC 9112, section 9.6).
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(cx)
+        if self.linger_until.is_none() {
+            let closed = ready!(Pin::new(&mut self.inner).poll_shutdown(cx));
+            (self.timeout, self.linger_until) = (LINGER_PAUSE, Some(Instant::now() + LINGER_TIMEOUT));
+            ready!(self.watch(cx, Poll::Ready(closed)))?;
+        }
+        let mut discarded = [0; 16 << 10];
+        while self.timer.is_some() && self.linger_until > Some(Instant::now()) {
+            let mut buffer = ReadBuf::new(&mut discarded);
+            if ready!(self.as_mut().poll_read(cx, &mut buffer)).is_err() || buffer.filled().is_empty() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
