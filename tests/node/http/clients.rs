@@ -33,3 +33,22 @@ async fn early_error_survives_a_large_body() {
         assert_eq!(&std::io::read_to_string(socket).unwrap()[9..12], status);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gzip_is_accepted_within_the_size_limit() {
+    let (_node, http) = start(Options::plain()).await;
+    let gzip = |bytes: &[u8]| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    };
+    let sender = http.header("content-encoding", "gzip");
+    assert_error(&sender.post(PUBLISH, &gzip(b"hello")[..20]).await, 400, "gzip");
+    assert_error(
+        &sender.post(PUBLISH, gzip(&[0; 1 << 16]).repeat(300)).await,
+        413,
+        "exceeds",
+    );
+    sender.post(PUBLISH, gzip(b"hello")).await.ok();
+    assert_eq!(http.get(MESSAGES).await.ok()["messages"][0]["payload"], "hello");
+}

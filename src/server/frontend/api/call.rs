@@ -113,11 +113,10 @@ impl Call {
 
     /// Reads the request's body.
     pub async fn body(&self, body: Body) -> Result<Bytes, ApiError> {
-        if self
-            .header("content-encoding")?
-            .is_some_and(|name| !name.eq_ignore_ascii_case("identity"))
-        {
-            let message = "the only supported Content-Encoding is identity; send the body uncompressed";
+        let encoding = self.header("content-encoding")?.unwrap_or("identity");
+        let is_compressed = encoding.eq_ignore_ascii_case("gzip");
+        if !is_compressed && !encoding.eq_ignore_ascii_case("identity") {
+            let message = "the Content-Encoding must be gzip or identity";
             return Err(
                 ApiError::new(reason::COMPRESSION_UNKNOWN, message).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
             );
@@ -127,7 +126,11 @@ impl Call {
         } else {
             GRPC_MESSAGE_BYTES_MAX
         };
-        self.api.memory.receive(body, limit).await
+        let body = self.api.memory.receive(body, limit).await?;
+        if is_compressed && !body.is_empty() {
+            return self.api.memory.inflate(&body, limit).await;
+        }
+        Ok(body)
     }
 
     /// Calls a unary method such as `ReadService/Fetch`.

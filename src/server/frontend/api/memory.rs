@@ -3,13 +3,14 @@
 //! The budget is separate from the publish and read budgets, so slow HTTP clients cannot stall other protocols. Small
 //! bodies bypass it, and every transfer has a deadline.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::FutureExt as _;
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use http::{StatusCode, header};
 use http_body::Body as _;
 use tokio::sync::mpsc;
@@ -42,6 +43,10 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
+fn too_large(limit: usize) -> ApiError {
+    ApiError::new(reason::REQUEST_TOO_LARGE, format!("the body exceeds {limit} bytes"))
+}
+
 impl Memory {
     pub fn new(bytes: usize, tasks: Tasks) -> Self {
         Self {
@@ -65,31 +70,11 @@ impl Memory {
 
     /// Reads a request body. Memory is reserved as the bytes arrive, and released when the result is dropped.
     pub async fn receive(&self, body: Body, limit: usize) -> Result<Bytes, ApiError> {
-        let too_large = || ApiError::new(reason::REQUEST_TOO_LARGE, format!("the body exceeds {limit} bytes"));
         if body.size_hint().lower() > limit as u64 {
-            return Err(too_large());
+            return Err(too_large(limit));
         }
-        let read = async {
-            let mut buffer = Buffer {
-                bytes: Vec::new(),
-                permit: self.reserve(0, RetryClass::DidNotHappen)?,
-            };
-            let mut chunks = body.into_data_stream();
-            while let Some(chunk) = chunks.next().await {
-                let chunk = chunk.map_err(|error| ApiError::bad_request(format!("the body is incomplete: {error}")))?;
-                let size = buffer.bytes.len() + chunk.len();
-                if size > limit {
-                    return Err(too_large());
-                }
-                if size > SMALL_BYTES {
-                    buffer
-                        .permit
-                        .merge(self.reserve(size - buffer.permit.bytes(), RetryClass::DidNotHappen)?);
-                }
-                buffer.bytes.extend_from_slice(&chunk);
-            }
-            Ok(Bytes::from_owner(buffer))
-        };
+        let incomplete = |error| ApiError::bad_request(format!("the body is incomplete: {error}"));
+        let read = self.collect(body.into_data_stream().map_err(incomplete).boxed(), limit);
         timeout(TRANSFER_TIMEOUT, read).await.map_err(|_| {
             let message = format!("the body did not arrive within {TRANSFER_TIMEOUT:?}");
             let error = ServiceError {
@@ -98,6 +83,48 @@ impl Memory {
             };
             ApiError::from(error).with_status(StatusCode::REQUEST_TIMEOUT)
         })?
+    }
+
+    /// Decompresses a gzip body. Memory is reserved as the result grows.
+    pub async fn inflate(&self, compressed: &[u8], limit: usize) -> Result<Bytes, ApiError> {
+        let mut decoder = flate2::bufread::MultiGzDecoder::new(compressed);
+        let chunks = std::iter::from_fn(move || {
+            let mut chunk = Vec::new();
+            match decoder.by_ref().take(SMALL_BYTES as u64).read_to_end(&mut chunk) {
+                Ok(0) => None,
+                Ok(_) => Some(Ok(chunk.into())),
+                Err(error) => Some(Err(ApiError::bad_request(format!(
+                    "the body is not valid gzip: {error}"
+                )))),
+            }
+        });
+        // Yield between chunks, so that a large body does not delay Raft's heartbeats.
+        let paced = stream::iter(chunks).then(|chunk| tokio::task::yield_now().map(|()| chunk));
+        self.collect(paced.boxed(), limit).await
+    }
+
+    async fn collect(
+        &self,
+        mut chunks: BoxStream<'_, Result<Bytes, ApiError>>,
+        limit: usize,
+    ) -> Result<Bytes, ApiError> {
+        let mut buffer = Buffer {
+            bytes: Vec::new(),
+            permit: self.reserve(0, RetryClass::DidNotHappen)?,
+        };
+        while let Some(chunk) = chunks.try_next().await? {
+            let size = buffer.bytes.len() + chunk.len();
+            if size > limit {
+                return Err(too_large(limit));
+            }
+            if size > SMALL_BYTES {
+                buffer
+                    .permit
+                    .merge(self.reserve(size - buffer.permit.bytes(), RetryClass::DidNotHappen)?);
+            }
+            buffer.bytes.extend_from_slice(&chunk);
+        }
+        Ok(Bytes::from_owner(buffer))
     }
 
     /// Runs a conversion that needs about `bytes` of memory. A large one runs on a blocking thread, so that it does not
