@@ -52,3 +52,33 @@ async fn gzip_is_accepted_within_the_size_limit() {
     sender.post(PUBLISH, gzip(b"hello")).await.ok();
     assert_eq!(http.get(MESSAGES).await.ok()["messages"][0]["payload"], "hello");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_is_not_given_another_meaning() {
+    let (_node, http) = start(Options::plain()).await;
+    assert_error(
+        &http
+            .header("content-range", "bytes 6-10/11")
+            .post(PUBLISH, "world")
+            .await,
+        400,
+        "Content-Range",
+    );
+    assert_error(
+        &http.post(&format!("{PUBLISH}?partition_key=%FF"), "x").await,
+        400,
+        "UTF-8",
+    );
+    http.post(PUBLISH, "x").await.ok();
+    http.get(&format!("{MESSAGES}?from=2")).await.ok();
+    assert_error(
+        &http.get(&format!("{MESSAGES}?from=1798000000")).await,
+        400,
+        "does not exist yet",
+    );
+    let request = json!({"stream": "orders", "consumer": "billing", "maxMessages": 0});
+    assert_eq!(
+        http.call("ConsumerService/Consume", &request).await.ok()["deliveries"],
+        json!([])
+    );
+}

@@ -113,6 +113,11 @@ impl Call {
 
     /// Reads the request's body.
     pub async fn body(&self, body: Body) -> Result<Bytes, ApiError> {
+        if self.head.headers.contains_key(header::CONTENT_RANGE) {
+            return Err(ApiError::bad_request(
+                "Content-Range is not supported; send the whole body",
+            ));
+        }
         let encoding = self.header("content-encoding")?.unwrap_or("identity");
         let is_compressed = encoding.eq_ignore_ascii_case("gzip");
         if !is_compressed && !encoding.eq_ignore_ascii_case("identity") {

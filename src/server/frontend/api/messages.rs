@@ -13,6 +13,8 @@ use time::format_description::well_known::Rfc3339;
 use super::json::{MessageJson, cursor_text, parse_cursor};
 use super::query::parse_micros;
 use super::{ApiError, Call, events};
+use crate::base::reason;
+use crate::model::cursor::Cursor;
 use crate::model::micros;
 use crate::wire::v1;
 use crate::wire::v1::start_position::At;
@@ -88,6 +90,7 @@ pub(super) async fn read(call: Call) -> Result<Response, ApiError> {
         return events::tail(call, request).await;
     }
     let response: v1::FetchResponse = call.unary("ReadService/Fetch", &request).await?;
+    check_start(&request, &response)?;
     let gap = |gap: &v1::Truncated| json!({"shard": gap.shard, "from": gap.from, "to": gap.to});
     let page = Page {
         messages: response.messages.iter().map(MessageJson).collect(),
@@ -96,6 +99,23 @@ pub(super) async fn read(call: Call) -> Result<Response, ApiError> {
         truncated: response.truncated.iter().map(gap).collect(),
     };
     Ok(Json(page).into_response())
+}
+
+/// Rejects a sequence beyond the next one of every shard. `Fetch` starts at the tail instead, which would hide a mistake.
+fn check_start(request: &v1::FetchRequest, response: &v1::FetchResponse) -> Result<(), ApiError> {
+    if let Some(v1::StartPosition {
+        at: Some(At::Sequence(start)),
+    }) = request.start
+        && let Ok(cursor) = Cursor::decode(&response.cursor)
+        && let Some(next) = cursor.next.iter().map(|(_, next)| next.get()).max()
+        && next < start
+    {
+        let message = format!(
+            "sequence {start} does not exist yet, because the next one is {next}; `from` must be {START_POSITIONS}"
+        );
+        return Err(ApiError::new(reason::NOT_RETAINED, message));
+    }
+    Ok(())
 }
 
 fn parse_start(text: &str) -> Option<At> {
