@@ -17,6 +17,8 @@ pub struct ServiceError {
     pub message: String,
     pub leader: Option<Box<str>>,
     pub actual: Option<u64>,
+    /// The number of seconds before a retry can succeed, or 0 if that is unknown.
+    pub retry_after_s: u32,
     /// The linked cluster that the client should use instead.
     pub cluster: Option<Box<str>>,
 }
@@ -28,6 +30,7 @@ impl ServiceError {
             retry: reason.retry,
             message: message.into(),
             leader: None,
+            retry_after_s: 0,
             actual: None,
             cluster: None,
         }

@@ -82,3 +82,21 @@ async fn request_is_not_given_another_meaning() {
         json!([])
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_counts_only_sent_values_and_says_when_to_retry() {
+    let (node, http) = start(Options::plain()).await;
+    let file = node.place().join("slow.key");
+    node.cli_output(&format!(
+        "user create slow --role admin --read-rate 10KiB --key-out {}",
+        file.display()
+    ));
+    node.cli_output("kv create b");
+    http.send("PUT", "/v1/kv/b/k", vec![0; 1 << 20]).await.unwrap().ok();
+    let slow = http.key(std::fs::read_to_string(file).unwrap().trim());
+    slow.get("/v1/kv/b").await.ok();
+    assert_eq!(slow.get("/v1/kv/b/k").await.status, 200);
+    let refusal = slow.get("/v1/kv/b/k").await;
+    assert_eq!(refusal.status, 429);
+    assert!((10..=110).contains(&refusal.header("retry-after").unwrap().parse::<u32>().unwrap()));
+}

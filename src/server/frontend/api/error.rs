@@ -136,6 +136,17 @@ impl IntoResponse for ApiError {
                 .headers_mut()
                 .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
+        if matches!(
+            self.status,
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+        ) {
+            let seconds = self
+                .metadata("retry_after_s")
+                .and_then(|seconds| seconds.parse::<u32>().ok());
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, seconds.unwrap_or(1).into());
+        }
         response.extensions_mut().insert(self);
         response
     }

@@ -187,7 +187,10 @@ impl RequestContext {
              administrator raise the quota with `mainstem user edit {user} --{flag} SIZE`",
             delay.as_millis() + 1
         );
-        Err(ServiceError::new(reason::OVERLOADED, message))
+        Err(ServiceError {
+            retry_after_s: delay.as_secs_f64().ceil() as u32,
+            ..ServiceError::new(reason::OVERLOADED, message)
+        })
     }
 }
 

@@ -46,6 +46,9 @@ impl ServiceError {
         if let Some(leader) = self.leader.filter(|leader| leader.len() <= VALUE_BYTES) {
             metadata.insert("leader".to_owned(), leader.into());
         }
+        if self.retry_after_s > 0 {
+            metadata.insert("retry_after_s".to_owned(), self.retry_after_s.to_string());
+        }
         if let Some(actual) = self.actual {
             metadata.insert("actual".to_owned(), actual.to_string());
         }

@@ -156,7 +156,7 @@ impl KeyValueHandler {
         };
         let (found, _memory) = self
             .read
-            .get_many(context, get)
+            .inspect_many(context, get)
             .await
             .map_err(|error| bucket.explain(error))?;
         // Large values shorten the page.

@@ -126,6 +126,19 @@ impl ReadHandler {
         context: &RequestContext,
         request: v1::GetManyRequest,
     ) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
+        let (response, memory) = self.inspect_many(context, request).await?;
+        let bytes = response.encoded_len() as u64;
+        self.broker.metrics().record_read(response.results.len() as u64, bytes);
+        context.charge(Rate::Read, bytes);
+        Ok((response, memory))
+    }
+
+    /// Like [`get_many`](Self::get_many), for messages that are not sent to the client and do not count towards its quota.
+    pub(crate) async fn inspect_many(
+        &self,
+        context: &RequestContext,
+        request: v1::GetManyRequest,
+    ) -> Result<(v1::GetManyResponse, BytePermit), ServiceError> {
         let permission = Permission::stream(v1::Action::Read, &request.namespace, &request.stream);
         self.admission.ensure_accepting(context, permission)?;
         context.check_rate(Rate::Read)?;
@@ -153,8 +166,6 @@ impl ReadHandler {
         response.results.truncate(fitting);
         let bytes = response.encoded_len();
         self.admission.resize_permit(&mut memory, bytes)?;
-        self.broker.metrics().record_read(fitting as u64, bytes as u64);
-        context.charge(Rate::Read, bytes as u64);
         Ok((response, memory))
     }
 
