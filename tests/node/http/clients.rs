@@ -100,3 +100,31 @@ async fn quota_counts_only_sent_values_and_says_when_to_retry() {
     assert_eq!(refusal.status, 429);
     assert!((10..=110).contains(&refusal.header("retry-after").unwrap().parse::<u32>().unwrap()));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_kind_of_event_client_keeps_its_position() {
+    let (_node, http) = start(Options::plain().flag("--sessions-max", "1")).await;
+    let page = http.get(MESSAGES).await.ok();
+    let (id, events) = (
+        page["cursor"].as_str().unwrap(),
+        http.header("accept", "text/event-stream"),
+    );
+    http.post(PUBLISH, "missed").await.ok();
+    let polyfill = format!("{MESSAGES}?from=new&lastEventId={id}");
+    let (mut open, mut text) = (events.open("GET", &polyfill, "").await.unwrap(), String::new());
+    while !text.contains("caught_up") {
+        text += str::from_utf8(&open.chunk().await.unwrap().unwrap()).unwrap();
+    }
+    let event = text.split("\n\n").find(|event| event.contains("missed")).unwrap();
+    assert!(event.starts_with("data: ") && event.contains("\nid: "), "{event}");
+    for refusal in [
+        events.get(&polyfill).await,
+        events.header("last-event-id", id).get(MESSAGES).await,
+    ] {
+        let text = refusal.text();
+        assert!(
+            text.contains("event: error") && text.ends_with(&format!("id: {id}\n\n")),
+            "{text}"
+        );
+    }
+}

@@ -12,7 +12,7 @@ use prost::Message;
 use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
-use super::{Api, ApiError, METHOD_PREFIX, Query};
+use super::{Api, ApiError, METHOD_PREFIX, Query, events};
 use crate::base::reason;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Credentials, Permission, RequestContext, Service};
@@ -57,7 +57,8 @@ impl<S: Sync> FromRequestParts<S> for Call {
         service.clients.attach_http(head, &context, "http");
         let params = RawPathParams::from_request_parts(head, &()).await;
         let params = params.map_err(|error| ApiError::bad_request(error.body_text()))?;
-        let query = Query::new(head.uri.query().unwrap_or_default())?;
+        let last_id = events::is_requested(&head.headers).then_some(events::LAST_EVENT_ID_PARAMETER);
+        let query = Query::new(head.uri.query().unwrap_or_default(), last_id)?;
         if let Some(cluster) = query.parse("cluster", "a cluster name", |name| HeaderValue::from_str(name).ok())? {
             head.headers.insert(CLUSTER_HEADER, cluster);
         }

@@ -104,7 +104,7 @@ pub fn is_api_request<B>(request: &Request<B>) -> bool {
 
 /// Rejects a request on a node that has no services yet.
 pub fn reject(settings: &Settings, request: &Request, error: ServiceError) -> Response {
-    let finish = Finish::new(settings, request.method(), request.headers());
+    let finish = Finish::new(settings, request.method(), request.uri(), request.headers());
     let response = if finish.is_preflight {
         cors::preflight(request.headers())
     } else {
@@ -116,7 +116,7 @@ pub fn reject(settings: &Settings, request: &Request, error: ServiceError) -> Re
 /// The middleware around every handler.
 async fn serve(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
     let (mut head, body) = request.into_parts();
-    let finish = Finish::new(&api.settings, &head.method, &head.headers);
+    let finish = Finish::new(&api.settings, &head.method, &head.uri, &head.headers);
     // A preflight has no key, so the host check must wait for the actual request.
     if finish.is_preflight {
         return finish.apply(cors::preflight(&head.headers));
@@ -140,25 +140,27 @@ struct Finish {
     /// The request's origin, if `http.origins` lists it.
     origin: Option<HeaderValue>,
     is_preflight: bool,
-    wants_events: bool,
+    /// Set for a request for events.
+    last_event_id: Option<String>,
 }
 
 impl Finish {
-    fn new(settings: &Settings, method: &Method, headers: &HeaderMap) -> Self {
+    fn new(settings: &Settings, method: &Method, uri: &http::Uri, headers: &HeaderMap) -> Self {
         let origin = cors::listed_origin(&settings.origins, headers);
         Self {
             is_preflight: origin.is_some() && method == Method::OPTIONS,
-            wants_events: method == Method::GET && events::is_requested(headers),
+            last_event_id: (method == Method::GET && events::is_requested(headers))
+                .then(|| events::last_id(headers, uri)),
             origin,
         }
     }
 
     fn apply(self, mut response: Response) -> Response {
         if let Some(error) = response.extensions_mut().remove::<ApiError>()
-            && self.wants_events
+            && let Some(last_id) = &self.last_event_id
             && error.is_retryable()
         {
-            response = events::reconnect(&error);
+            response = events::reconnect(&error, last_id);
         }
         let headers = response.headers_mut();
         for (name, value) in SECURITY_HEADERS {

@@ -10,11 +10,13 @@ use crate::wire::v1;
 pub(super) struct Query(Vec<(String, String)>);
 
 impl Query {
-    pub fn new(query: &str) -> Result<Self, ApiError> {
+    /// Parses a query, and omits the parameter `ignored`.
+    pub fn new(query: &str, ignored: Option<&str>) -> Result<Self, ApiError> {
         if percent_encoding::percent_decode_str(query).decode_utf8().is_err() {
             return Err(ApiError::bad_request("the query is not valid UTF-8"));
         }
-        let pairs: Vec<(String, String)> = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+        let mut pairs: Vec<(String, String)> = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+        pairs.retain(|(name, _)| Some(name.as_str()) != ignored);
         for (name, value) in &pairs {
             if ApiKey::parse(name).is_ok() || ApiKey::parse(value).is_ok() {
                 return Err(ApiError::bad_request(

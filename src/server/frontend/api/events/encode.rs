@@ -45,8 +45,7 @@ impl Frame for v1::TailResponse {
     fn write(&self, id: &str, events: &mut Events) {
         // The cursor follows the last message, so the messages must share one event.
         if !self.messages.is_empty() {
-            events.field("id", id);
-            events.data(&self.messages.iter().map(MessageJson).collect::<Vec<_>>());
+            events.data(id, &self.messages.iter().map(MessageJson).collect::<Vec<_>>());
         }
         if let Some(gap) = &self.truncated {
             events.named(
@@ -72,8 +71,7 @@ impl Frame for v1::WatchKeysResponse {
 
     fn write(&self, id: &str, events: &mut Events) {
         if !self.entries.is_empty() {
-            events.field("id", id);
-            events.data(&self.entries.iter().map(EntryJson).collect::<Vec<_>>());
+            events.data(id, &self.entries.iter().map(EntryJson).collect::<Vec<_>>());
         }
         if self.caught_up {
             events.named("caught_up", id, &json!({}));
@@ -114,18 +112,18 @@ impl Events {
         let (mut events, id) = (Self(Vec::with_capacity(INITIAL_CAPACITY)), cursor_text(frame.cursor()));
         frame.write(&id, &mut events);
         if events.0.is_empty() {
-            // A heartbeat. Without data, it advances the client's position but dispatches no event.
+            // Browsers dispatch no event without data. Other clients do, and would take an unnamed one for messages.
+            events.field("event", "heartbeat");
             events.field("id", &id);
             events.0.push(b'\n');
         }
         events
     }
 
-    /// An error has no ID, so the client keeps its position.
-    pub fn error(error: &ApiError) -> Self {
+    /// `id` repeats the client's position, because some clients forget it after an event without one.
+    pub fn error(error: &ApiError, id: &str) -> Self {
         let mut events = Self::with_retry_delay();
-        events.field("event", "error");
-        events.data(error);
+        events.named("error", id, error);
         events
     }
 
@@ -145,8 +143,7 @@ impl Events {
 
     fn named(&mut self, name: &str, id: &str, data: &impl Serialize) {
         self.field("event", name);
-        self.field("id", id);
-        self.data(data);
+        self.data(id, data);
     }
 
     fn field(&mut self, name: &str, value: &str) {
@@ -156,9 +153,15 @@ impl Events {
     }
 
     /// Ends an event. JSON escapes line breaks, so a payload cannot add fields.
-    fn data(&mut self, data: &impl Serialize) {
+    ///
+    /// The ID comes last, because some clients store it at once, and would skip data that a broken connection cuts off.
+    fn data(&mut self, id: &str, data: &impl Serialize) {
         self.0.extend_from_slice(b"data: ");
         serde_json::to_writer(&mut self.0, data).expect("all map keys are strings");
-        self.0.extend_from_slice(b"\n\n");
+        self.0.push(b'\n');
+        if !id.is_empty() {
+            self.field("id", id);
+        }
+        self.0.push(b'\n');
     }
 }

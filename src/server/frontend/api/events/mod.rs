@@ -19,7 +19,7 @@ use tonic::{Request, Status};
 
 use self::encode::{Events, Frame, RESET_ID};
 use super::call::FORWARDED_HEADERS;
-use super::json::parse_cursor;
+use super::json::{cursor_text, parse_cursor};
 use super::{ApiError, Call};
 use crate::base::reason;
 use crate::grpc;
@@ -28,6 +28,8 @@ use crate::wire::v1;
 
 const MEDIA_TYPE: &str = "text/event-stream";
 const LAST_EVENT_ID: &str = "last-event-id";
+/// Polyfills send the last ID in this query parameter, to avoid a CORS preflight.
+pub(super) const LAST_EVENT_ID_PARAMETER: &str = "lastEventId";
 /// Time limit for the first frame of a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,6 +44,19 @@ pub(super) fn is_requested(headers: &HeaderMap) -> bool {
         .any(|name| name.trim().eq_ignore_ascii_case(MEDIA_TYPE))
 }
 
+/// Returns the ID of the last event that the client has received, or an empty string.
+pub(super) fn last_id(headers: &HeaderMap, uri: &http::Uri) -> String {
+    let header = headers
+        .get(LAST_EVENT_ID)
+        .map(|id| String::from_utf8_lossy(id.as_bytes()));
+    let parameters = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    let parameter = parameters.filter(|(name, _)| name == LAST_EVENT_ID_PARAMETER).last();
+    header
+        .or(parameter.map(|(_, id)| id))
+        .unwrap_or_default()
+        .replace(char::is_control, "?")
+}
+
 /// Follows the messages that `read` selects.
 pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response, ApiError> {
     call.query(&["from", "cursor", "filter", "shard", "consistency"])?;
@@ -51,9 +66,9 @@ pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response,
         shards: read.shards,
         filters: read.filters,
         consistency: read.consistency,
-        start: match call.header(LAST_EVENT_ID)? {
-            None | Some("") => read.start,
-            Some(id) => Some(v1::StartPosition {
+        start: match &*last_id(&call.head.headers, &call.head.uri) {
+            "" => read.start,
+            id => Some(v1::StartPosition {
                 at: Some(v1::start_position::At::Cursor(cursor_of(id)?)),
             }),
         },
@@ -64,7 +79,7 @@ pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response,
 
 /// Follows the keys of a bucket.
 pub(super) async fn watch(call: Call, mut request: v1::WatchKeysRequest) -> Result<Response, ApiError> {
-    let last_id = call.header(LAST_EVENT_ID)?.unwrap_or_default();
+    let last_id = &*last_id(&call.head.headers, &call.head.uri);
     let is_resumed = !last_id.is_empty() || !request.cursor.is_empty();
     match last_id {
         "" => {}
@@ -80,8 +95,8 @@ pub(super) async fn watch(call: Call, mut request: v1::WatchKeysRequest) -> Resu
 }
 
 /// Reports a retryable error with status 200, because `EventSource` never reconnects after any other status.
-pub(super) fn reconnect(error: &ApiError) -> Response {
-    let mut response = respond(Events::error(error).into_bytes().into());
+pub(super) fn reconnect(error: &ApiError, last_id: &str) -> Response {
+    let mut response = respond(Events::error(error, last_id).into_bytes().into());
     // A rejected page must not keep its connection until it tries again. HTTP/2 omits this header.
     let close = http::HeaderValue::from_static("close");
     response.headers_mut().insert(header::CONNECTION, close);
@@ -117,18 +132,22 @@ async fn serve<F: Frame>(
     let open = async {
         let mut frames = session.await?;
         let first = frames.next().await.ok_or_else(ServiceError::stopping)??;
-        Ok::<_, ApiError>((Events::opened(first.cursor()), frames))
+        Ok::<_, ApiError>((first.cursor().to_vec(), frames))
     };
-    let (opened, frames) = match tokio::time::timeout(OPEN_TIMEOUT, open).await {
+    let (mut cursor, frames) = match tokio::time::timeout(OPEN_TIMEOUT, open).await {
         Ok(Ok(session)) => session,
         Ok(Err(error)) => return Err(error),
         Err(_) => return Err(ServiceError::expired().into()),
     };
+    let opened = Events::opened(&cursor);
     // An error is always the last item of a session.
-    let rest = frames.map(|frame| match frame.map_err(ApiError::from) {
-        Ok(frame) => Events::of(&frame),
+    let rest = frames.map(move |frame| match frame.map_err(ApiError::from) {
+        Ok(frame) => {
+            frame.cursor().clone_into(&mut cursor);
+            Events::of(&frame)
+        }
         Err(error) if F::resets_after(&error) => Events::reset(&error),
-        Err(error) => Events::error(&error),
+        Err(error) => Events::error(&error, &cursor_text(&cursor)),
     });
     let chunks = stream::iter([opened]).chain(rest).map(move |events| {
         let _held = &slot;
