@@ -87,6 +87,7 @@ impl ClientListener {
         Ok(Self {
             listener: Arc::new(listener),
             web: api::Settings {
+                enabled: config.http.enabled,
                 console: console_settings(config, tls.is_some()),
                 origins: config.http.origins.clone().map(|origins| origins.0).unwrap_or_default(),
                 memory_bytes: config.http.memory.as_usize(),

@@ -128,3 +128,24 @@ async fn every_kind_of_event_client_keeps_its_position() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn api_can_be_turned_off() {
+    let options = Options {
+        flags: vec!["--http=false".into()],
+        ..Options::plain()
+    };
+    let node = crate::harness::Node::start(options).await;
+    node.cli_output("stream create orders");
+    let http = crate::harness::http::Http::new(node.client_addr());
+    assert_error(&http.post(PUBLISH, "x").await, 404, "disabled");
+    assert_error(
+        &http.http2().call("StreamService/ListStreams", &json!({})).await,
+        404,
+        "disabled",
+    );
+    assert_eq!(
+        (http.get("/readyz").await.status, http.get("/").await.status),
+        (200, 200)
+    );
+}

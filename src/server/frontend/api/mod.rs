@@ -54,6 +54,7 @@ pub type GrpcStack = BoxCloneSyncService<Request<tonic::body::Body>, Response<to
 /// The parts of the node's configuration that affect the HTTP API.
 #[derive(Debug, Clone)]
 pub struct Settings {
+    pub enabled: bool,
     /// The API accepts the same hosts as the console.
     pub console: console::Settings,
     /// The origins of the web pages that may call the API.
@@ -117,6 +118,13 @@ pub fn reject(settings: &Settings, request: &Request, error: ServiceError) -> Re
 async fn serve(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
     let (mut head, body) = request.into_parts();
     let finish = Finish::new(&api.settings, &head.method, &head.uri, &head.headers);
+    if !api.settings.enabled {
+        let error = ApiError::new(
+            reason::METHOD_UNKNOWN,
+            "the HTTP API is disabled on this node (http.enabled)",
+        );
+        return finish.apply(error.with_status(StatusCode::NOT_FOUND).into_response());
+    }
     // A preflight has no key, so the host check must wait for the actual request.
     if finish.is_preflight {
         return finish.apply(cors::preflight(&head.headers));

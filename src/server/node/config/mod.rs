@@ -95,6 +95,7 @@ pub struct ConsoleSection {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct HttpSection {
+    pub enabled: bool,
     pub origins: Option<Origins>,
     pub memory: ByteSize,
 }
@@ -231,6 +232,7 @@ impl Default for Config {
                 hosts: None,
             },
             http: HttpSection {
+                enabled: true,
                 origins: None,
                 memory: ByteSize::mib(128),
             },

@@ -236,6 +236,8 @@ settings! {
         "Additional host names that clients may use for the console and the HTTP API, such as the name of a load balancer. \
          Loopback and advertised addresses are always accepted.";
 
+    http.enabled: bool, "http", "MAINSTEM_HTTP", None,
+        "Serve the HTTP API on the client port.";
     http.origins: Option<Origins>, "http-origins", "MAINSTEM_HTTP_ORIGINS", None,
         "Origins of the web pages that may call the HTTP API (CORS). If not set, requests from other sites are rejected.";
     http.memory: ByteSize, "http-memory", "MAINSTEM_HTTP_MEMORY", Some(("32MiB", "3GiB")),
