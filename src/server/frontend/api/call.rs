@@ -7,7 +7,7 @@ use axum::extract::{FromRequestParts, RawPathParams};
 use bytes::{BufMut as _, Bytes};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Version, header};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message;
 use tonic::{Code, Status};
 use tower::ServiceExt as _;
@@ -166,10 +166,8 @@ impl Call {
         message: Bytes,
         metadata: HeaderMap,
     ) -> Result<(Bytes, HeaderMap), ApiError> {
-        let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + message.len());
-        frame.put_u8(0);
-        frame.put_u32(u32::try_from(message.len()).map_err(ApiError::internal)?);
-        frame.put(message);
+        let mut prefix = vec![0];
+        prefix.put_u32(u32::try_from(message.len()).map_err(ApiError::internal)?);
         let mut request = Request::post(format!("{METHOD_PREFIX}{method}"))
             .version(Version::HTTP_2)
             .header(header::CONTENT_TYPE, "application/grpc")
@@ -182,10 +180,12 @@ impl Call {
                 request = request.header(name, value);
             }
         }
-        let body = tonic::body::Body::new(Full::new(Bytes::from(frame)));
+        let frames = [prefix.into(), message].map(|data| Ok::<_, Status>(http_body::Frame::data(data)));
+        let body = tonic::body::Body::new(StreamBody::new(futures_util::stream::iter(frames)));
         let mut request = request.body(body).map_err(ApiError::internal)?;
         request.headers_mut().extend(metadata);
         *request.extensions_mut() = self.head.extensions.clone();
+        request.extensions_mut().insert(self.context.clone());
 
         let Ok(response) = self.api.grpc.clone().oneshot(request).await;
         let (head, body) = response.into_parts();

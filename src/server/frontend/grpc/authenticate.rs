@@ -37,9 +37,15 @@ async fn admit(
     if let Some(expected) = headers.get(CLUSTER_ID_HEADER) {
         service.check_cluster_id(expected.as_bytes())?;
     }
-    let context = service
-        .authenticate(Credentials::from_http(headers, extensions))
-        .await?;
+    let context = match extensions.get::<RequestContext>() {
+        // The HTTP API has authenticated its own call.
+        Some(context) => context.clone(),
+        None => {
+            service
+                .authenticate(Credentials::from_http(headers, extensions))
+                .await?
+        }
+    };
     if path != WHO_AM_I_PATH {
         context.require(Permission::Connect)?;
     }
