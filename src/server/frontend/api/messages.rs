@@ -12,7 +12,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::json::{MessageJson, cursor_text, parse_cursor};
 use super::query::parse_micros;
-use super::{ApiError, Call, events};
+use super::{ApiError, Call, events, webhook};
 use crate::base::reason;
 use crate::model::cursor::Cursor;
 use crate::model::micros;
@@ -23,15 +23,17 @@ const START_POSITIONS: &str =
     "beginning, new, last, last-N, a sequence, a time (2026-01-31T12:00:00Z) or a duration ago (10m)";
 
 pub(super) async fn publish(call: Call, body: Body) -> Result<Response, ApiError> {
-    let query = call.query(&["stream", "partition_key", "header"])?;
+    let query = call.query(&["stream", "partition_key", "header", "keep_header", "id_header"])?;
+    let mut headers = query.parse_all("header", "NAME:VALUE", parse_header)?;
+    headers.extend(webhook::kept_headers(&call, &query)?);
     let request = v1::PublishRequest {
         namespace: query.namespace(),
         stream: query.text("stream")?.unwrap_or_default().to_owned(),
         messages: vec![v1::Message {
             subject: call.param("subject"),
-            headers: query.parse_all("header", "NAME:VALUE", parse_header)?,
+            headers,
             key: query.text("partition_key")?.map(|key| key.to_owned().into()),
-            message_id: call.header("idempotency-key")?.map(str::to_owned),
+            message_id: webhook::message_id(&call, &query)?,
             event_time_us: None,
             payload: call.body(body).await?,
         }],

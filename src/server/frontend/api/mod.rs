@@ -15,6 +15,7 @@ mod kv;
 mod memory;
 mod messages;
 mod query;
+mod webhook;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -148,6 +149,8 @@ struct Finish {
     /// The request's origin, if `http.origins` lists it.
     origin: Option<HeaderValue>,
     is_preflight: bool,
+    /// Some webhook senders send their password only after a challenge. A browser would prompt for it.
+    offers_basic: bool,
     /// Set for a request for events.
     last_event_id: Option<String>,
 }
@@ -156,6 +159,7 @@ impl Finish {
     fn new(settings: &Settings, method: &Method, uri: &http::Uri, headers: &HeaderMap) -> Self {
         let origin = cors::listed_origin(&settings.origins, headers);
         Self {
+            offers_basic: uri.path().starts_with("/v1/pub/") && !guard::is_from_browser(headers),
             is_preflight: origin.is_some() && method == Method::OPTIONS,
             last_event_id: (method == Method::GET && events::is_requested(headers))
                 .then(|| events::last_id(headers, uri)),
@@ -171,6 +175,12 @@ impl Finish {
             response = events::reconnect(&error, last_id);
         }
         let headers = response.headers_mut();
+        if self.offers_basic && headers.contains_key(header::WWW_AUTHENTICATE) {
+            headers.append(
+                header::WWW_AUTHENTICATE,
+                HeaderValue::from_static("Basic realm=\"mainstem\""),
+            );
+        }
         for (name, value) in SECURITY_HEADERS {
             headers.entry(name).or_insert(HeaderValue::from_static(value));
         }

@@ -12,7 +12,6 @@ use axum::response::{IntoResponse, Response};
 
 use super::{Audience, Settings, plain};
 use crate::base::Principal;
-use crate::model::access::KEY_PREFIX;
 use crate::service::{Credentials, ServiceError};
 
 /// The connection on which a request arrived.
@@ -149,11 +148,9 @@ fn check_channel(
     let authority = authority.filter(|authority| !authority.as_str().contains('@'));
     let authority = authority.ok_or(Rejection::NoHost)?;
     let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
-    let authorization = Credentials::key_header(headers);
-    let has_key = authorization.is_some();
+    let has_key = Credentials::key_header(headers).is_some();
     // Programs use whatever name their service discovery returns. A wrong key is rejected in every access mode.
-    let bearer = authorization.and_then(|value| value.strip_prefix(b"Bearer "));
-    let is_program_with_key = is_for_programs && bearer.is_some_and(|key| key.starts_with(KEY_PREFIX.as_bytes()));
+    let is_program_with_key = is_for_programs && has_key;
     if !is_program_with_key && !is_own_host(settings, &host, local) {
         return Err(Rejection::ForeignHost(host));
     }

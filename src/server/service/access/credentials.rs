@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderValue};
 
@@ -26,7 +28,7 @@ impl<'a> Credentials<'a> {
     /// Returns the `authorization` header that mentions an API key. Other values may belong to a proxy.
     pub fn key_header(headers: &'a HeaderMap) -> Option<&'a [u8]> {
         let mut values = headers.get_all(AUTHORIZATION).into_iter().map(HeaderValue::as_bytes);
-        values.find(|value| mentions_key(value))
+        values.find(|value| mentions_key(value) || basic_key(value).is_some())
     }
 
     /// Reads the credentials of an HTTP request. The listener or the gateway stores the principal and the peer's
@@ -66,8 +68,24 @@ fn mentions_key(value: &[u8]) -> bool {
     words.any(|word| word.starts_with(KEY_PREFIX.as_bytes()))
 }
 
+/// Returns the password or the user name of Basic authentication, if it starts like an API key.
+fn basic_key(value: &[u8]) -> Option<String> {
+    let (scheme, encoded) = str::from_utf8(value).ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let decoded = STANDARD_NO_PAD.decode(encoded.trim_matches([' ', '='])).ok()?;
+    let pair = String::from_utf8_lossy(&decoded);
+    pair.rsplit(':')
+        .find(|part| part.starts_with(KEY_PREFIX))
+        .map(str::to_owned)
+}
+
 impl Authorization {
     pub fn parse(value: &[u8]) -> Self {
+        if let Some(key) = basic_key(value) {
+            return ApiKey::parse(&key).map_or_else(|error| Self::Malformed(error.into()), Self::Key);
+        }
         if !mentions_key(value) {
             return Self::Foreign;
         }
