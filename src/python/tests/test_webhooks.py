@@ -1,8 +1,12 @@
 """Senders that can be given only a URL. The requests have the shape of each sender's, with made-up values."""
 
 import hmac
+import json
+import signal
+import time
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -56,3 +60,24 @@ def test_worker_verifies_the_signatures(own_server, tmp_path, monkeypatch):
     assert {name: value.decode() for name, value in third.headers.items()} == event | {
         "content-type": "application/json"
     }
+
+
+def test_node_retries_a_publish_with_an_id_across_a_leader_change(cluster):
+    cli(cluster[0].address, "stream", "create", "hooks", "--replicas", "3")
+    host = json.loads(cli(cluster[0].address, "stream", "info", "hooks", "--json"))["shards"][0]["leader_node"]
+    leader, other = cluster[host - 1], cluster[host % 3]
+
+    def post(number):
+        request = urllib.request.Request(
+            f"http://{other.address}/v1/pub/hooks.a", BODY, {"Idempotency-Key": str(number)}
+        )
+        with urllib.request.urlopen(request) as response:
+            return json.load(response)["sequence"]
+
+    post(0)
+    leader.process.send_signal(signal.SIGSTOP)
+    with ThreadPoolExecutor() as pool:
+        sequences = pool.map(post, range(1, 5))
+        time.sleep(0.2)
+        leader.process.kill()
+        assert sorted(sequences) == [2, 3, 4, 5]

@@ -4,6 +4,7 @@ mod acks;
 pub(super) mod appender;
 mod claims;
 mod producer_usage;
+mod retry;
 mod rights;
 mod session;
 mod validated;
@@ -103,7 +104,7 @@ impl PublishHandler {
         loop {
             self.admission.ensure_accepting_changes(context, permission)?;
             context.check_rate(Rate::Publish)?;
-            match self.publish_messages(context, request, check, received).await {
+            match self.publish_with_retries(context, request, check, received).await {
                 Ok(response) => return Ok(response),
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
