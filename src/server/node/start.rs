@@ -352,6 +352,9 @@ impl RunningEngine {
         work.spawn("read memory", service.read.clone().watch_memory(work.token()));
         work.spawn("namespace quotas", service.namespace_quota.clone().run(work.token()));
         work.spawn("stream metrics", service.stream_metrics.clone().run(work.token()));
+        if config.console.enabled {
+            work.spawn_cancellable("console history", service.overview.clone().record_history());
+        }
         let gateway = Gateway::new(
             (control.clone(), broker),
             context.clock.clone(),

@@ -39,6 +39,9 @@ const AGE_LIMIT: Duration = Duration::from_millis(3_500);
 /// Maximum time that a request waits for a collection. It then gets the previous snapshot.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// With more streams, a collection is too expensive to run without viewers.
+const UNATTENDED_STREAMS_MAX: usize = 5_000;
+
 /// Provides overviews of the cluster.
 pub struct OverviewHandler {
     operations: Arc<Operations>,
@@ -47,6 +50,8 @@ pub struct OverviewHandler {
     /// The time of the last request. `None` while the collecting task is not running.
     requested: Mutex<Option<Instant>>,
     changed: Notify,
+    /// Keeps the samples in the order of their times.
+    collecting: tokio::sync::Mutex<()>,
 }
 
 /// The names of a node and its cluster. They are empty until the node has received the catalog.
@@ -66,6 +71,7 @@ impl OverviewHandler {
             latest: watch::Sender::new(None),
             requested: Mutex::new(None),
             changed: Notify::new(),
+            collecting: tokio::sync::Mutex::default(),
         })
     }
 
@@ -130,13 +136,30 @@ impl OverviewHandler {
             if idle.is_some() {
                 return;
             }
-            let started = Instant::now();
-            let survey = self.operations.survey(NODE_TIMEOUT).await;
-            let previous = self.latest.borrow().clone();
-            let snapshot = Snapshot::new(survey, started, previous.as_deref());
-            self.latest.send_replace(Some(Arc::new(snapshot)));
-            tokio::time::sleep_until((started + REFRESH_INTERVAL).into()).await;
+            let next = tokio::time::Instant::now() + REFRESH_INTERVAL;
+            self.collect().await;
+            tokio::time::sleep_until(next).await;
         }
+    }
+
+    /// Collects at a low rate while there are no viewers, so that the charts show the time before an incident.
+    pub async fn record_history(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(series::HISTORY_INTERVAL).await;
+            let is_idle = self.requested.lock().is_none();
+            if is_idle && self.operations.control().view().live_streams() <= UNATTENDED_STREAMS_MAX {
+                self.collect().await;
+            }
+        }
+    }
+
+    async fn collect(&self) {
+        let _collecting = self.collecting.lock().await;
+        let started = Instant::now();
+        let survey = self.operations.survey(NODE_TIMEOUT).await;
+        let previous = self.latest.borrow().clone();
+        let snapshot = Snapshot::new(survey, started, previous.as_deref());
+        self.latest.send_replace(Some(Arc::new(snapshot)));
     }
 }
 

@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 /// How far back the history goes.
-pub const HISTORY: Duration = Duration::from_secs(300);
+pub const HISTORY: Duration = Duration::from_secs(3_600);
+/// The interval between the samples of the older history.
+pub(super) const HISTORY_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of samples in a series.
-const SAMPLES_MAX: usize = 150;
+const SAMPLES_MAX: usize = 200;
 /// Maximum number of series with a history in one snapshot. Further series keep only their latest value.
 const HISTORIES_MAX: usize = 10_000;
 
@@ -68,21 +70,30 @@ pub(super) struct Sampler {
     /// Seconds since the previous collection.
     interval: f32,
     histories: usize,
+    /// A sample that has absorbed its predecessor: the number of newer samples, and the predecessor's share of their time.
+    merged: Option<(usize, f32)>,
 }
 
 impl Sampler {
     /// `previous` is the time and the timeline of the previous collection. Without one, all series are empty.
     pub fn new(now: Instant, previous: Option<(Instant, &Timeline)>) -> Self {
-        let mut times = Vec::new();
+        let (mut times, mut merged) = (Vec::<Instant>::new(), None);
         if let Some((_, timeline)) = previous {
             let recent = timeline.0.iter().filter(|time| now.duration_since(**time) <= HISTORY);
             times.extend(recent.chain([&now]));
-            times.drain(..times.len().saturating_sub(SAMPLES_MAX));
+            if times.len() > SAMPLES_MAX {
+                let is_dense = |three: &[Instant]| three[1] - three[0] < HISTORY_INTERVAL;
+                let at = times.windows(3).position(is_dense).unwrap_or(0);
+                let share = (times[at + 1] - times[at]).div_duration_f32(times[at + 2] - times[at]);
+                merged = Some((times.len() - at - 3, share));
+                times.remove(at + 1);
+            }
         }
         Self {
             timeline: Timeline(times),
             interval: previous.map_or(0.0, |(time, _)| now.duration_since(time).as_secs_f32()),
             histories: 0,
+            merged,
         }
     }
 
@@ -99,9 +110,18 @@ impl Sampler {
         if self.histories >= HISTORIES_MAX {
             keep = 0;
         }
-        let earlier = previous.map_or(&[][..], |series| &series.0[series.0.len().saturating_sub(keep)..]);
-        let values = earlier.iter().copied().chain([value]);
-        let values: Vec<f32> = values.skip_while(|value| *value == 0.0).collect();
+        let mut values = [previous.map_or(&[][..], |series| &series.0), &[value]].concat();
+        if let Some((newer, share)) = self.merged
+            && let Some(at) = values.len().checked_sub(newer + 1)
+        {
+            values[at] *= 1.0 - share;
+            if at > 0 {
+                let absorbed = values.remove(at - 1);
+                values[at - 1] += absorbed * share;
+            }
+        }
+        let kept = values[values.len().saturating_sub(keep + 1)..].iter().copied();
+        let values: Vec<f32> = kept.skip_while(|value| *value == 0.0).collect();
         self.histories += usize::from(!values.is_empty());
         Series(values)
     }
@@ -155,7 +175,7 @@ mod tests {
     fn history_is_bounded_and_idle_series_are_empty() {
         let mut time = Instant::now();
         let (mut timeline, mut busy, mut stopped) = (Timeline::default(), Series::default(), Series::default());
-        for round in 0..400 {
+        for round in 0..2_000 {
             let now = time + Duration::from_secs(2);
             let mut sampler = Sampler::new(now, Some((time, &timeline)));
             busy = sampler.rate(Some(&busy), round);
@@ -163,7 +183,12 @@ mod tests {
             (time, timeline) = (now, sampler.finish());
         }
         assert_eq!((busy.0.len(), timeline.ages().count()), (SAMPLES_MAX, SAMPLES_MAX));
-        assert_eq!((busy.latest(), busy.at(1)), (199.5, 199.0));
+        assert_eq!((busy.latest(), busy.at(1)), (999.5, 999.0));
+        assert!(timeline.ages().last() > Some(3_560.0));
+        for (back, age) in timeline.ages().enumerate() {
+            // A merged sample is the mean of the 30 seconds before it.
+            assert!((-0.1..4.0).contains(&(999.5 - age / 4.0 - busy.at(back))), "{back}");
+        }
         assert_eq!(stopped, Series::default());
 
         let mut sampler = Sampler::new(time + Duration::from_secs(2), Some((time, &timeline)));
