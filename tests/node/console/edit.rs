@@ -131,3 +131,43 @@ async fn subjects_of_a_bucket_are_not_editable() {
         check(form, 200, "name=\"description\"");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_is_found_by_a_part_and_keeps_its_headers() {
+    let node = Node::start(Options::plain()).await;
+    let web = Web::of(&node);
+    node.cli_output("kv create b");
+    node.cli_output("kv put b shop.theme dark");
+    node.cli_output("pub $KV.b.shop.currency EUR --header source:import");
+    let found = web.get(&url("KV_b/keys?filter=Curr")).await.body;
+    assert!(
+        found.contains("shop.currency") && !found.contains("shop.theme"),
+        "{found}"
+    );
+
+    let fields = [("payload", "CHF"), ("encoding", "text")];
+    check(
+        web.submit(&url("KV_b/keys/edit?key=shop.currency"), &fields).await,
+        303,
+        "",
+    );
+    let stored = node.api().await.read_all("KV_b").await.unwrap();
+    let edited = &stored.last().unwrap().record;
+    assert_eq!(
+        (&edited.payload[..], &edited.headers[0].1[..]),
+        (&b"CHF"[..], &b"import"[..])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backoff_steps_need_commas() {
+    let node = Node::start(Options::plain()).await;
+    node.cli_output("stream create s");
+    node.cli_output("consumer create s c");
+    for (steps, status, text) in [("1s 10s", 400, "with commas"), ("1s, 1m 30s", 303, "")] {
+        let reply = Web::of(&node)
+            .submit(&url("s/consumers/c/edit"), &[("backoff_us", steps)])
+            .await;
+        check(reply, status, text);
+    }
+}

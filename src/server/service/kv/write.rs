@@ -69,6 +69,16 @@ impl KeyValueHandler {
         request: v1::PutKeyRequest,
         generation: Option<BucketGeneration>,
     ) -> Result<(v1::PutKeyResponse, BucketGeneration), ServiceError> {
+        self.put_with_headers(context, request, generation, Vec::new()).await
+    }
+
+    pub async fn put_with_headers(
+        &self,
+        context: &RequestContext,
+        request: v1::PutKeyRequest,
+        generation: Option<BucketGeneration>,
+        headers: Vec<v1::Header>,
+    ) -> Result<(v1::PutKeyResponse, BucketGeneration), ServiceError> {
         let mut key = Key::new(request.namespace, request.bucket, request.key)?;
         key.requirements.generation = generation;
         if request.ttl_us == Some(0) {
@@ -79,6 +89,9 @@ impl KeyValueHandler {
         let condition = Condition::new(request.if_revision, request.if_exists)?;
         let mut message =
             format::value_message(key.subject(), request.value, request.ttl_us.map(Duration::from_micros));
+        message
+            .headers
+            .extend(headers.into_iter().map(|header| (header.name, header.value)));
         message.message_id = message_id(&key, "put", &request.request_id);
         let written = self.write_if(context, &key, message, condition).await?;
         let response = v1::PutKeyResponse {

@@ -105,7 +105,7 @@ pub async fn keys(call: &Call) -> Outcome {
                 label.search {
                     (Icon::SEARCH)
                     input name="filter" value=(call.query.get("filter"))
-                        placeholder={ "Key or pattern, such as " (example.unwrap_or("app.>")) }
+                        placeholder={ "Part of a key, or a pattern such as " (example.unwrap_or("app.>")) }
                         aria-label="Key or pattern" autocomplete="off" autocapitalize="none" spellcheck="false";
                 }
                 button { "Apply" }
@@ -122,16 +122,7 @@ pub async fn keys(call: &Call) -> Outcome {
 /// Returns the current values of one page of keys, and the subject after which the next page starts.
 async fn values(call: &Call, selected: &Selected, prefix: &str) -> Result<(Vec<Preview>, String), ServiceError> {
     let (read, spec, consistency) = (&call.service().read, selected.spec(), selected.consistency().into());
-    let filter = call.query.get("filter").trim();
-    let request = v1::ListSubjectsRequest {
-        namespace: spec.namespace.clone(),
-        stream: spec.name.clone(),
-        filters: selected.filters((!filter.is_empty()).then(|| format!("{prefix}{filter}"))),
-        after: call.query.get("after").to_owned(),
-        page_size: KEYS_SHOWN,
-        consistency,
-    };
-    let page = read.list_subjects(&call.context, request).await?;
+    let page = find_keys(call, selected, prefix).await?;
     let mut remaining = &page.subjects[..];
     let mut values = Vec::new();
     // A response omits the values that do not fit in it.
@@ -207,4 +198,52 @@ fn key_list(call: &Call, selected: &Selected, prefix: &str, values: &[Preview], 
         }
         @if first.is_some() || next.is_some() { (pager(html! { "Sorted by key" }, ("First", first), ("Next", next))) }
     }
+}
+
+/// Lists the key or the pattern of the search. For any other text, lists the keys that contain it.
+async fn find_keys(call: &Call, selected: &Selected, prefix: &str) -> Result<v1::ListSubjectsResponse, ServiceError> {
+    /// One request scans at most this many pages of 1,000 keys.
+    const PAGES_MAX: usize = 50;
+    let list = |filter, after: &str, page_size| {
+        let request = v1::ListSubjectsRequest {
+            namespace: selected.spec().namespace.clone(),
+            stream: selected.spec().name.clone(),
+            filters: selected.filters(filter),
+            after: after.to_owned(),
+            page_size,
+            consistency: selected.consistency().into(),
+        };
+        call.service().read.list_subjects(&call.context, request)
+    };
+    let (text, after) = (call.query.get("filter").trim(), call.query.get("after"));
+    if text.is_empty() {
+        return list(None, after, KEYS_SHOWN).await;
+    }
+    if crate::model::Filter::parse(text).is_ok() {
+        let page = list(Some(format!("{prefix}{text}")), after, KEYS_SHOWN).await?;
+        if !page.subjects.is_empty() || text.contains(['*', '>']) {
+            return Ok(page);
+        }
+    }
+    let (text, mut found) = (
+        format::fold_case(text.trim_matches('*')),
+        v1::ListSubjectsResponse::default(),
+    );
+    after.clone_into(&mut found.next);
+    for _ in 0..PAGES_MAX {
+        let mut page = list(None, &found.next, 1_000).await?;
+        page.subjects
+            .retain(|listed| format::fold_case(listed.subject.trim_start_matches(prefix)).contains(&text));
+        found.subjects.extend(page.subjects);
+        found.next = page.next;
+        if let Some(([.., last], [_, ..])) = found.subjects.split_at_checked(KEYS_SHOWN as usize) {
+            found.next = last.subject.clone();
+            found.subjects.truncate(KEYS_SHOWN as usize);
+            break;
+        }
+        if found.next.is_empty() {
+            break;
+        }
+    }
+    Ok(found)
 }

@@ -89,7 +89,7 @@ fn row(overview: &Overview, stream: &StreamOverview) -> Markup {
     let spec = &stream.view.spec;
     html! {
         tr data-key=(stream.view.id) {
-            td {
+            td.fill {
                 (link(stream))
                 small.mono.clip {
                     (spec.subjects[..spec.subjects.len().min(SUBJECTS_SHOWN)].join(", "))

@@ -93,7 +93,7 @@ fn store(slot: Slot<'_>, text: &str) -> ParseResult<()> {
         Slot::Size(bytes) => *bytes = given.map(size::parse).transpose()?,
         Slot::SmallSize(bytes) => *bytes = given.map(size::parse).transpose()?.map(narrow).transpose()?,
         Slot::Duration(us) => *us = given.map(duration_us).transpose()?,
-        Slot::Durations(steps) => *steps = text.split_terminator(',').map(duration_us).collect::<Result<_, _>>()?,
+        Slot::Durations(steps) => *steps = text.split_terminator(',').map(step_us).collect::<Result<_, _>>()?,
         Slot::Time(us) => *us = given.map(time).transpose()?,
         Slot::Start(start) => {
             let at = given.map(|text| position::parse(text).ok_or(position::EXPECTED));
@@ -120,6 +120,15 @@ fn control(slot: &Slot<'_>, name: &str, text: &str) -> Markup {
             input.mono name=(name) value=(text) required[matches!(slot, Slot::Name(_))];
         }
     }
+}
+
+/// Parses one step of a list. Words that do not decrease, unlike those of `1m 30s`, were meant as separate steps.
+fn step_us(text: &str) -> ParseResult<u64> {
+    let words = text.split_whitespace().filter_map(|word| duration_us(word).ok());
+    if !words.is_sorted_by(|before, after| before > after) {
+        return Err("separate the steps with commas".into());
+    }
+    duration_us(text)
 }
 
 fn duration_us(text: &str) -> ParseResult<u64> {

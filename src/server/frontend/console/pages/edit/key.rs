@@ -170,7 +170,18 @@ pub async fn edit(call: &Call) -> Outcome {
                 "This permanently deletes the key's history now, and its value after {ttl}."
             )])?;
         }
-        call.service().kv.put(&call.context, request, None).await?;
+        // Instructions to the server applied only to the previous write.
+        let is_instruction = |name: &str| {
+            ["mainstem-", "nats-"]
+                .iter()
+                .any(|start| name.to_ascii_lowercase().starts_with(start))
+        };
+        let mut headers = stored.message.clone().unwrap_or_default().headers;
+        headers.retain(|header| !is_instruction(&header.name));
+        call.service()
+            .kv
+            .put_with_headers(&call.context, request, None, headers)
+            .await?;
         Ok(url(&form.cancel_url, [("filter", form.name), ("done", "saved")]))
     };
     form.reply(change.await, |title, body| selected.subpage(title, body))
