@@ -80,7 +80,24 @@ impl Client {
     ///
     /// If a stream with the same name but different settings exists, the call fails and the error describes the
     /// difference.
-    pub async fn create_stream(&self, mut spec: v1::StreamSpec) -> Result<(v1::Stream, bool), ClientError> {
+    pub async fn create_stream(&self, spec: v1::StreamSpec) -> Result<(v1::Stream, bool), ClientError> {
+        self.declare_stream(spec, false).await
+    }
+
+    /// Like [`create_stream`](Self::create_stream), but keeps the edits of an existing stream. Fails only if that stream
+    /// does not have the subjects, or differs in a setting that cannot be edited.
+    pub async fn ensure_stream(&self, spec: v1::StreamSpec) -> Result<(v1::Stream, bool), ClientError> {
+        match self.declare_stream(spec.clone(), true).await {
+            Err(error) if error.may_be_unknown_method() => self.create_stream(spec).await,
+            result => result,
+        }
+    }
+
+    async fn declare_stream(
+        &self,
+        mut spec: v1::StreamSpec,
+        keeps_edits: bool,
+    ) -> Result<(v1::Stream, bool), ClientError> {
         if spec.namespace.is_empty() {
             spec.namespace = self.namespace();
         }
@@ -97,6 +114,9 @@ impl Client {
                 if has_jetstream_settings {
                     let what = "the fields jetstream and republish";
                     self.connection.require_feature(&c, JETSTREAM_SETTINGS, what).await?;
+                }
+                if keeps_edits {
+                    return streams(c).ensure_stream(self.request(request.clone())).await;
                 }
                 streams(c).create_stream(self.request(request.clone())).await
             })

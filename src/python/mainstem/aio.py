@@ -20,7 +20,7 @@ from mainstem.combiner import Combiner, acks_of, call_publish
 from mainstem.config import DEFAULT_SERVER, Config, ConnectionState
 from mainstem.connection import Connection, Repeat
 from mainstem.consumer import Consumer, DeadLetter, Delivery
-from mainstem.errors import MessageNotFound, error_of, invalid
+from mainstem.errors import MainstemError, MessageNotFound, error_of, invalid, may_be_unknown_method
 from mainstem.feed import ConsumerOptions
 from mainstem.lock import Lock
 from mainstem.messages import (
@@ -336,6 +336,20 @@ class Client(Live):
             and (field.name not in ("retention", "first_sequence") or value > 1)
         )
         return StreamInfo.of((await self._connection.call(rpc.CREATE_STREAM, request, newer=newer)).stream)
+
+    async def ensure_stream(self, name: str, **settings: Unpack[NewStreamSettings]) -> StreamInfo:
+        """Like `create_stream`, but keeps the edits of an existing stream.
+
+        Fails only if that stream does not have the subjects, or differs in a setting that cannot be edited.
+        """
+        spec, _ = stream_spec(self._namespace, name, settings)
+        request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
+        try:
+            return StreamInfo.of((await self._connection.call(rpc.ENSURE_STREAM, request)).stream)
+        except MainstemError as error:
+            if not may_be_unknown_method(error):
+                raise
+        return await self.create_stream(name, **settings)
 
     async def update_stream(
         self, name: str, *, expected_revision: int | None = None, **settings: Unpack[StreamSettings]

@@ -472,6 +472,7 @@ class Client(Live):
     subjects = blocking(aio.Client.subjects)
 
     create_stream = blocking(aio.Client.create_stream)
+    ensure_stream = blocking(aio.Client.ensure_stream)
     update_stream = blocking(aio.Client.update_stream)
     delete_stream = blocking(aio.Client.delete_stream)
     undelete_stream = blocking(aio.Client.undelete_stream)

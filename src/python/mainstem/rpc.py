@@ -46,6 +46,7 @@ SERVER_INFO = Unary(_V1 + "ServerService/GetServerInfo", admin.GetServerInfoRequ
 WHO_AM_I = Unary(_V1 + "AccessService/WhoAmI", access.WhoAmIRequest, access.WhoAmIResponse)
 
 CREATE_STREAM = Unary(_STREAMS + "CreateStream", admin.CreateStreamRequest, admin.CreateStreamResponse)
+ENSURE_STREAM = Unary(_STREAMS + "EnsureStream", admin.CreateStreamRequest, admin.CreateStreamResponse)
 GET_STREAM = Unary(_STREAMS + "GetStream", admin.GetStreamRequest, admin.GetStreamResponse)
 LIST_STREAMS = Unary(_STREAMS + "ListStreams", admin.ListStreamsRequest, admin.ListStreamsResponse)
 UPDATE_STREAM = Unary(_STREAMS + "UpdateStream", admin.UpdateStreamRequest, admin.UpdateStreamResponse)

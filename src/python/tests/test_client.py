@@ -557,3 +557,13 @@ def test_counters_and_transforms(client: Client, stream: str) -> None:
     for n in range(100):
         found = client.get_last(other, f"{other}.out.{n}.b.c")
         assert found is not None and found.payload == (b"new" if n == 7 else str(n).encode())
+
+
+def test_ensure_stream_keeps_the_edits_of_an_operator(client, stream):
+    client.ensure_stream(stream, subjects=f"{stream}.a", max_age=60)
+    client.update_stream(stream, subjects=f"{stream}.*", max_age=600)
+    assert client.ensure_stream(stream, subjects=f"{stream}.a", max_age=60).proto.spec.limits.max_age_us == 600e6
+    for settings in ({"subjects": f"{stream}.a.b"}, {"subjects": f"{stream}.a", "shards": 2}):
+        with pytest.raises(mainstem.MainstemError) as refusal:
+            client.ensure_stream(stream, **settings)
+        assert refusal.value.reason == "STREAM_DIFFERS"

@@ -19,6 +19,11 @@ class StreamServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.FromString,
                 )
+        self.EnsureStream = channel.unary_unary(
+                '/mainstem.v1.StreamService/EnsureStream',
+                request_serializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.FromString,
+                )
         self.GetStream = channel.unary_unary(
                 '/mainstem.v1.StreamService/GetStream',
                 request_serializer=mainstem_dot_v1_dot_admin__pb2.GetStreamRequest.SerializeToString,
@@ -57,6 +62,14 @@ class StreamServiceServicer(object):
     def CreateStream(self, request, context):
         """Creates a stream. If an identical stream exists, the call succeeds with `existed` set. If a different stream has
         the name, the call fails with ALREADY_EXISTS and describes the difference.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EnsureStream(self, request, context):
+        """Like `CreateStream`, but also succeeds if the stream exists with other values of editable settings, and changes none of them. The
+        stream must still have the requested subjects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -105,6 +118,11 @@ def add_StreamServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'CreateStream': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateStream,
+                    request_deserializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.SerializeToString,
+            ),
+            'EnsureStream': grpc.unary_unary_rpc_method_handler(
+                    servicer.EnsureStream,
                     request_deserializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.SerializeToString,
             ),
@@ -160,6 +178,23 @@ class StreamService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.StreamService/CreateStream',
+            mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.SerializeToString,
+            mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def EnsureStream(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.StreamService/EnsureStream',
             mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.SerializeToString,
             mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.FromString,
             options, channel_credentials,

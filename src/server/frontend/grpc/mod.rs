@@ -179,6 +179,7 @@ macro_rules! stream_service {
 
 stream_service! {
     #[adopted] create_stream: CreateStreamRequest -> CreateStreamResponse.stream, create_details;
+    #[adopted] ensure_stream: CreateStreamRequest -> CreateStreamResponse.stream, create_details;
     #[routed] get_stream: GetStreamRequest -> GetStreamResponse.stream;
     list_streams: ListStreamsRequest -> ListStreamsResponse.streams;
     update_stream: UpdateStreamRequest -> UpdateStreamResponse.stream, update_details;

@@ -11,6 +11,7 @@ pub(super) mod quarantine;
 mod region;
 pub(super) mod remotes;
 pub(super) mod replication;
+mod specs;
 mod stream_access;
 mod stream_state;
 pub(super) mod streams;

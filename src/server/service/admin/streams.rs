@@ -370,7 +370,7 @@ impl StreamHandler {
     }
 
     /// Describes a stream, including the statistics of its shards.
-    async fn describe(&self, stream: &StreamView) -> v1::Stream {
+    pub(super) async fn describe(&self, stream: &StreamView) -> v1::Stream {
         let described = self.describe_all(&[stream]).await;
         described.into_iter().next().unwrap_or_default()
     }
