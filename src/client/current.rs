@@ -48,6 +48,7 @@ pub use crate::reader::{Fetched, MessageBatch, Messages, ReadEvent, Reader, Read
 pub use crate::settings::{
     AckMode, ConsumerConfig, Discard, PartitionBy, Replay, Retention, Sharing, Source, StreamConfig,
 };
+pub use crate::test_server::TestServer;
 
 #[doc(hidden)]
 pub use mainstem_protocol::{backoff, kv::BucketName, model, model::instruction::EXPIRE_DELETE_MARKERS, retry, wire};

@@ -38,6 +38,7 @@ mod reader;
 mod region;
 mod released;
 mod settings;
+mod test_server;
 #[cfg(test)]
 mod testing;
 

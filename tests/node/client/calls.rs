@@ -232,3 +232,29 @@ async fn a_read_session_stays_open_on_request_until_the_client_closes_it() {
     drop(requests);
     assert_eq!(kept.message().await.unwrap(), None);
 }
+
+#[tokio::test]
+async fn test_server_is_private_and_stops_when_dropped() {
+    use mainstem::client::current::TestServer;
+    let program = env!("CARGO_BIN_EXE_mainstem");
+    let [first, second] = [(); 2].map(|()| TestServer::start_with(program, &[]).unwrap());
+    first
+        .client()
+        .unwrap()
+        .create_bucket("b", Default::default())
+        .await
+        .unwrap();
+    assert!(second.client().unwrap().buckets().await.unwrap().is_empty());
+    let mut socket = std::net::TcpStream::connect(first.address()).unwrap();
+    socket
+        .set_read_timeout(Some(std::time::Duration::from_secs(10)))
+        .unwrap();
+    drop(first);
+    let read = std::io::Read::read(&mut socket, &mut [0]).map_err(|error| error.kind());
+    assert!(
+        matches!(read, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)),
+        "{read:?}"
+    );
+    let error = TestServer::start_with(program, &["--no-such-flag"]).unwrap_err();
+    assert!(error.to_string().contains("--no-such-flag"), "{error}");
+}
