@@ -22,7 +22,10 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Access control commands",
         &["access", "user", "role", "grant", "revoke", "key", "quota"],
     ),
-    ("Other commands", &["context", "bench", "completions", "help"]),
+    (
+        "Other commands",
+        &["apply", "export", "context", "bench", "completions", "help"],
+    ),
 ];
 
 const FOOTER: &str = "Start with `mainstem dev`. Run `mainstem COMMAND --help` for details.";

@@ -3,6 +3,7 @@
 mod access;
 mod annotations;
 mod api_key;
+mod apply;
 mod arguments;
 mod authority;
 mod backup;
@@ -117,6 +118,8 @@ pub enum Command {
     /// Limit the streams and bytes of a namespace
     Quota(access::QuotaArgs),
     Deploy(deploy::DeployArgs),
+    Apply(apply::ApplyArgs),
+    Export(apply::ExportArgs),
     /// Generate TLS certificates for testing gateways
     Certs(certs::CertsArgs),
     /// Measure publish and read performance
@@ -172,6 +175,8 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::Deploy(args) => args.run(),
         Command::Certs(args) => args.run(),
         Command::Stream(args) => block_on(args.run(globals)),
+        Command::Apply(args) => block_on(args.run(globals)),
+        Command::Export(args) => block_on(args.run(globals)),
         Command::Import(args) => block_on(args.run(globals)),
         Command::Pub(args) => block_on(args.run(globals)),
         Command::Sub(args) => block_on(args.run(globals)),

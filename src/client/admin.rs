@@ -93,6 +93,12 @@ impl Client {
         }
     }
 
+    /// Validates settings without changing anything, and returns them as they would be stored.
+    pub async fn check_specs(&self, specs: v1::Specs) -> Result<v1::Specs, ClientError> {
+        let call = async |c| streams(c).check_specs(self.request(specs.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
     async fn declare_stream(
         &self,
         mut spec: v1::StreamSpec,

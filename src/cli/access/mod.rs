@@ -34,7 +34,7 @@ const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The direction of a change, which decides how serious it is if a node has not confirmed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Change {
+pub(super) enum Change {
     /// The change allows more. An unconfirmed node is a warning.
     Allows,
     /// The change allows less. An unconfirmed node fails the command, because the node may still allow the access.
@@ -46,7 +46,7 @@ fn unconfirmed_nodes(propagation: Option<&Propagation>) -> &[String] {
 }
 
 /// Reports the nodes that have not confirmed a committed change.
-fn check_propagation(propagation: Option<&Propagation>, change: Change) -> Result<(), Failure> {
+pub(super) fn check_propagation(propagation: Option<&Propagation>, change: Change) -> Result<(), Failure> {
     let nodes = unconfirmed_nodes(propagation);
     if nodes.is_empty() {
         return Ok(());

@@ -19,6 +19,25 @@ pub(super) struct Losses {
     messages: u64,
 }
 
+/// Describes the messages that an edit of these fields would remove, if there are any.
+pub(crate) async fn describe(
+    client: &Client,
+    spec: crate::client::proto::StreamSpec,
+    paths: Vec<String>,
+) -> Option<String> {
+    let edit = Edit {
+        spec,
+        paths,
+        metadata: super::edit::Metadata::default(),
+        expected_revision: None,
+        no_wait: false,
+        within: None,
+        yes: false,
+        format: crate::output::Format::Table,
+    };
+    Some(Losses::estimate(client, &edit).await?.count())
+}
+
 impl Losses {
     /// Estimates how many messages the edit would remove. Returns `None` if there are none, or if a request fails; the
     /// edit itself then reports the error.

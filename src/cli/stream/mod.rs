@@ -3,7 +3,7 @@
 mod edit;
 pub(super) mod flags;
 pub(super) mod json;
-mod losses;
+pub(super) mod losses;
 pub(super) mod messages;
 mod newest;
 mod progress;
@@ -13,7 +13,7 @@ mod removal;
 mod report;
 mod roles;
 pub(super) mod show;
-mod spec;
+pub(super) mod spec;
 mod subjects;
 pub(super) mod warnings;
 

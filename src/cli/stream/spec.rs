@@ -252,7 +252,7 @@ fn unique_keys(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>,
     Ok(all)
 }
 
-fn partitioning(text: &str) -> Result<Partitioning, String> {
+pub(crate) fn partitioning(text: &str) -> Result<Partitioning, String> {
     let by = match text {
         "subject" => By::Subject(proto::BySubject {}),
         "key" => By::Key(proto::ByKey {}),

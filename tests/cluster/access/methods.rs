@@ -159,7 +159,10 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "ProtectRegion" => ("", Vec::new()),
         "GetReport" => ("observe operate", request!(GetReportRequest, stream: stream)),
         "GetStream" => (any_grant, request!(GetStreamRequest, name: stream)),
-        "CreateStream" | "EnsureStream" => ("manage", request!(CreateStreamRequest, spec: spec(stream, &[]))),
+        // The first field of both requests is a stream.
+        "CreateStream" | "EnsureStream" | "CheckSpecs" => {
+            ("manage", request!(CreateStreamRequest, spec: spec(stream, &[])))
+        }
         "UpdateStream" => ("manage", request!(UpdateStreamRequest, spec: spec(stream, &[]))),
         "DeleteStream" => (
             "manage",

@@ -1,4 +1,6 @@
 from google.protobuf import field_mask_pb2 as _field_mask_pb2
+from mainstem.v1 import access_pb2 as _access_pb2
+from mainstem.v1 import consumer_pb2 as _consumer_pb2
 from mainstem.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
@@ -187,3 +189,13 @@ class GetServerInfoResponse(_message.Message):
     nodes: _containers.RepeatedCompositeFieldContainer[_types_pb2.ServerNode]
     cluster_version: int
     def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., node_name: _Optional[str] = ..., incarnation: _Optional[int] = ..., started_us: _Optional[int] = ..., time_us: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., limits: _Optional[_Mapping[str, int]] = ..., alarms: _Optional[_Iterable[str]] = ..., nodes: _Optional[_Iterable[_Union[_types_pb2.ServerNode, _Mapping]]] = ..., cluster_version: _Optional[int] = ...) -> None: ...
+
+class Specs(_message.Message):
+    __slots__ = ("stream", "consumer", "grants")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_FIELD_NUMBER: _ClassVar[int]
+    GRANTS_FIELD_NUMBER: _ClassVar[int]
+    stream: _types_pb2.StreamSpec
+    consumer: _consumer_pb2.ConsumerSpec
+    grants: _containers.RepeatedCompositeFieldContainer[_access_pb2.Grant]
+    def __init__(self, stream: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., consumer: _Optional[_Union[_consumer_pb2.ConsumerSpec, _Mapping]] = ..., grants: _Optional[_Iterable[_Union[_access_pb2.Grant, _Mapping]]] = ...) -> None: ...

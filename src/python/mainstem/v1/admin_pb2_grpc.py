@@ -24,6 +24,11 @@ class StreamServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.FromString,
                 )
+        self.CheckSpecs = channel.unary_unary(
+                '/mainstem.v1.StreamService/CheckSpecs',
+                request_serializer=mainstem_dot_v1_dot_admin__pb2.Specs.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_admin__pb2.Specs.FromString,
+                )
         self.GetStream = channel.unary_unary(
                 '/mainstem.v1.StreamService/GetStream',
                 request_serializer=mainstem_dot_v1_dot_admin__pb2.GetStreamRequest.SerializeToString,
@@ -70,6 +75,14 @@ class StreamServiceServicer(object):
     def EnsureStream(self, request, context):
         """Like `CreateStream`, but also succeeds if the stream exists with other values of editable settings, and changes none of them. The
         stream must still have the requested subjects.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckSpecs(self, request, context):
+        """Validates settings without changing anything, and returns them as they would be stored. Conflicts with other streams and consumers,
+        quotas and placement are not checked. It needs the same grant as an edit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -125,6 +138,11 @@ def add_StreamServiceServicer_to_server(servicer, server):
                     servicer.EnsureStream,
                     request_deserializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.SerializeToString,
+            ),
+            'CheckSpecs': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckSpecs,
+                    request_deserializer=mainstem_dot_v1_dot_admin__pb2.Specs.FromString,
+                    response_serializer=mainstem_dot_v1_dot_admin__pb2.Specs.SerializeToString,
             ),
             'GetStream': grpc.unary_unary_rpc_method_handler(
                     servicer.GetStream,
@@ -197,6 +215,23 @@ class StreamService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.StreamService/EnsureStream',
             mainstem_dot_v1_dot_admin__pb2.CreateStreamRequest.SerializeToString,
             mainstem_dot_v1_dot_admin__pb2.CreateStreamResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def CheckSpecs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.StreamService/CheckSpecs',
+            mainstem_dot_v1_dot_admin__pb2.Specs.SerializeToString,
+            mainstem_dot_v1_dot_admin__pb2.Specs.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -165,6 +165,11 @@ macro_rules! stream_service {
                 }
             )*
 
+            async fn check_specs(&self, request: Request<v1::Specs>) -> Result<Response<v1::Specs>, Status> {
+                let (context, specs) = (context_of(&request)?, request.into_inner());
+                self.0.streams.check_specs(&context, specs, crate::service::ServiceError::with_details).map(Response::new)
+            }
+
             async fn purge_stream(
                 &self,
                 request: Request<v1::PurgeStreamRequest>,

@@ -1,0 +1,235 @@
+//! Plans the changes to roles, and to the roles and grants of users.
+
+use std::collections::BTreeSet;
+
+use super::file::{Key, Rights};
+use super::plan::Planner;
+use super::step::Action;
+use crate::client::model::Filter;
+use crate::client::model::access::check_user_name;
+use crate::client::proto::{self, Grant};
+use crate::failure::Failure;
+
+/// One action on one subject filter: the namespace, stream, action and filter. The server regroups grants, so only these
+/// can be compared.
+type Right = (String, String, proto::Action, String);
+
+pub(super) fn action_name(action: proto::Action) -> String {
+    action.as_str_name().trim_start_matches("ACTION_").to_ascii_lowercase()
+}
+
+/// Splits grants into rights, and omits those that a wider one implies.
+fn rights(grants: &[Grant]) -> BTreeSet<Right> {
+    let mut all = BTreeSet::new();
+    for grant in grants {
+        for action in grant.actions() {
+            all.extend(
+                grant
+                    .subjects
+                    .iter()
+                    .map(|subject| (grant.namespace.clone(), grant.stream.clone(), action, subject.clone())),
+            );
+        }
+    }
+    all.iter()
+        .filter(|right| !all.iter().any(|wider| wider != *right && implies(wider, right)))
+        .cloned()
+        .collect()
+}
+
+fn implies(wide: &Right, narrow: &Right) -> bool {
+    (&wide.0, &wide.1, wide.2) == (&narrow.0, &narrow.1, narrow.2)
+        && matches!((Filter::parse(&wide.3), Filter::parse(&narrow.3)), (Ok(wide), Ok(narrow)) if wide.covers(&narrow))
+}
+
+fn describe(sign: char, (namespace, stream, action, subject): &Right) -> String {
+    format!(
+        "{sign} {} on {namespace}/{stream}, subjects {subject}",
+        action_name(*action)
+    )
+}
+
+impl<'a> Planner<'a> {
+    pub async fn plan_access(&mut self) -> Result<(), Failure> {
+        let sections = &self.file.sections;
+        if sections.roles.is_none() && sections.users.is_none() {
+            return Ok(());
+        }
+        let (roles, mut users) = (self.client.list_roles().await?, self.client.list_users().await?);
+        for (key, declared) in sections.roles.iter().flatten() {
+            let current = roles.iter().find(|role| role.name == *key.get_ref());
+            if declared.roles.is_some() || current.is_some_and(|role| role.built_in) {
+                return Err(self
+                    .file
+                    .mistake(key, "a role has only grants, and a built-in role cannot be changed"));
+            }
+            for (details, edit) in self
+                .edits(key, declared, current.map(|role| (&[][..], &role.grants[..])))
+                .await?
+            {
+                let proto::UpdateUserRequest {
+                    name,
+                    add_grants,
+                    remove_grants,
+                    request_id,
+                    ..
+                } = edit;
+                let action = match current {
+                    Some(_) => Action::UpdateRole(proto::UpdateRoleRequest {
+                        name,
+                        add_grants,
+                        remove_grants,
+                        request_id,
+                    }),
+                    None => Action::CreateRole(proto::Role {
+                        name,
+                        grants: add_grants,
+                        built_in: false,
+                    }),
+                };
+                self.add(format!("role {key}"), details, action);
+            }
+        }
+        let is_declared = |name: &str| sections.roles.as_ref().is_some_and(|all| all.contains_key(name));
+        let mut used = BTreeSet::new();
+        for (key, declared) in sections.users.iter().flatten() {
+            for role in declared.roles.iter().flatten() {
+                if !is_declared(role.get_ref()) && roles.iter().all(|known| known.name != *role.get_ref()) {
+                    return Err(self
+                        .file
+                        .mistake(role, "there is no such role in the file or in the cluster"));
+                }
+                used.insert(role.to_string());
+            }
+            let current = users.iter().find(|user| user.name == *key.get_ref());
+            for (details, edit) in self
+                .edits(key, declared, current.map(|user| (&user.roles[..], &user.grants[..])))
+                .await?
+            {
+                let action = match current {
+                    Some(_) => Action::UpdateUser(edit),
+                    None => Action::CreateUser(proto::User {
+                        name: edit.name,
+                        roles: edit.add_roles,
+                        grants: edit.add_grants,
+                        ..Default::default()
+                    }),
+                };
+                self.add(format!("user {key}"), details, action);
+            }
+            users.retain(|user| user.name != *key.get_ref() || declared.roles.is_none());
+        }
+        used.extend(users.into_iter().flat_map(|user| user.roles));
+        for role in roles {
+            if sections.roles.is_some() && !role.built_in && !is_declared(&role.name) && !used.contains(&role.name) {
+                self.add(format!("role {}", role.name), Vec::new(), Action::DeleteRole(role.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the edit that adds what is missing and the edit that removes what the file omits, each if it is needed.
+    async fn edits(
+        &self,
+        name: &Key,
+        declared: &'a Rights,
+        current: Option<(&[String], &[Grant])>,
+    ) -> Result<Vec<(Vec<String>, proto::UpdateUserRequest)>, Failure> {
+        if current.is_none() {
+            check_user_name(name.get_ref()).map_err(|error| self.file.mistake(name, error))?;
+        }
+        let (old_roles, old_grants) = current.unwrap_or_default();
+        let roles = declared
+            .roles
+            .as_ref()
+            .map_or_else(|| old_roles.to_vec(), |all| all.iter().map(Key::to_string).collect());
+        let grants = if declared.grants.is_some() {
+            self.grants(declared).await?
+        } else {
+            old_grants.to_vec()
+        };
+        let (old, new) = (rights(old_grants), rights(&grants));
+        let edit = proto::UpdateUserRequest {
+            name: name.to_string(),
+            add_grants: grants,
+            ..Default::default()
+        };
+
+        let add_roles = Vec::from_iter(roles.iter().filter(|role| !old_roles.contains(role)).cloned());
+        let mut added = Vec::from_iter(add_roles.iter().map(|role| format!("+ role {role}")));
+        let (implied, missing): (Vec<_>, Vec<_>) = new
+            .difference(&old)
+            .partition(|right| old.iter().any(|wide| implies(wide, right)));
+        added.extend(missing.into_iter().map(|right| describe('+', right)));
+
+        let remove_roles = Vec::from_iter(old_roles.iter().filter(|role| !roles.contains(role)).cloned());
+        let mut removed = Vec::from_iter(remove_roles.iter().map(|role| format!("- role {role}")));
+        let omitted = Vec::from_iter(old.iter().filter(|right| !new.iter().any(|wide| implies(wide, right))));
+        removed.extend(omitted.iter().map(|right| describe('-', right)));
+        removed.extend(implied.into_iter().map(|right| describe('+', right)));
+        // The server removes before it adds, so the declared grants survive the removal of a wider one.
+        let remove_grants = Vec::from_iter(
+            omitted
+                .into_iter()
+                .cloned()
+                .map(|(namespace, stream, action, subject)| Grant {
+                    namespace,
+                    stream,
+                    actions: vec![action.into()],
+                    subjects: vec![subject],
+                }),
+        );
+
+        let mut edits = Vec::new();
+        if current.is_none() || !added.is_empty() {
+            edits.push((
+                added,
+                proto::UpdateUserRequest {
+                    add_roles,
+                    ..edit.clone()
+                },
+            ));
+        }
+        if !removed.is_empty() {
+            edits.push((
+                removed,
+                proto::UpdateUserRequest {
+                    remove_roles,
+                    remove_grants,
+                    ..edit
+                },
+            ));
+        }
+        Ok(edits)
+    }
+
+    async fn grants(&self, declared: &'a Rights) -> Result<Vec<Grant>, Failure> {
+        let mut all = Vec::new();
+        for grant in declared.grants.iter().flatten() {
+            let action = |name: &Key| {
+                let action = proto::Action::from_str_name(&format!("ACTION_{}", name.get_ref().to_ascii_uppercase()));
+                action
+                    .map(i32::from)
+                    .ok_or_else(|| self.file.mistake(name, "unknown action; see `mainstem grant --help`"))
+            };
+            let grants = vec![Grant {
+                actions: grant.actions.iter().map(action).collect::<Result<_, _>>()?,
+                namespace: grant.namespace.as_ref().unwrap_or(&self.namespace).clone(),
+                stream: grant.stream.to_string(),
+                subjects: grant.subjects.clone().unwrap_or_else(|| vec![">".to_owned()]),
+            }];
+            all.extend(
+                self.check(
+                    proto::Specs {
+                        grants,
+                        ..Default::default()
+                    },
+                    |_| &grant.stream,
+                )
+                .await?
+                .grants,
+            );
+        }
+        Ok(all)
+    }
+}

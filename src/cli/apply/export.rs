@@ -1,0 +1,116 @@
+//! Writes the file that `mainstem apply` reads.
+
+use clap::Args;
+use toml::Value as Toml;
+
+use super::access::action_name;
+use super::plan::{is_durable, streams};
+use super::settings::{Spec, bucket_of};
+use crate::client::proto::{ConsumerSpec, Grant, StreamSpec};
+use crate::client::{BucketSettings, DUPLICATE_WINDOW_DEFAULT_US};
+use crate::connect::{Connect, Globals};
+use crate::failure::Failure;
+use crate::output;
+
+/// Print the settings of streams, consumers, buckets, roles and grants for `mainstem apply`
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    #[command(flatten)]
+    connect: Connect,
+}
+
+/// Formats a table with the settings that differ from `default`.
+fn section<S: Spec>(header: &str, spec: &S, default: &S) -> String {
+    let differing = spec
+        .options()
+        .filter(|(_, option)| spec.get(option) != default.get(option));
+    let lines = String::from_iter(differing.map(|(key, option)| format!("{key} = {}\n", spec.get(option))));
+    format!("[{header}]\n{lines}")
+}
+
+fn quoted_key(name: &str) -> String {
+    let is_bare = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    if is_bare {
+        name.to_owned()
+    } else {
+        Toml::from(name).to_string()
+    }
+}
+
+fn grants(grants: &[Grant], namespace: &str) -> String {
+    let lines = String::from_iter(grants.iter().map(|grant| {
+        let mut table = toml::Table::new();
+        table.insert(
+            "actions".into(),
+            Vec::from_iter(grant.actions().map(action_name)).into(),
+        );
+        table.insert("stream".into(), grant.stream.as_str().into());
+        if grant.namespace != namespace {
+            table.insert("namespace".into(), grant.namespace.as_str().into());
+        }
+        if grant.subjects != [">"] {
+            table.insert("subjects".into(), grant.subjects.clone().into());
+        }
+        format!("\n  {},", Toml::from(table))
+    }));
+    format!("grants = [{lines}{}]\n", if lines.is_empty() { "" } else { "\n" })
+}
+
+impl ExportArgs {
+    pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let (client, namespace) = (self.connect.client(globals)?, self.connect.namespace(globals)?);
+        let mut sections = Vec::new();
+        for (name, stream) in streams(&client).await? {
+            if !stream.written_in.is_empty() {
+                output::status(format!("omitted {name}, which cluster {} writes", stream.written_in));
+                continue;
+            }
+            let spec = stream.spec.unwrap_or_default();
+            let (header, mut default) = match bucket_of(&spec) {
+                Some(bucket) => (
+                    format!("buckets.{}", quoted_key(bucket)),
+                    BucketSettings::new().stream_spec(bucket),
+                ),
+                None => (format!("streams.{}", quoted_key(&name)), StreamSpec::default()),
+            };
+            default.shards = 1;
+            default.duplicate_window_us.get_or_insert(DUPLICATE_WINDOW_DEFAULT_US);
+            sections.push(section(&header, &spec, &default));
+            for spec in client
+                .list_consumers(&name)
+                .await?
+                .into_iter()
+                .filter(is_durable)
+                .filter_map(|one| one.spec)
+            {
+                let header = format!("consumers.{}.{}", quoted_key(&name), quoted_key(&spec.name));
+                sections.push(section(&header, &spec, &ConsumerSpec::default()));
+            }
+        }
+        match client.list_roles().await {
+            Ok(roles) => {
+                for role in roles.iter().filter(|role| !role.built_in) {
+                    sections.push(format!(
+                        "[roles.{}]\n{}",
+                        quoted_key(&role.name),
+                        grants(&role.grants, &namespace)
+                    ));
+                }
+                for user in client.list_users().await? {
+                    if !user.roles.is_empty() || !user.grants.is_empty() {
+                        let (name, roles) = (quoted_key(&user.name), Toml::from(user.roles));
+                        sections.push(format!(
+                            "[users.{name}]\nroles = {roles}\n{}",
+                            grants(&user.grants, &namespace)
+                        ));
+                    }
+                }
+            }
+            Err(error) if error.is_access_denied() => {
+                output::warning("omitted the roles and users, which need an administrator")
+            }
+            Err(error) => return Err(error.into()),
+        }
+        output::data(sections.join("\n").as_bytes())
+    }
+}

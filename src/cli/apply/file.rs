@@ -1,0 +1,86 @@
+//! Reads a declaration file, and keeps the position of each key for error messages.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io::{self, BufReader};
+use std::path::Path;
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use crate::failure::Failure;
+use crate::input::encoding::{self, Input};
+
+pub(super) type Key = Spanned<String>;
+pub(super) type Named<T> = BTreeMap<Key, T>;
+pub(super) type Settings = Named<toml::Value>;
+
+/// `--prune` deletes nothing of a kind whose section is absent.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Sections {
+    pub streams: Option<Named<Settings>>,
+    pub buckets: Option<Named<Settings>>,
+    /// By stream, and then by name.
+    pub consumers: Option<Named<Named<Settings>>>,
+    pub roles: Option<Named<Rights>>,
+    pub users: Option<Named<Rights>>,
+}
+
+/// The roles and grants of a user, or the grants of a role. An absent list is left as it is.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Rights {
+    pub roles: Option<Vec<Key>>,
+    pub grants: Option<Vec<Grant>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Grant {
+    pub actions: Vec<Key>,
+    pub namespace: Option<String>,
+    pub stream: Key,
+    pub subjects: Option<Vec<String>>,
+}
+
+pub(super) struct File {
+    name: String,
+    text: String,
+    pub sections: Sections,
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    let input: Input = if path == Path::new("-") {
+        Box::new(BufReader::new(io::stdin()))
+    } else {
+        Box::new(BufReader::new(std::fs::File::open(path)?))
+    };
+    io::read_to_string(encoding::json(input)?)
+}
+
+impl File {
+    pub fn read(path: &Path) -> Result<Self, Failure> {
+        let name = path.display().to_string();
+        let text = read_text(path).map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
+        let mut file = Self {
+            name,
+            text,
+            sections: Sections::default(),
+        };
+        let parsed = toml::from_str(&file.text);
+        file.sections =
+            parsed.map_err(|error| file.mistake_at(error.span().map_or(0, |span| span.start), error.message()))?;
+        Ok(file)
+    }
+
+    /// Reports a problem with the line of `key`.
+    pub fn mistake(&self, key: &Key, problem: impl Display) -> Failure {
+        self.mistake_at(key.span().start, format!("{key}: {problem}"))
+    }
+
+    fn mistake_at(&self, offset: usize, problem: impl Display) -> Failure {
+        let line = 1 + self.text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        Failure::usage(format!("{}:{line}: {problem}", self.name)).hint("nothing was changed")
+    }
+}

@@ -1,0 +1,80 @@
+//! `mainstem apply` and `mainstem export`: streams, consumers, buckets, roles and grants in one file.
+
+mod access;
+mod export;
+mod file;
+mod plan;
+mod settings;
+mod step;
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+pub use self::export::ExportArgs;
+use self::file::File;
+use self::plan::Planner;
+use crate::confirm::confirm;
+use crate::connect::{Connect, Globals};
+use crate::failure::Failure;
+use crate::output;
+use crate::units::show_quantity;
+
+/// Create or update the streams, consumers, buckets, roles and grants in a file
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    /// TOML file in the format of `mainstem export`, or `-` for standard input
+    file: PathBuf,
+    /// Show the changes without making them
+    #[arg(long)]
+    dry_run: bool,
+    /// Also delete what the file omits, and allow limits that delete messages
+    #[arg(long)]
+    prune: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short = 'y')]
+    yes: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+impl ApplyArgs {
+    pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let file = File::read(&self.file)?;
+        let client = self.connect.client(globals)?;
+        let mut steps = Planner::plan(&client, &file, self.connect.namespace(globals)?).await?;
+        let planned = steps.len();
+        steps.retain(|step| self.prune || !step.is_removal());
+        steps.iter().try_for_each(output::line)?;
+        if planned > steps.len() {
+            let kept = show_quantity((planned - steps.len()) as u64, "item");
+            output::status(format!(
+                "kept {kept} that the file omits; list the deletions with --prune --dry-run"
+            ));
+        }
+        let changes = show_quantity(steps.len() as u64, "change");
+        if steps.is_empty() || self.dry_run {
+            output::status(format!("{changes} to make"));
+            return Ok(());
+        }
+        if let Some(step) = steps.iter().find(|step| step.is_removal() || step.loss.is_some()) {
+            if !self.prune {
+                let message = format!(
+                    "the new limits of {} would delete messages; nothing was changed",
+                    step.target
+                );
+                return Err(Failure::usage(message).hint("pass --prune to allow that"));
+            }
+            confirm(self.yes, &format!("Make {changes}, including the deletions above?"))?;
+        }
+        for (done, step) in steps.into_iter().enumerate() {
+            let context = format!("stopped at {} after {done} of {changes}", step.target);
+            step.action
+                .run(&client)
+                .await
+                .map_err(|failure| failure.context(context))?;
+        }
+        output::status(format!("made {changes}"));
+        Ok(())
+    }
+}

@@ -1,0 +1,103 @@
+//! One change that `mainstem apply` makes.
+
+use std::fmt;
+
+use crate::access::{Change, check_propagation};
+use crate::client::{Client, proto};
+use crate::failure::Failure;
+
+pub(super) enum Action {
+    CreateStream(proto::StreamSpec),
+    /// The stream as it was read, but with the new spec, and the paths that differ.
+    UpdateStream(Box<proto::Stream>, Vec<String>),
+    DeleteStream(Box<proto::Stream>),
+    CreateConsumer(proto::ConsumerSpec),
+    UpdateConsumer(proto::ConsumerSpec, Vec<String>),
+    DeleteConsumer(proto::Consumer),
+    CreateRole(proto::Role),
+    UpdateRole(proto::UpdateRoleRequest),
+    DeleteRole(String),
+    CreateUser(proto::User),
+    UpdateUser(proto::UpdateUserRequest),
+}
+
+pub(super) struct Step {
+    /// The kind and the name, such as `stream orders`.
+    pub target: String,
+    pub details: Vec<String>,
+    /// The messages that the step deletes.
+    pub loss: Option<String>,
+    pub action: Action,
+}
+
+impl Step {
+    /// Returns whether the step removes something that the file omits.
+    pub fn is_removal(&self) -> bool {
+        self.action.sign() == '-'
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // An edit that removes grants leaves its role or user in place.
+        let is_edit = matches!(self.action, Action::UpdateRole(_) | Action::UpdateUser(_));
+        write!(f, "{} {}", if is_edit { '~' } else { self.action.sign() }, self.target)?;
+        let loss = self.loss.as_ref().map(|loss| format!("deletes {loss}"));
+        self.details
+            .iter()
+            .chain(&loss)
+            .try_for_each(|line| write!(f, "\n    {line}"))
+    }
+}
+
+impl Action {
+    fn sign(&self) -> char {
+        match self {
+            Self::CreateStream(_) | Self::CreateConsumer(_) | Self::CreateRole(_) | Self::CreateUser(_) => '+',
+            Self::DeleteStream(_) | Self::DeleteConsumer(_) | Self::DeleteRole(_) => '-',
+            Self::UpdateRole(edit) if !edit.remove_grants.is_empty() => '-',
+            Self::UpdateUser(edit) if !edit.remove_grants.is_empty() || !edit.remove_roles.is_empty() => '-',
+            Self::UpdateStream(..) | Self::UpdateConsumer(..) | Self::UpdateRole(_) | Self::UpdateUser(_) => '~',
+        }
+    }
+
+    /// Makes the change. IDs keep a deletion from affecting a successor that was created during the confirmation.
+    pub async fn run(self, client: &Client) -> Result<(), Failure> {
+        let change = if self.sign() == '-' {
+            Change::Restricts
+        } else {
+            Change::Allows
+        };
+        let mut propagation = None;
+        match self {
+            Self::CreateStream(spec) => drop(client.create_stream(spec).await?),
+            Self::UpdateStream(stream, paths) => {
+                let client = client.meaning(&stream);
+                client
+                    .update_stream(stream.spec.unwrap_or_default(), paths, Some(stream.revision))
+                    .await?;
+            }
+            Self::DeleteStream(stream) => {
+                let client = client.meaning(&stream);
+                client
+                    .delete_stream(&stream.spec.unwrap_or_default().name, None)
+                    .await?;
+            }
+            Self::CreateConsumer(spec) => drop(client.create_consumer(&spec.stream.clone(), spec).await?),
+            Self::UpdateConsumer(spec, paths) => drop(client.update_consumer(&spec.stream.clone(), spec, paths).await?),
+            Self::DeleteConsumer(consumer) => {
+                let spec = consumer.spec.unwrap_or_default();
+                if client.get_consumer(&spec.stream, &spec.name).await?.id != consumer.id {
+                    return Err(Failure::usage("the consumer was recreated; run the command again"));
+                }
+                client.delete_consumer(&spec.stream, &spec.name).await?;
+            }
+            Self::CreateRole(role) => propagation = client.create_role(role).await?.propagation,
+            Self::UpdateRole(edit) => propagation = client.update_role(edit).await?.propagation,
+            Self::DeleteRole(name) => propagation = Some(client.delete_role(&name).await?),
+            Self::CreateUser(user) => propagation = client.create_user(user).await?.propagation,
+            Self::UpdateUser(edit) => propagation = client.update_user(edit).await?.propagation,
+        }
+        check_propagation(propagation.as_ref(), change)
+    }
+}
