@@ -11,6 +11,7 @@ mod bench;
 mod certs;
 mod clients;
 mod cluster;
+mod completions;
 mod confirm;
 mod connect;
 mod consume;
@@ -134,6 +135,12 @@ pub enum Command {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
+    /// Print the names of streams, consumers or buckets for a completion script
+    #[command(hide = true)]
+    CompleteName {
+        /// The words before the cursor
+        words: Vec<String>,
+    },
     /// Print the command-line reference as Markdown
     #[command(hide = true)]
     HelpMarkdown,
@@ -164,11 +171,8 @@ pub fn run(command: Command, globals: &Globals, tree: clap::Command, matches: &c
 
 fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Result<(), Failure> {
     match command {
-        Command::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut tree, "mainstem", &mut script);
-            output::data(&script)
-        }
+        Command::Completions { shell } => completions::print_script(shell, tree),
+        Command::CompleteName { words } => block_on(completions::print_names(tree, words)),
         Command::HelpMarkdown => output::data(markdown::reference(&mut tree).as_bytes()),
         Command::HelpMan { directory } => man::write_pages(tree, &directory),
         Command::Context(args) => args.run(globals),
