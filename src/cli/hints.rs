@@ -33,12 +33,12 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     (
         "",
         &["request", "req", "reply"],
-        "there is no request-reply; every message is stored in a stream",
+        "request-reply needs a NATS client, such as `nats request`, and a node with --nats-listen",
     ),
     (
         "",
         &["object", "obj"],
-        "there is no object store; `mainstem kv` stores values of up to 4 MiB",
+        "the object store needs a NATS client, such as `nats object`; `mainstem kv` stores values of up to 4 MiB",
     ),
     (
         "",

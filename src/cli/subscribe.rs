@@ -23,7 +23,7 @@ use crate::client::{Client, MessageBatch, ReadEvent, Reader, RecordView, Start, 
 /// messages. After a lost connection, reading resumes at the next message.
 #[derive(Debug, Args)]
 pub struct SubArgs {
-    /// Stream name
+    /// Stream name, or a subject with dots or wildcards, which selects its stream
     stream: String,
 
     /// Start position: beginning, new, a sequence, SHARD:SEQUENCE (reads only that shard), last-N (per shard), a time
@@ -200,12 +200,38 @@ impl ReadStats {
 }
 
 impl SubArgs {
-    pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+    pub(super) async fn run(mut self, globals: &Globals) -> Result<(), Failure> {
         if self.delimiter.is_some() && !self.raw {
             output::status("--delimiter has no effect without --raw");
         }
         let client = self.connect.client(globals)?.with_consistency(self.consistency.get());
+        if self.stream.contains(['.', '*', '>']) {
+            self.select_by_subject(&client).await?;
+        }
         suggest::for_stream(&client, self.stream.clone(), self.read(client.clone()).await).await
+    }
+
+    /// Turns the argument into a filter on the one stream that has such subjects.
+    async fn select_by_subject(&mut self, client: &Client) -> Result<(), Failure> {
+        if !self.filter.is_empty() {
+            return Err(Failure::usage("give either a subject, or a stream name with --filter"));
+        }
+        let (subject, streams) = (self.stream.clone(), client.list_streams("").await?);
+        self.filter.push(units::subjects(&subject).map_err(Failure::usage)?);
+        self.stream = match Vec::from_iter(suggest::streams_for_subject(&streams, &subject))[..] {
+            [stream] => stream.to_owned(),
+            [] => {
+                let failure = Failure::new(Exit::NotFound, format!("no stream has the subject {subject}"));
+                return Err(failure.hint("`mainstem stream ls` lists the streams"));
+            }
+            [first, second, ..] => {
+                let failure = Failure::usage(format!(
+                    "{subject} matches several streams, such as {first} and {second}"
+                ));
+                return Err(failure.hint(format!("choose one: `mainstem sub {first} --filter '{subject}'`")));
+            }
+        };
+        Ok(())
     }
 
     async fn read(self, client: Client) -> Result<(), Failure> {

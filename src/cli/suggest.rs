@@ -30,9 +30,12 @@ pub(super) fn similar_stream<'a>(streams: &'a [Stream], name: &str) -> Option<&'
 
 /// The first stream with subjects that match this subject or filter.
 pub(super) fn stream_for_subject<'a>(streams: &'a [Stream], subject: &str) -> Option<&'a str> {
-    let mut specs = active(streams);
-    let spec = specs.find(|spec| spec.subjects.iter().any(|filter| texts_overlap(filter, subject)))?;
-    Some(&spec.name)
+    streams_for_subject(streams, subject).next()
+}
+
+pub(super) fn streams_for_subject<'a>(streams: &'a [Stream], subject: &str) -> impl Iterator<Item = &'a str> {
+    let specs = active(streams).filter(move |spec| spec.subjects.iter().any(|filter| texts_overlap(filter, subject)));
+    specs.map(|spec| spec.name.as_str())
 }
 
 // The stream that a command or its subcommand names, in an argument called `stream` or else `name`. Flattening this into

@@ -51,8 +51,8 @@ enum ConsumerCommand {
     /// List the consumers of a stream and their progress
     #[command(visible_aliases = ["list", "report"])]
     Ls {
-        /// Stream name
-        stream: String,
+        /// Stream name [default: all streams]
+        stream: Option<String>,
         #[command(flatten)]
         format: FormatArg,
     },
@@ -215,6 +215,28 @@ async fn note_scheduled(client: &Client, stream: &str, filters: &[String], forma
     }
 }
 
+/// Lists the consumers that the caller may see. If a stream is unavailable, lists the others and then fails.
+async fn list_all(client: &Client, format: output::Format, now_us: u64) -> Result<(), Failure> {
+    use futures_util::StreamExt as _;
+    const CONCURRENT_CALLS: usize = 16;
+    let specs = client
+        .list_streams("")
+        .await?
+        .into_iter()
+        .filter_map(|stream| stream.spec);
+    let calls = specs.map(async |spec| (client.list_consumers(&spec.name).await, spec.name));
+    let mut lists = futures_util::stream::iter(calls).buffered(CONCURRENT_CALLS);
+    let (mut all, mut result) = (Vec::new(), Ok(()));
+    while let Some((consumers, stream)) = lists.next().await {
+        match consumers {
+            Ok(consumers) => all.extend(consumers),
+            Err(error) if error.is_access_denied() || error.code == tonic::Code::NotFound => {}
+            Err(error) => result = Err(Failure::from(error).context(format!("the consumers of {stream} are missing"))),
+        }
+    }
+    list(&all, true, format, now_us).and(result)
+}
+
 impl ConsumerArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
@@ -257,8 +279,12 @@ impl ConsumerArgs {
                 }
                 show(&consumer, args.format.format, now)
             }
-            ConsumerCommand::Ls { stream, format } => {
-                list(&client.list_consumers(&stream).await?, format.format, now)?;
+            ConsumerCommand::Ls { stream: None, format } => list_all(&client, format.format, now).await,
+            ConsumerCommand::Ls {
+                stream: Some(stream),
+                format,
+            } => {
+                list(&client.list_consumers(&stream).await?, false, format.format, now)?;
                 note_scheduled(&client, &stream, &[], format.format).await;
                 Ok(())
             }

@@ -94,7 +94,7 @@ fn paused_until(spec: &ConsumerSpec, now_us: u64) -> Option<u64> {
     spec.paused_until_us.filter(|until| *until > now_us)
 }
 
-pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Result<(), Failure> {
+pub(super) fn list(consumers: &[Consumer], with_streams: bool, format: Format, now_us: u64) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&consumers.iter().map(consumer_json).collect::<Vec<_>>());
     }
@@ -123,7 +123,11 @@ pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Resul
             (0, None) => "active".to_owned(),
         };
         table.add_row([
-            spec.name,
+            if with_streams {
+                format!("{}/{}", spec.stream, spec.name)
+            } else {
+                spec.name
+            },
             spec.filters.join(", "),
             Backlog::of(&consumer.shards).describe(),
             show_count(behind),

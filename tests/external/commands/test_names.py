@@ -38,3 +38,10 @@ def test_bash_completes_names(shell, line, expected):
     setup = f'COMP_LINE="mainstem {line}"; COMP_POINT=999; COMP_WORDS=($COMP_LINE); COMP_CWORD={line.count(" ") + 1}'
     complete = f'_mainstem_with_names mainstem "{line.split(" ")[-1]}"'
     assert shell(f'. ./script; {setup}; {complete}; echo "${{COMPREPLY[@]}}"').strip() == expected
+
+
+def test_sub_takes_a_subject_and_consumer_ls_needs_no_stream(shell):
+    shell("mainstem pub orders.eu.1 one; mainstem pub orders.us.1 two")
+    assert shell("mainstem sub 'orders.us.>' --raw") == "two\n"
+    assert "several streams" in shell("! mainstem sub '*.eu.1' 2>&1")
+    assert {"jobs/of-jobs", "orders/of-orders"} <= set(shell("mainstem consumer ls").split())

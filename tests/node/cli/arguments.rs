@@ -97,7 +97,7 @@ async fn subjects_and_typos_lead_to_the_right_stream() {
     cli.stderr_with_input("pub sales.us.{n}", b"a\nb\n");
     assert_eq!(cli.stdout("sub SALES --raw --filter sales.eu.3,sales.us.2"), "hi\nb\n");
     assert_contains(&cli.error(3, "pub orders.eu hi"), "stream create orders");
-    assert_contains(&cli.error(3, "sub sales.>"), "`mainstem sub SALES --filter 'sales.>'`");
+    assert_eq!(cli.stdout("sub sales.eu.> --raw"), "hi\n");
     for line in [
         "pub sales hi",
         "sub SALSE",
