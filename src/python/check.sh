@@ -13,4 +13,5 @@ status=0
 ./venv.sh --all ruff check --config pyproject.toml . ../../{bench,deploy,docs,tests} || status=1
 ./venv.sh --all ruff format --config pyproject.toml --check . ../../{bench,deploy,docs,tests} || status=1
 ./venv.sh --all mypy || status=1
+./venv.sh --all mypy ../../docs/examples/pipeline/*.py || status=1
 exit $status

@@ -255,6 +255,19 @@ def test_examples_run(page: str, terminal: Terminal) -> None:
         assert block.output in (None, printed), f"{block.location} printed:\n{printed}"
 
 
+def test_pipeline_tutorial(terminal: Terminal) -> None:
+    shutil.copytree(ROOT / "docs/examples/pipeline", terminal.home, dirs_exist_ok=True)
+    terminal.env["PATH"] = f"{terminal.home / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    terminal.env["PYTEST_ADDOPTS"] = "-p mainstem"  # venv.sh disables the automatic loading of plugins
+    try:
+        test_examples_run("docs/examples/pipeline/README.md", terminal)
+    finally:
+        # The worker outlives the shell that started it, so `Terminal.close` would miss it after a failure.
+        if worker := terminal.env.get("WORKER"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(worker), signal.SIGKILL)
+
+
 def reserve_port(owner: object) -> int:
     """Binds a port without listening, so that the kernel assigns it to no other test while `owner` exists."""
     reservation = socket.socket()
