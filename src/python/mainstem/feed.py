@@ -229,7 +229,10 @@ class Feed(Generic[D]):
     def _disconnected(self) -> None:
         # Without acks, a delivered message is done and is not redelivered.
         is_exclusive = self._spec.sharing == wire.CONSUMER_SHARING_EXCLUSIVE and self._spec.ack != wire.ACK_POLICY_NONE
-        self.buffer.disconnected(self._outbox.disconnected(), is_exclusive=is_exclusive)
+        unconfirmed = self._outbox.disconnected()
+        if self._spec.strict_order:
+            self._return_prefetched()
+        self.buffer.disconnected(unconfirmed, is_exclusive=is_exclusive)
         self._confirmed.set()
 
     def _leave(self, session: _ConsumeSession, why: MainstemError) -> None:

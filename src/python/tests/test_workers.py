@@ -1,10 +1,12 @@
 """Slow and failing handlers."""
 
+import threading
 import time
 
 import pytest
 
 from mainstem import Client
+from servers import cli
 
 
 @pytest.fixture
@@ -83,3 +85,28 @@ def test_strict_order_holds_across_retries(jobs, filters):
     with jobs.consumer("jobs", "w").subscribe(handle, concurrency=4, on_error=lambda _: None):
         until(lambda: 5 in calls)
     assert calls == [1, 1, 2, 3, 3, 3, 4, 5]
+
+
+def test_strict_order_runs_one_handler_across_an_edit_and_a_replay(jobs, server):
+    jobs.create_consumer("jobs", "w", exclusive=True, strict_order=True, ack_wait=300)
+    calls, finish = [], threading.Event()
+
+    def handle(message):
+        calls.append(message.sequence)
+        if calls == [1]:
+            message.term("later")
+        else:
+            finish.wait(60)
+
+    jobs.publish("jobs.a", "1")
+    jobs.publish("jobs.a", "2")
+    first, second = jobs.consumer("jobs", "w"), jobs.consumer("jobs", "w")
+    with first.subscribe(handle, concurrency=2), second.subscribe(handle, concurrency=2):
+        until(lambda: 2 in calls)
+        cli(server.address, "consumer", "dlq", "replay", "jobs", "w")
+        jobs.update_consumer("jobs", "w", description="edited")
+        time.sleep(3)
+        calls.append("finish")
+        finish.set()
+        until(lambda: len(calls) > 3)
+    assert calls == [1, 2, "finish", 1]

@@ -117,7 +117,12 @@ impl ConsumerState {
         };
         if is_free {
             self.mark_lost(self.holder, &[]);
-            self.end_session(self.holder);
+            if self.spec().strict_order {
+                // The former holder may still be processing its message, which blocks the shard until its ack wait ends.
+                self.sessions.remove(&self.holder);
+            } else {
+                self.end_session(self.holder);
+            }
             self.holder = claim.session;
             self.generation = match claim.generation {
                 0 => self.generation + 1,
@@ -234,12 +239,14 @@ impl ConsumerState {
         ControlFlow::Continue(())
     }
 
-    /// Returns the first pending messages, if they must be settled before any other is delivered.
+    /// Returns the pending messages that must be settled before any other is delivered.
     pub(super) fn blocking_run(&self) -> Option<(u64, Run)> {
         if !self.spec().strict_order {
             return None;
         }
-        self.runs.from(self.runs.first_pending()?).next()
+        // A replayed dead letter precedes the message that is being processed.
+        let held = self.runs.overdue(TimeUs::new(u64::MAX));
+        held.or_else(|| self.runs.from(self.runs.first_pending()?).next())
     }
 
     /// Assigns the first unsettled message, if it is ready. With filters, it assigns a range, from which the node that

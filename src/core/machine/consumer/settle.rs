@@ -24,6 +24,9 @@ impl ConsumerState {
         if kind == SettledKind::Left {
             self.mark_lost(settled.session, &settled.ranges);
             self.sessions.remove(&settled.session);
+            if self.spec().strict_order && self.holder == settled.session {
+                (self.holder, self.generation) = (0, self.generation + 1);
+            }
             return 0;
         }
         if (1..self.consumer.reset_revision).contains(&settled.revision) {

@@ -168,12 +168,12 @@ impl Session {
     ///
     /// If the client sent `stop` and closed its side, it has given back its prefetched messages, and any other
     /// unacknowledged messages are redelivered immediately. Otherwise the client may still acknowledge its messages in
-    /// its next session, so they are not redelivered until the ack wait expires. An exclusive consumer always passes to
-    /// the next client without that delay.
+    /// its next session, so they are not redelivered until the ack wait expires. An exclusive consumer without strict
+    /// order passes them to the next client without that delay.
     async fn release(&self, end: &End, claimers: &[Mutex<Claimer>]) {
         let kinds: &[SettledKind] = if matches!(end, End::Closed) && self.credit.is_stopped() {
             &[SettledKind::Ended]
-        } else if self.spec.sharing() == ConsumerSharing::Exclusive {
+        } else if self.spec.sharing() == ConsumerSharing::Exclusive && !self.spec.strict_order {
             &[SettledKind::Left, SettledKind::Ended]
         } else {
             &[SettledKind::Left]
