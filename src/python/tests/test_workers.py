@@ -1,5 +1,8 @@
 """Slow and failing handlers."""
 
+import os
+import signal
+import subprocess
 import threading
 import time
 
@@ -110,3 +113,16 @@ def test_strict_order_runs_one_handler_across_an_edit_and_a_replay(jobs, server)
         finish.set()
         until(lambda: len(calls) > 3)
     assert calls == [1, 2, "finish", 1]
+
+
+def test_frozen_worker_does_not_use_up_the_attempts(jobs, server):
+    jobs.create_consumer("jobs", "w", exclusive=True, strict_order=True, ack_wait=5, max_deliver=7)
+    jobs.publish("jobs.a", "1")
+    command = [os.environ["MAINSTEM_PROGRAM"], "-s", server.address, "consume", "jobs", "w", "--follow"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as worker, jobs.consumer("jobs", "w") as standby:
+        try:
+            worker.stdout.readline()
+            worker.send_signal(signal.SIGSTOP)
+            assert standby.next(40).payload == b"1"
+        finally:
+            worker.kill()

@@ -40,10 +40,10 @@ use crate::wire::DESCRIPTOR_SET;
 
 /// Maximum HTTP/2 frame size. Large frames reduce the overhead of large batches.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// Idle time after which a keepalive ping is sent.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Idle time after which a keepalive ping is sent. Consumer sessions rely on the responses to detect a frozen client.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Time to wait for the response to a keepalive ping before closing the connection.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(47);
 /// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 

@@ -97,6 +97,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for IdleLimited<T> {
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
         self.detect_http2(&buf.filled()[before..]);
+        if self.timer.is_none() && polled.is_ready() {
+            self.client.record_read();
+        }
         self.watch(cx, polled)
     }
 }

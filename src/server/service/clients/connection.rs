@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -15,6 +16,9 @@ use crate::wire::v1;
 const NAME_CHARS_MAX: usize = 128;
 const CONSUMERS_SHOWN: usize = 16;
 const RANGES_SHOWN: usize = 8;
+/// A client is frozen after this many intervals without input. Counting them keeps a pause of the node from looking like one.
+const SILENT_INTERVALS_MAX: u32 = 5;
+const SILENCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The namespace, stream and name of a consumer, and the session, which is 0 for pull requests.
 type ConsumerKey = ([String; 3], u64);
@@ -28,6 +32,7 @@ pub struct ClientConnection {
     /// Each open session holds a clone.
     pub(crate) sessions: Arc<()>,
     consumers: Mutex<HashMap<ConsumerKey, Arc<HeldMessages>>>,
+    reads: AtomicU64,
     is_closed: AtomicBool,
     on_close: AtomicWaker,
 }
@@ -48,6 +53,22 @@ impl ClientConnection {
             address,
             ..Self::default()
         })
+    }
+
+    /// Records input on a connection whose listener sends frequent pings.
+    pub fn record_read(&self) {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Completes when the client has stopped responding to pings, and never for a connection without them.
+    pub(crate) async fn frozen(connection: Option<&Arc<Self>>) {
+        let reads = || connection.map_or(0, |connection| connection.reads.load(Ordering::Relaxed));
+        let mut silent = 0;
+        while silent < SILENT_INTERVALS_MAX {
+            let before = reads();
+            tokio::time::sleep(SILENCE_INTERVAL).await;
+            silent = if before > 0 && reads() == before { silent + 1 } else { 0 };
+        }
     }
 
     /// Removes the connection from the list, and asks its listener to close it.

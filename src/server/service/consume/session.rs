@@ -52,6 +52,7 @@ const QUEUED_ACKS_MAX: usize = 1_024;
 
 /// The `go_away` reason that tells the client of an exclusive consumer to stop processing its prefetched messages.
 const TAKEN_AWAY: &str = "the exclusive consumer was taken away";
+pub(super) const UNRESPONSIVE: &str = "the client did not respond to pings";
 const OUT_OF_REACH: &str = "this node cannot reach the leaders of the stream";
 /// The `go_away` reason that makes the client reconnect and reload the consumer's settings. The client uses some of the
 /// settings itself.

@@ -14,7 +14,9 @@ use tonic::Status;
 
 use super::DeliveryHandler;
 use super::claimer::ack_wait;
+use super::session::UNRESPONSIVE;
 use crate::base::reason;
+use crate::broker::error::ReadError;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::wire::v1::consume_session_request::Frame;
 use crate::wire::v1::{self, AckKind, ConsumerSharing};
@@ -181,6 +183,9 @@ impl Worker {
                 // Unread responses stay within the session's memory budget.
                 response = responses.try_next(), if self.unsent.is_empty() => {
                     let Some(response) = response? else { return Ok(()) };
+                    if response.go_away.as_ref().is_some_and(|away| away.reason == UNRESPONSIVE) {
+                        return Err(ServiceError::from(ReadError::NotReading { seconds: 10 }).into());
+                    }
                     is_sent_away |= response.go_away.is_some();
                     credit = credit.saturating_sub(response.deliveries.len());
                     self.receive(response);

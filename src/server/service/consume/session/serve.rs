@@ -7,13 +7,13 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::isolation::Isolation;
-use super::{CHANGED, ConsumerResponse, End, Out, QUEUED_ACKS_MAX, Session, What, response};
+use super::{CHANGED, ConsumerResponse, End, Out, QUEUED_ACKS_MAX, Session, UNRESPONSIVE, What, response};
 use crate::broker::error::ReadError;
 use crate::consume::claimer::{ClaimError, Claimer};
 use crate::model::micros;
 use crate::wire::internal::{self as pb, SettledKind};
 use crate::wire::v1::{self, ConsumerSharing};
-use crate::{Input, drained};
+use crate::{ClientConnection, Input, drained};
 
 /// Time limit for each request to the shard leaders after the client was sent `go_away`. The session must end even if
 /// the leaders are unreachable.
@@ -101,6 +101,7 @@ impl Session {
             end = self.send_heartbeats() => end,
             end = self.watch_consumer() => end,
             Some(reason) = sent_away => End::GoAway(reason),
+            () = ClientConnection::frozen(self.context.connection()) => End::GoAway(UNRESPONSIVE),
             () = drained(&mut draining) => End::GoAway("the node is stopping"),
             () = self.consumer.stream.removal.cancelled() => End::Rejected(ReadError::Removed.into()),
             error = self.handler.resolver.taken_over(&self.consumer.stream) => End::Rejected(error),
