@@ -1,14 +1,17 @@
 """Slow and failing handlers."""
 
 import os
+import queue
 import signal
 import subprocess
 import threading
 import time
 
+import grpc
 import pytest
 
 from mainstem import Client
+from mainstem.v1 import decoded_pb2, decoded_pb2_grpc
 from servers import cli
 
 
@@ -126,3 +129,16 @@ def test_frozen_worker_does_not_use_up_the_attempts(jobs, server):
             assert standby.next(40).payload == b"1"
         finally:
             worker.kill()
+
+
+def test_cancelled_job_counts_as_an_attempt(jobs, server):
+    jobs.create_consumer("jobs", "w", exclusive=True)
+    jobs.publish("jobs.a", "1")
+    with grpc.insecure_channel(server.address) as channel:
+        for attempt in range(1, 6):
+            requests = queue.Queue()
+            requests.put(decoded_pb2.WorkRequest(open={"stream": "jobs", "consumer": "w"}))
+            call = decoded_pb2_grpc.DecodedServiceStub(channel).Work(iter(requests.get, None), timeout=60)
+            assert next(call).attempt == attempt
+            call.cancel()
+            requests.put(None)

@@ -10,7 +10,6 @@ use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 use super::DeliveryHandler;
 use super::claimer::ack_wait;
@@ -25,6 +24,7 @@ use crate::{OPEN_TIMEOUT, ServiceError};
 const CONCURRENCY_MAX: u32 = 256;
 /// The redelivery delay after a failed job, if the consumer has no backoff.
 const RETRY_DELAY_US: u64 = 1_000_000;
+const CANCEL_DELAY: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// No further jobs are requested while this many results are unconfirmed.
 const UNCONFIRMED_MAX: usize = 1_024;
@@ -32,13 +32,17 @@ const QUEUED_FRAMES_MAX: usize = 1_024;
 /// A session ID that makes an ack non-cumulative.
 const NO_SESSION: u64 = u64::MAX;
 
-type Items<T> = BoxStream<'static, Result<T, Status>>;
+type Items<T, E> = BoxStream<'static, Result<T, E>>;
 /// Starts a decoded consumer session with the caller's credentials.
-type Connect = Box<dyn Fn(Items<v1::ConsumeSessionRequest>) -> Items<v1::DecodedConsumeResponse> + Send>;
+type Connect<E> = Box<dyn Fn(Items<v1::ConsumeSessionRequest, E>) -> Items<v1::DecodedConsumeResponse, E> + Send>;
 
 impl DeliveryHandler {
     /// Turns the messages of the sessions that `connect` opens into jobs.
-    pub fn work(&self, input: Items<v1::WorkRequest>, connect: Connect) -> Items<v1::Job> {
+    pub fn work<E: From<ServiceError> + Send + 'static>(
+        &self,
+        input: Items<v1::WorkRequest, E>,
+        connect: Connect<E>,
+    ) -> Items<v1::Job, E> {
         let ((output, jobs), (end, ended)) = (mpsc::channel(1), oneshot::channel());
         self.admission.tasks.spawn("worker", async move {
             tokio::select! {
@@ -52,22 +56,22 @@ impl DeliveryHandler {
     }
 }
 
-fn bad_request(message: String) -> Status {
-    ServiceError::new(reason::BAD_REQUEST, message).into()
+fn bad_request(message: String) -> ServiceError {
+    ServiceError::new(reason::BAD_REQUEST, message)
 }
 
-async fn run(
-    mut input: Items<v1::WorkRequest>,
-    connect: Connect,
+async fn run<E: From<ServiceError> + 'static>(
+    mut input: Items<v1::WorkRequest, E>,
+    connect: Connect<E>,
     output: &mpsc::Sender<v1::Job>,
-) -> Result<(), Status> {
+) -> Result<(), E> {
     let first = timeout(OPEN_TIMEOUT, input.try_next()).await.unwrap_or(Ok(None))?;
     let Some(open) = first.and_then(|first| first.open) else {
         let message = format!("the first request must set `open`, and must arrive within {OPEN_TIMEOUT:?}");
         return Err(ServiceError::new(reason::NO_OPEN, message).into());
     };
     if open.concurrency > CONCURRENCY_MAX {
-        return Err(bad_request(format!("concurrency must be at most {CONCURRENCY_MAX}")));
+        return Err(bad_request(format!("concurrency must be at most {CONCURRENCY_MAX}")).into());
     }
     let mut worker = Worker::default();
     while !(worker.is_closed && worker.unconfirmed.is_empty()) {
@@ -138,13 +142,13 @@ impl Worker {
     }
 
     /// Runs until the session has ended.
-    async fn serve(
+    async fn serve<E: From<ServiceError>>(
         &mut self,
         concurrency: usize,
-        input: &mut Items<v1::WorkRequest>,
-        mut responses: Items<v1::DecodedConsumeResponse>,
+        input: &mut Items<v1::WorkRequest, E>,
+        mut responses: Items<v1::DecodedConsumeResponse, E>,
         output: &mpsc::Sender<v1::Job>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), E> {
         let spec = self
             .session
             .consumer
@@ -192,7 +196,11 @@ impl Worker {
                 }
                 request = input.try_next(), if !self.is_closed => match request? {
                     Some(request) => self.settle(request.result.unwrap_or_default()).await?,
-                    None => self.close().await,
+                    None => {
+                        // A cancelled call also ends the input. It closes the output next, and must count as an attempt.
+                        tokio::time::sleep(CANCEL_DELAY).await;
+                        self.close().await;
+                    }
                 },
                 _ = progress.tick(), if !self.open.is_empty() => self.send_acks(self.open.values().flatten().cloned().collect(), 0).await,
             }
@@ -234,7 +242,7 @@ impl Worker {
         }
     }
 
-    async fn settle(&mut self, result: v1::JobResult) -> Result<(), Status> {
+    async fn settle(&mut self, result: v1::JobResult) -> Result<(), ServiceError> {
         let unknown = || {
             bad_request(format!(
                 "job {} is not open; set `result.id` to the ID of a job, once",
