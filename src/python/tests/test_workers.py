@@ -1,5 +1,6 @@
 """Slow and failing handlers."""
 
+import asyncio
 import os
 import queue
 import signal
@@ -8,11 +9,12 @@ import threading
 import time
 
 import grpc
+import nats
 import pytest
 
 from mainstem import Client
 from mainstem.v1 import decoded_pb2, decoded_pb2_grpc
-from servers import cli
+from servers import ANY_PORT, Server, cli
 
 
 @pytest.fixture
@@ -142,3 +144,19 @@ def test_cancelled_job_counts_as_an_attempt(jobs, server):
             assert next(call).attempt == attempt
             call.cancel()
             requests.put(None)
+
+
+def test_nats_edit_keeps_an_explicit_ack_wait(tmp_path):
+    async def edit():
+        async with await nats.connect(server.nats) as connection:
+            info = await connection.jetstream().consumer_info("jobs", "w")
+            return await connection.jetstream().add_consumer("jobs", info.config, description="edited")
+
+    server = Server(tmp_path, "--nats-listen", ANY_PORT)
+    server.start()
+    try:
+        for line in ("stream create jobs", "consumer create jobs w --ack-wait 30s --backoff 1s"):
+            cli(server.address, *line.split())
+        assert asyncio.run(edit()).config.ack_wait == 30
+    finally:
+        server.stop()

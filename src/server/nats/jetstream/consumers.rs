@@ -348,6 +348,10 @@ impl Account<'_> {
         let current = ConsumerConfig::of(&spec);
         // As in NATS, only the pause request changes a pause.
         config.pause_until.clone_from(&current.pause_until);
+        // JetStream cannot express an ack wait beside a backoff, so an edit of other settings keeps it.
+        if spec.independent_ack_wait && config.backoff == current.backoff {
+            config.ack_wait = current.ack_wait;
+        }
         if current.is_equivalent(&config) {
             return Ok(existing);
         }
