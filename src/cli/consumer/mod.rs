@@ -175,6 +175,12 @@ fn all_found(named: u64, settled: u64) -> Result<(), Failure> {
 
 async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -> Result<(), Failure> {
     let mut after = None;
+    let spec = client
+        .get_consumer(&which.stream, &which.name)
+        .await
+        .ok()
+        .and_then(|consumer| consumer.spec);
+    let max_deliver = spec.unwrap_or_default().max_deliver;
     loop {
         let page = client.dead_letters(&which.stream, &which.name, after).await?;
         for letter in page.letters {
@@ -188,9 +194,14 @@ async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -
             }
             let payload = output::printable(&message.payload, 200);
             let at = format!("{}:{}", message.shard, message.sequence);
+            let label = if (1..=letter.attempt).contains(&max_deliver) {
+                "last error"
+            } else {
+                "terminated"
+            };
             let reason = match letter.reason.as_str() {
                 "" => String::new(),
-                reason => format!(" (terminated: {})", output::printable(reason.as_bytes(), 256)),
+                reason => format!(" ({label}: {})", output::printable(reason.as_bytes(), 256)),
             };
             output::line(format!(
                 "{at} {} deliveries{reason} {} {payload}",
