@@ -109,7 +109,7 @@ async fn every_kind_of_event_client_keeps_its_position() {
         page["cursor"].as_str().unwrap(),
         http.header("accept", "text/event-stream"),
     );
-    http.post(PUBLISH, "missed").await.ok();
+    http.post(PUBLISH, "missed Å🙂").await.ok();
     let polyfill = format!("{MESSAGES}?from=new&lastEventId={id}");
     let (mut open, mut text) = (events.open("GET", &polyfill, "").await.unwrap(), String::new());
     while !text.contains("caught_up") {
@@ -117,6 +117,7 @@ async fn every_kind_of_event_client_keeps_its_position() {
     }
     let event = text.split("\n\n").find(|event| event.contains("missed")).unwrap();
     assert!(event.starts_with("data: ") && event.contains("\nid: "), "{event}");
+    assert!(event.contains(r"missed \u00c5\ud83d\ude42"), "{event}");
     for refusal in [
         events.get(&polyfill).await,
         events.header("last-event-id", id).get(MESSAGES).await,

@@ -36,7 +36,8 @@ use crate::wire::v1::read_session_request::Frame as In;
 use crate::wire::v1::read_session_response::Frame as Out;
 use crate::{Input, ServiceError, unless_drained};
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// It must be below the default read timeout of httpx, which is 5 seconds.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// With each heartbeat, the session checks that it can reach the shard leaders. After this many consecutive heartbeats
 /// without a successful check, the client is sent to another node.
 const UNCONFIRMED_MAX: u32 = 2;

@@ -1,5 +1,6 @@
 //! Encodes the frames of a session in the `text/event-stream` format.
 
+use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -97,6 +98,21 @@ impl Serialize for EntryJson<'_> {
     }
 }
 
+/// Escapes all other characters, because some clients decode events as Latin-1, or split them at Unicode line breaks.
+struct Ascii;
+
+impl serde_json::ser::Formatter for Ascii {
+    fn write_string_fragment<W: ?Sized + io::Write>(&mut self, writer: &mut W, text: &str) -> io::Result<()> {
+        if text.is_ascii() {
+            return writer.write_all(text.as_bytes());
+        }
+        text.encode_utf16().try_for_each(|unit| match unit {
+            ..0x80 => writer.write_all(&[unit as u8]),
+            _ => write!(writer, "\\u{unit:04x}"),
+        })
+    }
+}
+
 /// Events that are sent together.
 pub(super) struct Events(Vec<u8>);
 
@@ -154,10 +170,11 @@ impl Events {
 
     /// Ends an event. JSON escapes line breaks, so a payload cannot add fields.
     ///
-    /// The ID comes last, because some clients store it at once, and would skip data that a broken connection cuts off.
+    /// The ID comes last, because some clients store it immediately, and would skip data that a broken connection cuts off.
     fn data(&mut self, id: &str, data: &impl Serialize) {
         self.0.extend_from_slice(b"data: ");
-        serde_json::to_writer(&mut self.0, data).expect("all map keys are strings");
+        data.serialize(&mut serde_json::Serializer::with_formatter(&mut self.0, Ascii))
+            .expect("all map keys are strings");
         self.0.push(b'\n');
         if !id.is_empty() {
             self.field("id", id);
