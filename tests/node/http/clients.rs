@@ -76,6 +76,12 @@ async fn request_is_not_given_another_meaning() {
         400,
         "does not exist yet",
     );
+    let (events, path) = (
+        http.header("accept", "text/event-stream"),
+        format!("{MESSAGES}?from=1798000000"),
+    );
+    assert_eq!(events.open("GET", &path, "").await.unwrap().status, 400);
+    assert_error(&http.post(&format!("{PUBLISH}&id_header=x"), "x").await, 400, "`?`");
     let request = json!({"stream": "orders", "consumer": "billing", "maxMessages": 0});
     assert_eq!(
         http.call("ConsumerService/Consume", &request).await.ok()["deliveries"],
@@ -87,10 +93,8 @@ async fn request_is_not_given_another_meaning() {
 async fn quota_counts_only_sent_values_and_says_when_to_retry() {
     let (node, http) = start(Options::plain()).await;
     let file = node.place().join("slow.key");
-    node.cli_output(&format!(
-        "user create slow --role admin --read-rate 10KiB --key-out {}",
-        file.display()
-    ));
+    node.cli_output(&format!("user create slow --role admin --key-out {}", file.display()));
+    node.cli_output("user edit slow --read-rate 10KiB");
     node.cli_output("kv create b");
     http.send("PUT", "/v1/kv/b/k", vec![0; 1 << 20]).await.unwrap().ok();
     let slow = http.key(std::fs::read_to_string(file).unwrap().trim());

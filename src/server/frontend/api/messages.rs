@@ -24,6 +24,12 @@ const START_POSITIONS: &str =
 
 pub(super) async fn publish(call: Call, body: Body) -> Result<Response, ApiError> {
     let query = call.query(&["stream", "partition_key", "header", "keep_header", "id_header"])?;
+    if ["&keep_header=", "&id_header="]
+        .iter()
+        .any(|text| call.head.uri.path().contains(text))
+    {
+        return Err(ApiError::bad_request("the query must start with `?`, not `&`"));
+    }
     let mut headers = query.parse_all("header", "NAME:VALUE", parse_header)?;
     headers.extend(webhook::kept_headers(&call, &query)?);
     let request = v1::PublishRequest {
@@ -92,7 +98,7 @@ pub(super) async fn read(call: Call) -> Result<Response, ApiError> {
         return events::tail(call, request).await;
     }
     let response: v1::FetchResponse = call.unary("ReadService/Fetch", &request).await?;
-    check_start(&request, &response)?;
+    check_start(request.start.as_ref(), &response.cursor)?;
     let gap = |gap: &v1::Truncated| json!({"shard": gap.shard, "from": gap.from, "to": gap.to});
     let page = Page {
         messages: response.messages.iter().map(MessageJson).collect(),
@@ -103,12 +109,10 @@ pub(super) async fn read(call: Call) -> Result<Response, ApiError> {
     Ok(Json(page).into_response())
 }
 
-/// Rejects a sequence beyond the next one of every shard. `Fetch` starts at the tail instead, which would hide a mistake.
-fn check_start(request: &v1::FetchRequest, response: &v1::FetchResponse) -> Result<(), ApiError> {
-    if let Some(v1::StartPosition {
-        at: Some(At::Sequence(start)),
-    }) = request.start
-        && let Ok(cursor) = Cursor::decode(&response.cursor)
+/// Rejects a sequence beyond the next one of every shard. A read starts at the tail instead, which would hide a mistake.
+pub(super) fn check_start(start: Option<&v1::StartPosition>, cursor: &[u8]) -> Result<(), ApiError> {
+    if let Some(&At::Sequence(start)) = start.and_then(|start| start.at.as_ref())
+        && let Ok(cursor) = Cursor::decode(cursor)
         && let Some(next) = cursor.next.iter().map(|(_, next)| next.get()).max()
         && next < start
     {

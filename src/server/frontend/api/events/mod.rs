@@ -74,7 +74,12 @@ pub(super) async fn tail(call: Call, read: v1::FetchRequest) -> Result<Response,
         },
         ..Default::default()
     };
-    serve(&call, grpc::tail(&call.service, session_request(&call, request))).await
+    serve(
+        &call,
+        request.start.clone(),
+        grpc::tail(&call.service, session_request(&call, request)),
+    )
+    .await
 }
 
 /// Follows the keys of a bucket.
@@ -86,7 +91,7 @@ pub(super) async fn watch(call: Call, mut request: v1::WatchKeysRequest) -> Resu
         RESET_ID => request.cursor.clear(),
         id => request.cursor = cursor_of(id)?,
     }
-    match serve(&call, grpc::watch(&call.service, session_request(&call, request))).await {
+    match serve(&call, None, grpc::watch(&call.service, session_request(&call, request))).await {
         Err(error) if is_resumed && v1::WatchKeysResponse::resets_after(&error) => {
             Ok(respond(Events::reset(&error).into_bytes().into()))
         }
@@ -123,6 +128,7 @@ fn cursor_of(id: &str) -> Result<Bytes, ApiError> {
 /// Waits for the first frame before it responds, so that a request that cannot succeed gets an error status.
 async fn serve<F: Frame>(
     call: &Call,
+    start: Option<v1::StartPosition>,
     session: impl Future<Output = Result<BoxStream<'static, Result<F, Status>>, Status>>,
 ) -> Result<Response, ApiError> {
     let slot = call.api.event_streams.clone().try_acquire_owned().map_err(|_| {
@@ -132,6 +138,7 @@ async fn serve<F: Frame>(
     let open = async {
         let mut frames = session.await?;
         let first = frames.next().await.ok_or_else(ServiceError::stopping)??;
+        super::messages::check_start(start.as_ref(), first.cursor())?;
         Ok::<_, ApiError>((first.cursor().to_vec(), frames))
     };
     let (mut cursor, frames) = match tokio::time::timeout(OPEN_TIMEOUT, open).await {
