@@ -3,6 +3,7 @@
 import hmac
 import json
 import signal
+import subprocess
 import time
 import urllib.error
 import urllib.request
@@ -81,3 +82,9 @@ def test_node_retries_a_publish_with_an_id_across_a_leader_change(cluster):
         time.sleep(0.2)
         leader.process.kill()
         assert sorted(sequences) == [2, 3, 4, 5]
+
+
+def test_curl_receives_an_early_error_over_http2(server):
+    command = ["curl", "-sS", "--http2-prior-knowledge", "-u", "a:mst_wrong", "--data-binary", "@-"]
+    output = subprocess.check_output([*command, f"http://{server.address}/v1/pub/a"], input=bytes(8 << 20), timeout=60)
+    assert json.loads(output)["code"] == "unauthenticated"

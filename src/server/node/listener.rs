@@ -1,6 +1,7 @@
 //! The client listener. Serves the gRPC API, health checks and reflection over HTTP/2, and the HTTP API, the web
 //! console and metrics over HTTP/1.1 and HTTP/2, with optional TLS.
 
+mod drain;
 mod idle;
 mod web_layer;
 

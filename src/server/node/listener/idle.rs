@@ -18,7 +18,7 @@ use crate::service::ClientConnection;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// A closing HTTP/1 connection discards input until the client pauses for the first time, and for at most the second.
-const LINGER_PAUSE: Duration = Duration::from_millis(500);
+pub(super) const LINGER_PAUSE: Duration = Duration::from_millis(500);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 

@@ -9,6 +9,7 @@ use http::{Request, Response, Version, header};
 use tonic::body::Body;
 use tower::{BoxError, Layer, Service, ServiceExt as _};
 
+use super::drain::SharedBody;
 use crate::accept::Caller;
 use crate::frontend::api::is_api_request;
 use crate::frontend::console::ConnectionInfo;
@@ -85,9 +86,13 @@ where
                 exceeded_limit: caller.exceeded_limit,
             });
         }
+        let body = (request.version() == Version::HTTP_2).then(|| SharedBody::of(request.body_mut()));
         let response = self.web.clone().oneshot(request);
         Either::Right(Box::pin(async move {
             let Ok(response) = response.await;
+            if let Some(body) = body.filter(|_| !response.status().is_success()) {
+                body.drain().await;
+            }
             Ok(response.map(Body::new))
         }))
     }
