@@ -164,7 +164,14 @@ impl<'a> Planner<'a> {
 
         let remove_roles = Vec::from_iter(old_roles.iter().filter(|role| !roles.contains(role)).cloned());
         let mut removed = Vec::from_iter(remove_roles.iter().map(|role| format!("- role {role}")));
-        let omitted = Vec::from_iter(old.iter().filter(|right| !new.iter().any(|wide| implies(wide, right))));
+        // The same role can be declared once for each namespace.
+        let is_covered =
+            |right: &&Right| [&self.namespace, "*"].contains(&&*right.0) || new.iter().any(|named| named.0 == right.0);
+        let omitted = Vec::from_iter(
+            old.iter()
+                .filter(is_covered)
+                .filter(|right| !new.iter().any(|wide| implies(wide, right))),
+        );
         removed.extend(omitted.iter().map(|right| describe('-', right)));
         removed.extend(implied.into_iter().map(|right| describe('+', right)));
         // The server removes before it adds, so the declared grants survive the removal of a wider one.

@@ -28,9 +28,12 @@ pub struct ApplyArgs {
     /// Show the changes without making them
     #[arg(long)]
     dry_run: bool,
-    /// Also delete what the file omits, and allow limits that delete messages
+    /// Also delete what the file omits
     #[arg(long)]
     prune: bool,
+    /// Allow new limits and filters to delete messages
+    #[arg(long)]
+    shrink: bool,
     /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
@@ -57,22 +60,28 @@ impl ApplyArgs {
             output::status(format!("{changes} to make"));
             return Ok(());
         }
-        if let Some(step) = steps.iter().find(|step| step.is_removal() || step.loss.is_some()) {
-            if !self.prune {
-                let message = format!(
-                    "the new limits of {} would delete messages; nothing was changed",
-                    step.target
-                );
-                return Err(Failure::usage(message).hint("pass --prune to allow that"));
-            }
-            confirm(self.yes, &format!("Make {changes}, including the deletions above?"))?;
+        if let Some(step) = steps
+            .iter()
+            .find(|step| step.loss.is_some() && !step.is_removal() && !self.shrink)
+        {
+            let message = format!("the edit of {} would delete messages; nothing was changed", step.target);
+            return Err(Failure::usage(message).hint("pass --shrink to allow that"));
+        }
+        if steps.iter().any(|step| step.is_removal() || step.loss.is_some()) {
+            let namespace = self.connect.namespace(globals)?;
+            confirm(
+                self.yes,
+                &format!("Make {changes} in namespace {namespace}, including the deletions above?"),
+            )?;
         }
         for (done, step) in steps.into_iter().enumerate() {
             let context = format!("stopped at {} after {done} of {changes}", step.target);
-            step.action
-                .run(&client)
-                .await
-                .map_err(|failure| failure.context(context))?;
+            if let Err(mut failure) = step.action.run(&client).await {
+                if done > 0 {
+                    failure.outcome = "the earlier changes remain; correct the cause, and apply the file again".into();
+                }
+                return Err(failure.context(context));
+            }
         }
         output::status(format!("made {changes}"));
         Ok(())

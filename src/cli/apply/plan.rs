@@ -8,6 +8,7 @@ use super::step::{Action, Step};
 use crate::client::model::subject::texts_overlap;
 use crate::client::proto::{self, ConsumerSpec, Stream, StreamSpec};
 use crate::client::{BucketSettings, Client};
+use crate::consumer::spec::keeps_subjects;
 use crate::failure::Failure;
 use crate::stream::losses;
 use crate::suggest::typo_distance;
@@ -32,6 +33,11 @@ struct Merged<S> {
 
 fn target_of(spec: &StreamSpec) -> String {
     bucket_of(spec).map_or_else(|| format!("stream {}", spec.name), |name| format!("bucket {name}"))
+}
+
+fn overlap(one: &StreamSpec, other: &StreamSpec) -> bool {
+    let is_shared = |subject: &String| other.subjects.iter().any(|theirs| texts_overlap(subject, theirs));
+    one.name != other.name && one.subjects.iter().any(is_shared)
 }
 
 /// Returns the streams of the namespace, by name.
@@ -168,17 +174,18 @@ impl<'a> Planner<'a> {
         let omitted = existing
             .iter()
             .filter(|(name, stream)| !declared.contains_key(*name) && stream.written_in.is_empty());
-        let omitted = Vec::from_iter(omitted.filter_map(|(_, stream)| stream.spec.as_ref()));
+        let mut omitted = Vec::from_iter(omitted.filter_map(|(_, stream)| stream.spec.as_ref()));
         for (key, spec) in declared.values() {
             let mut others = declared.values().map(|(_, spec)| spec).chain(omitted.iter().copied());
-            let overlaps = |subject: &String| spec.subjects.iter().any(|own| texts_overlap(own, subject));
-            if let Some(other) = others.find(|other| other.name != spec.name && other.subjects.iter().any(overlaps)) {
+            if let Some(other) = others.find(|other| overlap(spec, other)) {
                 return Err(self
                     .file
                     .mistake(key, format!("its subjects overlap those of {}", target_of(other))));
             }
         }
-        self.order_by_sources();
+        self.order_by_dependencies(&existing);
+        let sources = Vec::from_iter(declared.values().flat_map(|(_, spec)| &spec.sources));
+        omitted.retain(|spec| sources.iter().all(|source| source.stream != spec.name));
         let Some(consumers) = &sections.consumers else {
             return self.plan_removals(omitted).await;
         };
@@ -193,7 +200,7 @@ impl<'a> Planner<'a> {
             .map(Key::get_ref)
             .filter(|name| !declared.contains_key(*name));
         for stream in declared.keys().chain(undeclared) {
-            self.plan_consumers(stream, existing.contains_key(stream), consumers.get(stream.as_str()))
+            self.plan_consumers(stream, existing.get(stream), consumers.get(stream.as_str()))
                 .await?;
         }
         let unused = omitted
@@ -202,10 +209,19 @@ impl<'a> Planner<'a> {
         self.plan_removals(unused.collect()).await
     }
 
-    /// Creates streams with sources after those without.
-    fn order_by_sources(&mut self) {
-        self.steps
-            .sort_by_key(|step| matches!(&step.action, Action::CreateStream(spec) if !spec.sources.is_empty()));
+    /// Puts the streams last that have sources, or that take subjects from another stream.
+    fn order_by_dependencies(&mut self, existing: &BTreeMap<String, Stream>) {
+        self.steps.sort_by_cached_key(|step| {
+            if let Action::UpdateStream(stream, _) = &step.action
+                && let Some(spec) = &stream.spec
+            {
+                return existing
+                    .values()
+                    .flat_map(|other| &other.spec)
+                    .any(|other| overlap(spec, other));
+            }
+            matches!(&step.action, Action::CreateStream(spec) if !spec.sources.is_empty())
+        });
     }
 
     /// Returns the spec that the stream will have.
@@ -244,7 +260,7 @@ impl<'a> Planner<'a> {
                 ));
             }
             Some(current) => {
-                let loss = losses::describe(self.client, stored.clone(), paths.clone()).await;
+                let loss = losses::describe(self.client, stored.clone(), paths.clone()).await?;
                 let stream = Box::new(Stream {
                     spec: Some(stored.clone()),
                     ..current.clone()
@@ -258,10 +274,18 @@ impl<'a> Planner<'a> {
     async fn plan_consumers(
         &mut self,
         stream: &str,
-        exists: bool,
+        existing: Option<&Stream>,
         declared: Option<&'a Named<Settings>>,
     ) -> Result<(), Failure> {
-        let listed = if exists {
+        let retention = existing
+            .and_then(|stream| stream.spec.as_ref())
+            .map(StreamSpec::retention);
+        let loss = (retention == Some(proto::RetentionPolicy::Interest))
+            .then(|| "the messages that no consumer needs afterwards".to_owned());
+        let writer = existing
+            .map(|stream| &stream.written_in)
+            .filter(|writer| !writer.is_empty());
+        let listed = if existing.is_some() {
             self.client.list_consumers(stream).await?
         } else {
             Vec::new()
@@ -280,7 +304,12 @@ impl<'a> Planner<'a> {
                 name: key.to_string(),
                 ..current.unwrap_or_default()
             };
-            let merged = self.merge(key, settings, base, exists).await?;
+            let merged = self.merge(key, settings, base.clone(), exists).await?;
+            if let Some(writer) = writer.filter(|_| !exists || !merged.paths.is_empty()) {
+                return Err(self
+                    .file
+                    .mistake(key, format!("cluster {writer} writes {stream}; apply the file there")));
+            }
             if !exists {
                 self.add(target, merged.details, Action::CreateConsumer(merged.requested));
             } else if !merged.paths.is_empty() {
@@ -288,15 +317,21 @@ impl<'a> Planner<'a> {
                     target,
                     merged.details,
                     Action::UpdateConsumer(merged.requested, merged.paths),
-                );
+                )
+                .loss = loss.clone().filter(|_| !keeps_subjects(&base, &merged.stored));
             }
         }
-        for (name, consumer) in omitted.into_iter().filter(|(_, consumer)| is_durable(consumer)) {
+        for (name, consumer) in omitted
+            .into_iter()
+            .filter(|(_, consumer)| is_durable(consumer) && writer.is_none())
+        {
             self.add(
                 format!("consumer {stream}/{name}"),
                 Vec::new(),
                 Action::DeleteConsumer(consumer),
-            );
+            )
+            .loss
+            .clone_from(&loss);
         }
         Ok(())
     }

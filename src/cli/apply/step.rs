@@ -5,6 +5,9 @@ use std::fmt;
 use crate::access::{Change, check_propagation};
 use crate::client::{Client, proto};
 use crate::failure::Failure;
+use crate::output;
+use crate::stream::messages::explain_unmatched_filters;
+use crate::stream::warnings::about_sources;
 
 pub(super) enum Action {
     CreateStream(proto::StreamSpec),
@@ -68,9 +71,17 @@ impl Action {
         } else {
             Change::Allows
         };
+        if let Self::CreateConsumer(spec) | Self::UpdateConsumer(spec, _) = &self
+            && let Some(why) = explain_unmatched_filters(client, &spec.stream, &spec.filters).await
+        {
+            output::warning(format!("consumer {} will receive no messages: {why}", spec.name));
+        }
         let mut propagation = None;
         match self {
-            Self::CreateStream(spec) => drop(client.create_stream(spec).await?),
+            Self::CreateStream(spec) => {
+                about_sources(client, &spec.sources).await;
+                client.create_stream(spec).await?;
+            }
             Self::UpdateStream(stream, paths) => {
                 let client = client.meaning(&stream);
                 client

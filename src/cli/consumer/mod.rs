@@ -2,7 +2,7 @@
 
 mod json;
 mod show;
-mod spec;
+pub(crate) mod spec;
 
 use std::time::Duration;
 

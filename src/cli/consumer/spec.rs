@@ -229,23 +229,26 @@ impl Selection {
         {
             return Ok(());
         }
-        let mut old = client
-            .get_consumer(stream, &spec.name)
-            .await?
-            .spec
-            .unwrap_or_default()
-            .filters;
-        if old.is_empty() {
-            old.push(">".to_owned());
-        }
-        let parse = |text: &String| Filter::parse(text).ok();
-        let is_kept = |old: Filter| spec.filters.iter().filter_map(parse).any(|new| new.covers(&old));
+        let old = client.get_consumer(stream, &spec.name).await?.spec.unwrap_or_default();
         let question = format!(
             "Delete the messages that {} no longer matches, unless another consumer needs them?",
             spec.name
         );
-        confirm(old.iter().filter_map(parse).all(is_kept), &question)
+        confirm(keeps_subjects(&old, spec), &question)
     }
+}
+
+/// Returns whether the new filters match every subject that the old ones did.
+pub(crate) fn keeps_subjects(old: &ConsumerSpec, new: &ConsumerSpec) -> bool {
+    let [old, new] = [old, new].map(|spec| {
+        let texts = spec
+            .filters
+            .iter()
+            .map(String::as_str)
+            .chain(spec.filters.is_empty().then_some(">"));
+        Vec::from_iter(texts.flat_map(Filter::parse))
+    });
+    old.iter().all(|old| new.iter().any(|new| new.covers(old)))
 }
 
 #[derive(Debug, Args)]
@@ -274,7 +277,7 @@ fn duration_or_none(text: &str) -> Result<OrNone, String> {
 }
 
 /// Parses a count. For `-1` and `none`, returns the value of the `unlimited` parameter.
-fn limit(text: &str, unlimited: u64) -> Result<u32, String> {
+pub(crate) fn limit(text: &str, unlimited: u64) -> Result<u32, String> {
     let count = if matches!(text, "-1" | "none") {
         unlimited
     } else {

@@ -24,7 +24,7 @@ pub(crate) async fn describe(
     client: &Client,
     spec: crate::client::proto::StreamSpec,
     paths: Vec<String>,
-) -> Option<String> {
+) -> Result<Option<String>, ClientError> {
     let edit = Edit {
         spec,
         paths,
@@ -35,22 +35,21 @@ pub(crate) async fn describe(
         yes: false,
         format: crate::output::Format::Table,
     };
-    Some(Losses::estimate(client, &edit).await?.count())
+    Ok(Losses::estimate(client, &edit).await?.map(|losses| losses.count()))
 }
 
 impl Losses {
-    /// Estimates how many messages the edit would remove. Returns `None` if there are none, or if a request fails; the
-    /// edit itself then reports the error.
-    pub(super) async fn estimate(client: &Client, edit: &Edit) -> Option<Self> {
+    /// Estimates how many messages the edit would remove. Returns `None` if there are none.
+    pub(super) async fn estimate(client: &Client, edit: &Edit) -> Result<Option<Self>, ClientError> {
         if !edit.changes_limits() {
-            return None;
+            return Ok(None);
         }
-        let stream = client.get_stream(&edit.spec.name).await.ok()?;
+        let stream = client.get_stream(&edit.spec.name).await?;
         let before = stream.spec.as_ref().and_then(|spec| spec.limits).unwrap_or_default();
         let after = edit.limits(before);
         let younger_than = match (before.max_age_us, after.max_age_us) {
             (before, Some(age)) if before.is_none_or(|before| age < before) => {
-                Some(client.server_info().await.ok()?.time_us.saturating_sub(age))
+                Some(client.server_info().await?.time_us.saturating_sub(age))
             }
             _ => None,
         };
@@ -64,7 +63,7 @@ impl Losses {
                         is_upper_bound = true;
                         shard.messages
                     }
-                    count => count.ok()?,
+                    count => count?,
                 },
                 None => 0,
             };
@@ -72,13 +71,13 @@ impl Losses {
             is_upper_bound |= replaced > 0;
             gone += excess.unwrap_or(0).max(expired).max(replaced);
         }
-        (gone > 0).then(|| Losses {
+        Ok((gone > 0).then(|| Losses {
             stream: edit.spec.name.clone(),
             removed: gone,
             is_upper_bound,
             messages: stream.shards.iter().map(|shard| shard.messages).sum(),
             counted: stream,
-        })
+        }))
     }
 
     fn count(&self) -> String {

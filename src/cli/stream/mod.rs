@@ -266,7 +266,8 @@ impl StreamArgs {
                 let losses = if edit.yes {
                     None
                 } else {
-                    Losses::estimate(&client, &edit).await
+                    // The edit itself reports an error.
+                    Losses::estimate(&client, &edit).await.ok().flatten()
                 };
                 let is_interactive = can_ask();
                 if is_interactive && let Some(losses) = &losses {

@@ -51,7 +51,7 @@ pub(super) fn about_limits(spec: &StreamSpec) {
 }
 
 /// Warns about sources that will deliver nothing. They are allowed, because a source may be created later.
-pub(super) async fn about_sources(client: &Client, sources: &[StreamSource]) {
+pub(crate) async fn about_sources(client: &Client, sources: &[StreamSource]) {
     for source in sources {
         let linked = client.of_cluster(&source.cluster).ok();
         let client = match &linked {

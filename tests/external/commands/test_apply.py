@@ -104,11 +104,25 @@ def test_deletion_needs_a_flag_and_a_confirmation(applied):
     assert run(applied, "apply - --yes", narrower) == ""
     assert run(applied, "apply - --prune --yes", "") == ""
     smaller = narrower.replace("history = 5", "history = 1")
-    assert "would delete messages" in run(applied, "apply - --yes", smaller, code=2)
-    assert "not confirmed" in run(applied, "apply - --prune", smaller, code=2)
+    assert "would delete messages" in run(applied, "apply - --prune --yes", smaller, code=2)
+    assert "not confirmed" in run(applied, "apply - --shrink", smaller, code=2)
     assert run(applied, "export") == before
-    assert "history: 5 -> 1" in run(applied, "apply - --prune --yes", smaller)
+    assert "history: 5 -> 1" in run(applied, "apply - --prune --shrink --yes", smaller)
     after = run(applied, "export")
     assert "old" not in after
     assert "orders.eu" in after
     assert run(applied, "apply - --prune", smaller) == ""
+
+
+def test_indirect_deletions_are_prevented(applied):
+    run(applied, "apply -", "[consumers.archive.c]")
+    assert "--shrink" in run(applied, "apply - --yes", '[consumers.archive.c]\nfilters = "orders.eu"', code=2)
+    assert run(applied, "apply - --prune --dry-run", "[streams.archive]") == ""
+    assert run(applied, "apply - --prune --dry-run --namespace staging", "[roles.worker]\ngrants = []") == ""
+
+
+def test_subject_moves_and_a_partial_result_is_reported(applied):
+    text = "[streams]\narchive.subjects = 'returns.*'\norders.subjects = 'orders.>'\nz.placement = { zones = ['q'] }"
+    error = run(applied, "apply -", text, code=1)
+    assert "after 2 of 3" in error
+    assert "nothing was changed" not in error
