@@ -6,7 +6,7 @@ use toml::Value as Toml;
 use super::access::action_name;
 use super::plan::{is_durable, streams};
 use super::settings::{Spec, bucket_of};
-use crate::client::proto::{ConsumerSpec, Grant, StreamSpec};
+use crate::client::proto::{ConsumerSpec, Grant, StreamSpec, start_position::At};
 use crate::client::{BucketSettings, DUPLICATE_WINDOW_DEFAULT_US};
 use crate::connect::{Connect, Globals};
 use crate::failure::Failure;
@@ -76,13 +76,18 @@ impl ExportArgs {
             default.shards = 1;
             default.duplicate_window_us.get_or_insert(DUPLICATE_WINDOW_DEFAULT_US);
             sections.push(section(&header, &spec, &default));
-            for spec in client
-                .list_consumers(&name)
-                .await?
-                .into_iter()
-                .filter(is_durable)
-                .filter_map(|one| one.spec)
-            {
+            let consumers = match client.list_consumers(&name).await {
+                Err(error) if error.is_access_denied() => {
+                    output::warning(format!("omitted the consumers of {name}, which you may not list"));
+                    continue;
+                }
+                listed => listed?,
+            };
+            for spec in consumers.into_iter().filter(is_durable).filter_map(|one| one.spec) {
+                let start = spec.start.as_ref().and_then(|start| start.at.as_ref());
+                if !matches!(start, None | Some(At::Beginning(_) | At::New(_))) {
+                    output::warning(format!("omitted the start position of {name}/{}", spec.name));
+                }
                 let header = format!("consumers.{}.{}", quoted_key(&name), quoted_key(&spec.name));
                 sections.push(section(&header, &spec, &ConsumerSpec::default()));
             }

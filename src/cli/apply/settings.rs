@@ -6,10 +6,13 @@ use std::error::Error;
 use serde::{Deserialize, Serialize};
 use toml::Value as Toml;
 
+use crate::client::model::limits::ACK_PENDING_MAX;
 use crate::client::model::micros;
 use crate::client::proto::{self, ConsumerSpec, StreamSpec, partitioning::By, start_position::At};
 use crate::client::wire::options::{CONSUMER, STREAM, Slot, SpecOption, Unit, Value};
 use crate::client::{BucketName, EXPIRE_DELETE_MARKERS};
+use crate::consumer::spec::limit;
+use crate::stream::spec as flags;
 use crate::units;
 
 type Parsed<T> = Result<T, Box<dyn Error>>;
@@ -86,12 +89,25 @@ impl Spec for StreamSpec {
 
     fn set(&mut self, option: &SpecOption<Self>, value: &Toml) -> Parsed<()> {
         match option.path {
-            "partitioning" => self.partitioning = Some(crate::stream::spec::partitioning(&text(value)?)?),
+            "partitioning" => self.partitioning = Some(flags::partitioning(&text(value)?)?),
             "limits.discard" => self.limits.get_or_insert_default().discard = choice(value, DISCARD)?,
             "retention" => self.retention = choice(value, RETENTION)?,
             "duplicate_ids_max" => self.duplicate_ids_max = number(value, units::count)?,
             "first_sequence" => self.first_sequence = number(value, units::count)?.unwrap_or(0),
             "metadata" => self.metadata.append(&mut value.clone().try_into()?),
+            "max_per_subject" if bucket_of(self).is_some() => {
+                let history = number(value, units::count)?;
+                let is_valid = |history: &u32| (1..=64).contains(history) || *history == self.max_per_subject;
+                self.max_per_subject = Some(history.unwrap_or(0)).filter(is_valid).ok_or("expected 1 to 64")?;
+            }
+            "placement" if value.is_str() => self.placement = Some(flags::whole_placement(&text(value)?)?),
+            "transform" if value.is_str() => self.transform = Some(flags::transform(&text(value)?)?),
+            "sources" if value.get(0).unwrap_or(value).is_str() => {
+                let sources = list(value)?
+                    .into_iter()
+                    .filter_map(|text| flags::source(&text).transpose());
+                self.sources = sources.collect::<Result<_, _>>()?;
+            }
             "placement" => {
                 let Placement { zones, tags } = value.clone().try_into()?;
                 self.placement = Some(proto::Placement { zones, tags });
@@ -149,6 +165,8 @@ impl Spec for ConsumerSpec {
             }
             "metadata" => self.metadata.append(&mut value.clone().try_into()?),
             "bytes_per_second" => self.bytes_per_second = number(value, units::size)?.unwrap_or(0),
+            "max_ack_pending" => self.max_ack_pending = limit(&text(value)?, ACK_PENDING_MAX)?,
+            "backoff_us" if value.as_str() == Some("none") => self.backoff_us.clear(),
             "replay" => self.replay = choice(value, &["instant", "original"])?,
             _ => fill(option.slot.map(|slot| slot(self)), value)?,
         }

@@ -84,7 +84,7 @@ impl Declared for Settings {
 /// The value of one `--source`; `None` for `none`.
 type Source = Option<StreamSource>;
 
-fn source(text: &str) -> Result<Source, String> {
+pub(crate) fn source(text: &str) -> Result<Source, String> {
     if text == "none" {
         return Ok(None);
     }
@@ -102,7 +102,7 @@ fn source(text: &str) -> Result<Source, String> {
     }))
 }
 
-fn transform(text: &str) -> Result<SubjectTransform, String> {
+pub(crate) fn transform(text: &str) -> Result<SubjectTransform, String> {
     let parts = text
         .split_once('=')
         .filter(|(filter, subject)| !filter.is_empty() && !subject.is_empty());
@@ -145,6 +145,23 @@ fn placement(text: &str) -> Result<PlacementArg, String> {
         }
     }
     Ok(places)
+}
+
+fn combine(constraints: PlacementArg) -> Placement {
+    let mut placement = Placement::default();
+    for constraint in constraints {
+        match constraint {
+            // An empty placement allows any node.
+            Constraint::Any => {}
+            Constraint::Zones(names) => placement.zones.extend(names),
+            Constraint::Tag(key, value) => drop(placement.tags.insert(key, value)),
+        }
+    }
+    placement
+}
+
+pub(crate) fn whole_placement(text: &str) -> Result<Placement, String> {
+    placement(text).map(combine)
 }
 
 /// Create a stream; succeeds if it exists with the same settings
@@ -304,17 +321,9 @@ impl Flags<Settings> {
             duplicate_ids_max: flags.duplicate_ids.map(|n| narrow(n, "a number of ids")).transpose()?,
             metadata: unique_keys(flags.metadata)?,
             sources: flags.source.into_iter().flatten().collect(),
+            placement: (!flags.placement.is_empty()).then(|| combine(flags.placement.concat())),
             ..self.spec
         };
-        for part in flags.placement.into_iter().flatten() {
-            let Placement { zones, tags } = spec.placement.get_or_insert_default();
-            match part {
-                // An empty placement allows any node.
-                Constraint::Any => {}
-                Constraint::Zones(names) => zones.extend(names),
-                Constraint::Tag(key, value) => drop(tags.insert(key, value)),
-            }
-        }
         if flags.discard == Some(Discard::NewPerSubject) {
             spec.discard_new_per_subject = true;
             paths.push("discard_new_per_subject".to_owned());

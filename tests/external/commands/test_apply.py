@@ -126,3 +126,11 @@ def test_subject_moves_and_a_partial_result_is_reported(applied):
     error = run(applied, "apply -", text, code=1)
     assert "after 2 of 3" in error
     assert "nothing was changed" not in error
+
+
+def test_values_mean_the_same_as_with_flags(applied):
+    run(applied, "stream create s --subjects s.> --source orders --placement any --subject-transform s.*=s.t.*")
+    run(applied, "consumer create s c --max-ack-pending -1 --backoff none")
+    text = "streams.s = { sources = ['orders'], placement = 'any', subject-transform = 's.*=s.t.*' }\n"
+    assert run(applied, "apply -", text + "consumers.s.c = { max-ack-pending = -1, backoff = 'none' }") == ""
+    assert "1 to 64" in run(applied, "apply -", "buckets.b.history = 0", code=2)
