@@ -16,11 +16,12 @@ __all__ = ["Server"]
 _START_TIMEOUT = 60.0
 
 
-def _stop(process: subprocess.Popen[bytes], directory: Path, owner: int) -> None:
+def _stop(processes: list[subprocess.Popen[bytes]], directory: Path, owner: int) -> None:
     # A forked child must leave its parent's server running.
     if os.getpid() == owner:
-        process.kill()
-        process.wait()
+        for process in processes:
+            with process:
+                process.kill()
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -45,7 +46,10 @@ class Server:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MAINSTEM_")}
         with log.open("wb") as output:
             process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-        self._stop = weakref.finalize(self, _stop, process, directory, os.getpid())
+        # If the tests are killed, the pipe closes and the shell cleans up.
+        cleanup = ["/bin/sh", "-c", 'read _; kill -9 "$0"; sleep 1; rm -rf "$1"', str(process.pid), str(directory)]
+        guard = subprocess.Popen(cleanup, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True)
+        self._stop = weakref.finalize(self, _stop, [guard, process], directory, os.getpid())
         deadline = time.monotonic() + _START_TIMEOUT
         while not ports.exists():
             if process.poll() is not None or time.monotonic() > deadline:

@@ -28,3 +28,11 @@ def test_each_test_gets_its_own_server_and_leaves_nothing(tmp_path):
 def test_failed_start_has_the_output_of_the_server():
     with pytest.raises(RuntimeError, match="--no-such-flag"):
         Server("--no-such-flag")
+
+
+def test_server_ends_with_a_killed_test(tmp_path):
+    code = "import os, mainstem.testing as t; s = t.Server(); print(s.address, flush=True); os._exit(0)"
+    env = os.environ | {"TMPDIR": str(tmp_path)}
+    address = subprocess.check_output([sys.executable, "-c", code], env=env, text=True, timeout=120)
+    assert address
+    assert not list(tmp_path.iterdir())
