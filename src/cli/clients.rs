@@ -87,7 +87,7 @@ fn print_table(clients: Vec<ConnectedClient>) -> Result<(), Failure> {
             client.protocol,
             client.user,
             client.address,
-            client.name,
+            output::printable(client.name.as_bytes(), 40),
             show_time_s(client.connected_us),
             show_count(client.sessions.into()),
             show_count(client.consumers.iter().map(|consumer| consumer.held).sum()),

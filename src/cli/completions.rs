@@ -16,9 +16,13 @@ const CURSOR: &str = "CURSOR-WORD";
 
 const BASH: &str = r#"
 _mainstem_with_names() {
-    local words names=
+    local words i names=
     # COMP_WORDS splits addresses at their colons.
     read -ra words <<<"${COMP_LINE:0:COMP_POINT}_"
+    for i in "${!words[@]}"; do
+        words[i]=${words[i]//[\"\']/}
+        [[ ${words[i]} =~ ^\$([A-Za-z_][A-Za-z_0-9]*)$ ]] && words[i]=${!BASH_REMATCH[1]}
+    done
     [[ $2 == -* ]] || names=$("$1" complete-name -- "${words[@]:1:${#words[@]}-2}" 2>/dev/null)
     COMPREPLY=($(compgen -W "$names" -- "$2"))
     [[ -n $names ]] || _mainstem "$@"
@@ -30,7 +34,12 @@ const ZSH: &str = r#"    local -a names
     [[ $PREFIX == -* ]] || names=($($words[1] complete-name -- ${(Q)words[2,CURRENT-1]} 2>/dev/null))
     (( $#names )) && compadd -a names && return
 "#;
-const FISH: &str = "complete -c mainstem -a '(mainstem complete-name -- (commandline -opc)[2..] 2>/dev/null)'\n";
+const FISH: &str = r"
+function __mainstem_names
+    mainstem complete-name -- (commandline -opc)[2..] 2>/dev/null
+end
+complete -c mainstem -f -n 'count (__mainstem_names) >/dev/null' -a '(__mainstem_names)'
+";
 
 pub(super) fn print_script(shell: Shell, mut tree: Command) -> Result<(), Failure> {
     let mut script = Vec::new();
@@ -78,7 +87,10 @@ async fn names(tree: Command, words: Vec<String>) -> Option<Vec<String>> {
     // Arguments of every kind are called `name`, so only the help tells them apart.
     let help = argument.get_help()?.to_string();
     let is_stream = argument.get_id() == "stream" || help.starts_with("Stream name");
-    let (is_bucket, is_consumer) = (help.starts_with("Bucket "), help.starts_with("Consumer name"));
+    let (is_bucket, is_consumer) = (
+        argument.get_id() == "bucket" || help.starts_with("Bucket "),
+        help.starts_with("Consumer name"),
+    );
     if !(is_stream || is_bucket || is_consumer) {
         return None;
     }

@@ -29,6 +29,7 @@ def shell(tmp_path_factory):
         ("stream info o", "orders"),
         ("-s $MAINSTEM_SERVER sub --follow j", "jobs"),
         ("consume o", "orders"),
+        ("-s \\$MAINSTEM_SERVER consume 'jobs' ", "of-jobs"),
         ("consumer dlq ls jobs --server $MAINSTEM_SERVER ", "of-jobs"),
         ("kv get ", "flags"),
         ("stream undel", "undelete"),

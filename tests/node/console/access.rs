@@ -167,6 +167,7 @@ async fn every_route_enforces_the_callers_rights() {
             "/messages",
             "/keys",
             "/access",
+            "/clients",
             "/edit",
             "/purge",
             "/delete",
@@ -229,6 +230,12 @@ async fn every_route_enforces_the_callers_rights() {
     for route in others {
         let reply = call(&administrator, route, "").await;
         let expected = if route.verb == Verb::Post { 303 } else { 200 };
+        // The request names no connected client.
+        let expected = if route.path == "/clients/disconnect" {
+            404
+        } else {
+            expected
+        };
         assert_eq!(reply.status, expected, "{}: {}", route.path, reply.body);
     }
     assert_eq!(api.read_all(STREAM).await.unwrap().len(), 4);

@@ -61,9 +61,9 @@ async fn published_bodies_are_read_in_the_form_of_the_cli() {
         assert_error(&reply, status, "/mainstem.v1.StreamService");
     }
     assert_error(
-        &http.header("content-encoding", "gzip").post(PUBLISH, "x").await,
+        &http.header("content-encoding", "br").post(PUBLISH, "x").await,
         415,
-        "uncompressed",
+        "gzip",
     );
 }
 

@@ -183,7 +183,7 @@ pub(super) fn remedy(user: &str, account: Option<&Account>, permission: Permissi
 
 pub(super) fn describe(permission: Permission<'_>) -> String {
     let Some(action) = permission.action() else {
-        return "manage users, roles and access".to_owned();
+        return "manage users, roles and access, or list clients".to_owned();
     };
     let Some((namespace, stream)) = permission.stream_name() else {
         return format!("{} the cluster", action_name(action));
