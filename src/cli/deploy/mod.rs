@@ -6,6 +6,7 @@ mod config;
 mod directory;
 mod file;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -77,11 +78,23 @@ impl DeployArgs {
         directory.secret(Path::new(ADMIN_KEY_FILE), !previous.is_empty(), || {
             ApiKey::generate().expose().to_owned()
         })?;
-        let admin_key = api_key::read(&out.join(ADMIN_KEY_FILE))?;
-        let mut tokens = Vec::new();
+        let (mut tokens, mut admin_keys) = (Vec::new(), BTreeMap::new());
         for region in &deployment.regions {
             let in_use = previous.values().any(|config| config.region() == region.name);
             tokens.push(directory.secret(&Path::new("tokens").join(&region.name), in_use, generate_token)?);
+            let own_key = Path::new("admin-keys").join(&region.name);
+            // Any earlier key may have been revoked.
+            if !in_use && !previous.is_empty() {
+                directory.write(&own_key, &format!("{}\n", ApiKey::generate().expose()))?;
+                output::status(format!(
+                    "the admin key of {} is {}",
+                    region.name,
+                    out.join(&own_key).display()
+                ));
+            }
+            let file = Some(out.join(own_key)).filter(|file| file.exists());
+            let key = api_key::read(&file.unwrap_or_else(|| out.join(ADMIN_KEY_FILE)))?;
+            admin_keys.insert(region.name.clone(), key);
         }
 
         let generator = Generator {
@@ -90,7 +103,7 @@ impl DeployArgs {
             previous,
             current,
             authority,
-            admin_key,
+            admin_keys,
             renew: self.renew,
         };
         let mut updates = Vec::new();
@@ -110,7 +123,8 @@ struct Generator {
     previous: Configs,
     current: Configs,
     authority: Authority,
-    admin_key: ApiKey,
+    /// By region.
+    admin_keys: BTreeMap<String, ApiKey>,
     renew: bool,
 }
 
@@ -153,8 +167,11 @@ impl Generator {
             (NODE_CERTIFICATE_FILE, certificate),
             (TOKEN_FILE, token.to_owned()),
         ];
-        if node.bootstraps {
-            files.push((ADMIN_KEY_FILE, format!("{}\n", self.admin_key.expose())));
+        // The operator deletes a node's copy of the key once the cluster has formed.
+        let was_deleted = self.previous.get(&node.name).is_some_and(Config::bootstraps)
+            && directory.read(&dir.join(ADMIN_KEY_FILE))?.is_none();
+        if node.bootstraps && !was_deleted {
+            files.push((ADMIN_KEY_FILE, format!("{}\n", self.admin_keys[&region.name].expose())));
         }
         // The configuration is written last, because it marks the directory as complete.
         files.push((CONFIG_FILE, self.current[&node.name].to_toml()));
@@ -174,7 +191,7 @@ impl Generator {
                 .nodes
                 .iter()
                 .map(|node| node.address.advertised(Listener::Client));
-            match context::save_generated(&region.name, servers.collect(), ca, &self.admin_key) {
+            match context::save_generated(&region.name, servers.collect(), ca, &self.admin_keys[&region.name]) {
                 Ok(name) => names.push(name),
                 Err(error) => output::warning(format!("no context was saved for {}: {}", region.name, error.message)),
             }

@@ -211,3 +211,16 @@ fn quoted_key_cannot_add_settings() {
     let file = format!("{US}[settings.log]\n\"format = 'json'\\nlevel\" = 'debug'\n");
     Workstation::new().deploy(file, 2, &["shop.toml"]);
 }
+
+#[test]
+fn later_runs_do_not_spread_the_first_admin_key() {
+    let home = Workstation::new();
+    home.deploy(EU, 0, &[]);
+    home.rename("shop/nodes/eu1/admin.key", "revoked");
+    home.deploy(format!("{EU}{US}"), 0, &["shop/admin-keys/us"]);
+    let key = home.read("shop/nodes/us1/admin.key");
+    assert_ne!(key, home.read("revoked"));
+    assert!(home.read("mainstem/contexts/us.toml").contains(key.trim()));
+    assert!(!home.path("shop/nodes/eu1/admin.key").exists());
+    home.deploy(format!("{EU}{US}"), 0, &["us1: unchanged"]);
+}
