@@ -7,6 +7,7 @@ use super::Service;
 use crate::broker::namespace_or_default;
 use crate::control::view::{ListedStream, RemoteStream, StreamView};
 use crate::wire::internal::CopyRole;
+use crate::wire::v1::StreamState;
 
 impl Service {
     /// Returns true if both this cluster and `cluster` share names, as of their last contact.
@@ -32,13 +33,17 @@ impl Service {
         }
     }
 
-    /// Lists the streams of the clusters that share names, sorted by name. Omits the names of local streams.
+    /// Lists the streams of the clusters that share names, sorted by name. Omits the names of active local streams.
     pub fn remote_streams(&self, namespace: &str) -> Vec<RemoteStream> {
         let (view, namespace) = (self.broker.view(), namespace_or_default(namespace));
         let stored = view.directory().stored();
         let entries = stored.clusters.values().flat_map(|names| names.listing.entries());
+        let is_local = |name| {
+            view.stream(namespace, name)
+                .is_some_and(|local| local.state == StreamState::Active)
+        };
         let names: BTreeSet<&str> = entries
-            .filter(|entry| entry.namespace == namespace && view.stream(namespace, &entry.name).is_none())
+            .filter(|entry| entry.namespace == namespace && !is_local(entry.name.as_str()))
             .map(|entry| entry.name.as_str())
             .collect();
         let found = names.into_iter().filter_map(|name| self.remote_stream(namespace, name));

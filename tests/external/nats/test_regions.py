@@ -132,6 +132,7 @@ async def test_consumer_is_usable_while_its_mirror_is_created(regions: tuple[Ser
             admin(eu, f"stream create {stream}")
             mirror = asyncio.create_task(asyncio.to_thread(admin, us, "region protect --from eu */*"))
             while not mirror.done():
+                assert await js.find_stream_name_by_subject(stream) == stream
                 with pytest.raises(NotFoundError):
                     await js.consumer_info(stream, "worker")
             await js.add_consumer(stream, durable_name="worker")

@@ -464,24 +464,27 @@ impl Account<'_> {
     }
 
     pub(super) async fn list_streams(&self, body: &[u8], names_only: bool, has_domain: bool) -> ApiResult {
-        let (request, mut streams) = (ListRequest::parse(body)?, self.streams());
-        if !request.subject.is_empty() {
+        let request = ListRequest::parse(body)?;
+        let local_streams = || {
+            let (mut streams, wanted) = (self.streams(), &request.subject);
             streams.retain(|stream| {
-                stream
-                    .spec
-                    .subjects
-                    .iter()
-                    .any(|subject| texts_overlap(subject, &request.subject))
+                wanted.is_empty() || stream.spec.subjects.iter().any(|own| texts_overlap(own, wanted))
             });
-        }
+            streams
+        };
+        let mut streams = local_streams();
         // Clients look up a subject's stream before they subscribe, which must not wait for another cluster if the
         // stream is local.
         let is_local = has_domain || (!request.subject.is_empty() && !streams.is_empty());
-        let remote = if is_local {
-            BTreeMap::new()
-        } else {
-            self.remote_names(&request.subject).await?
-        };
+        let mut remote = BTreeMap::new();
+        if !is_local {
+            remote = self.remote_names(&request.subject).await?;
+            // A mirror may have become active in the meantime.
+            streams = local_streams();
+            for stream in &streams {
+                remote.remove(&stream.spec.name);
+            }
+        }
         let mut names: Vec<String> = streams
             .iter()
             .map(|stream| stream.spec.name.clone())
