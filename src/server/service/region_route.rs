@@ -107,6 +107,10 @@ impl Service {
             // The name may have just been declared through another node.
             (None, None) if self.shares_any_names() => resolver.control.catch_up().await?,
             (Some(copy), Some(remote)) if remote.shared && !is_read => drop(resolver.await_failover(&copy).await),
+            // The stream is being handed over, so its writer is about to change.
+            (Some(copy), None) if target.usage == Usage::Write && self.shares_any_names() => {
+                drop(resolver.await_failover(&copy).await);
+            }
             _ => {}
         }
         let Some(remote) = self.remote_target(target) else {

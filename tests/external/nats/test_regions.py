@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import http.client
+import json
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import nats
@@ -141,3 +144,25 @@ async def test_consumer_is_usable_while_its_mirror_is_created(regions: tuple[Ser
 
 def mirrored(server: Server, stream: str) -> str:
     return cli(server.address, "--key-file", f"{server.folder}/admin.key", "sub", stream, "--raw")
+
+
+def test_planned_failover_rejects_no_http_write_permanently(regions: tuple[Server, Server], tmp_path: Path) -> None:
+    eu, us = regions
+    headers = {"Authorization": "Bearer " + (tmp_path / "shop.key").read_text().strip()}
+
+    def switch() -> None:
+        admin(us, "region failover --from eu --yes")
+        admin(eu, "region failback --from us --yes")
+
+    def write(server: Server, method: str, path: str) -> None:
+        with contextlib.closing(http.client.HTTPConnection(server.address, timeout=60)) as connection:
+            while not switched.done():
+                connection.request(method, path, "x", headers)
+                body = json.load(connection.getresponse())
+                assert body.get("retry") != "cannot_work", body
+
+    with ThreadPoolExecutor(5) as pool:
+        switched = pool.submit(switch)
+        calls = [("POST", "/v1/pub/orders"), ("PUT", "/v1/kv/state/k")]
+        for task in [switched, *(pool.submit(write, server, *call) for server in regions for call in calls)]:
+            task.result()

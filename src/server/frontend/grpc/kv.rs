@@ -28,16 +28,18 @@ grpc!(KeyValueService {
     }
 
     async fn put(&self, request: Request<v1::PutKeyRequest>) -> Result<Response<v1::PutKeyResponse>, Status> {
-        routed!(self.0, request);
+        let follows_writer = routed!(self.0, request);
+        let adapt = |error| regions::retryable_if_moved(&self.0, follows_writer, error);
         let (context, required) = (context_of(&request)?, required_generation(&request)?);
-        let (response, generation) = self.0.kv.put(&context, request.into_inner(), required).await?;
+        let (response, generation) = self.0.kv.put(&context, request.into_inner(), required).await.map_err(adapt)?;
         Ok(with_generation(Response::new(response), generation))
     }
 
     async fn delete(&self, request: Request<v1::DeleteKeyRequest>) -> Result<Response<v1::DeleteKeyResponse>, Status> {
-        routed!(self.0, request);
+        let follows_writer = routed!(self.0, request);
+        let adapt = |error| regions::retryable_if_moved(&self.0, follows_writer, error);
         let (context, required) = (context_of(&request)?, required_generation(&request)?);
-        Ok(Response::new(self.0.kv.delete(&context, request.into_inner(), required).await?))
+        Ok(Response::new(self.0.kv.delete(&context, request.into_inner(), required).await.map_err(adapt)?))
     }
 
     type WatchStream = Frames<v1::WatchKeysResponse>;

@@ -80,11 +80,13 @@ fn response_with_permit<T>(message: T, memory: Option<BytePermit>) -> Response<T
     response
 }
 
-/// Returns from the method with the response of another region, if that region serves the request.
+/// Returns from the method with the response of another region, if that region serves the request. Otherwise evaluates to
+/// [`regions::follows_writer`].
 macro_rules! routed {
     ($service:expr, $request:ident) => {
-        if let Some(response) = regions::forward(&$service, &$request).await? {
-            return Ok(response);
+        match regions::forward(&$service, &$request).await? {
+            Some(response) => return Ok(response),
+            None => regions::follows_writer(&$request),
         }
     };
 }
@@ -114,8 +116,9 @@ macro_rules! grpc {
         impl $service for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                    $($route!(self.0, request);)?
-                    Ok(Response::new(call!(self.0.$handler, $call, request $(, $details)?)))
+                    let follows_writer = false $(| $route!(self.0, request))?;
+                    let call = async { Ok::<_, Status>(Response::new(call!(self.0.$handler, $call, request $(, $details)?))) };
+                    call.await.map_err(|status| regions::retryable_if_moved(&self.0, follows_writer, status))
                 }
             )*
             $($other)*
@@ -175,8 +178,9 @@ macro_rules! stream_service {
                 request: Request<v1::PurgeStreamRequest>,
             ) -> Result<Response<v1::PurgeStreamResponse>, Status> {
                 regions::check_purge(&self.0, &request)?;
-                routed!(self.0, request);
-                Ok(Response::new(self.0.streams.purge_stream(&context_of(&request)?, request.into_inner()).await?))
+                let follows_writer = routed!(self.0, request);
+                let purged = self.0.streams.purge_stream(&context_of(&request)?, request.into_inner()).await;
+                purged.map(Response::new).map_err(|error| regions::retryable_if_moved(&self.0, follows_writer, error))
             }
         }
     };

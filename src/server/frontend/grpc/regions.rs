@@ -177,6 +177,29 @@ pub(super) async fn forward<Q: Routable>(
     Ok(Some(response))
 }
 
+/// Returns whether this node sends the request to whichever cluster writes its stream.
+pub(super) fn follows_writer<Q: Routable>(request: &Request<Q>) -> bool {
+    request.extensions().get::<LinkedClusters>().is_some()
+        && selected_cluster(request.metadata()).is_none()
+        && request
+            .get_ref()
+            .target(&mut DerivedNames::default())
+            .is_some_and(|target| target.usage == Usage::Write)
+}
+
+/// Makes the error retryable if the stream moved after the request was routed, because a retry reaches the new writer.
+pub(super) fn retryable_if_moved(service: &Service, follows_writer: bool, error: impl Into<Status>) -> Status {
+    let status = error.into();
+    match forwarded::writer_of(&status).filter(|writer| follows_writer && service.shares_names(writer)) {
+        Some(writer) => ServiceError::new(
+            reason::HANDING_OVER,
+            format!("the stream has moved to cluster {writer:?}, try again"),
+        )
+        .into(),
+        None => status,
+    }
+}
+
 /// Checks a linked cluster's right to a purge. The gateway cannot, because it does not decode requests.
 pub(super) fn check_purge(service: &Service, request: &Request<v1::PurgeStreamRequest>) -> Result<(), ServiceError> {
     let Some(Principal::Cluster { name, .. }) = request.extensions().get::<Principal>() else {

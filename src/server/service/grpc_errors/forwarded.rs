@@ -20,6 +20,15 @@ pub fn is_definitive(status: &Status) -> bool {
     info.is_some_and(|info| facts.iter().any(|fact| fact.word == info.reason))
 }
 
+/// Returns the cluster that writes the stream, if the error redirects the client to it and nothing was changed.
+pub fn writer_of(status: &Status) -> Option<String> {
+    let mut info = status.get_details_error_info()?;
+    let is_unknown = info.metadata.get("retry")? == RetryClass::MayHaveHappened.as_str();
+    info.metadata
+        .remove("cluster")
+        .filter(|_| info.reason == reason::STREAM_IS_MIRROR.word && !is_unknown)
+}
+
 /// Converts an error from `cluster` for a client that is unaware of the forwarding.
 pub fn for_client(status: &Status, cluster: &str) -> Status {
     let text = status.message();
