@@ -15,7 +15,7 @@ use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg, printable};
 use super::units::{self, show_time_us};
 use crate::client::model::micros;
-use crate::client::{Client, ClientError, Entry, WatchEvent, WatchFrom, reason};
+use crate::client::{BucketName, Client, ClientError, Entry, WatchEvent, WatchFrom, reason};
 
 /// Manage key-value buckets and their keys
 #[derive(Debug, Args)]
@@ -410,10 +410,14 @@ impl KvArgs {
             KvCommand::Rm {
                 bucket, key: None, yes, ..
             } => {
-                confirm(yes, &format!("Remove bucket {bucket} with everything in it?"))?;
+                let mirror_of = crate::stream::announce_mirror(&client, &BucketName::new(&bucket).stream()).await;
+                confirm(
+                    yes,
+                    &format!("Remove {mirror_of}bucket {bucket} with everything in it?"),
+                )?;
                 let deleted = client.delete_bucket(&bucket).await;
                 deleted.map_err(|error| failure(&bucket, error))?;
-                output::line(format!("bucket {bucket} is removed"))
+                output::line(format!("{mirror_of}bucket {bucket} is removed"))
             }
             KvCommand::Purge { which, yes: _ } => remove_key(&client, which, true).await,
             KvCommand::Compact { bucket, yes: _ } => {

@@ -122,17 +122,30 @@ enum StreamCommand {
 }
 
 /// Returns the confirmation prompt for removing a stream.
-fn removal_prompt(name: &str, grace_us: Option<u64>) -> String {
+fn removal_prompt(what: &str, grace_us: Option<u64>) -> String {
     match grace_us {
-        Some(0) => format!("Remove stream {name} and all its messages? This cannot be undone."),
-        Some(us) => format!(
-            "Remove stream {name}? `undelete` can restore it for {}.",
-            show_duration_us(us)
-        ),
+        Some(0) => format!("Remove {what} and all its messages? This cannot be undone."),
+        Some(us) => format!("Remove {what}? `undelete` can restore it for {}.", show_duration_us(us)),
         None => {
-            format!("Remove stream {name}? `undelete` can restore it for an hour.")
+            format!("Remove {what}? `undelete` can restore it for an hour.")
         }
     }
+}
+
+/// If the stream is a mirror, explains the effect of its removal, and returns the words that precede its name.
+pub(crate) async fn announce_mirror(client: &Client, name: &str) -> &'static str {
+    let copies = client.mirrors(Some(name)).await.unwrap_or_default().mirrors;
+    let Some(mirror) = copies
+        .iter()
+        .find(|copy| copy.role() == crate::client::proto::MirrorRole::Mirror)
+    else {
+        return "";
+    };
+    let writer = &mirror.cluster;
+    output::warning(format!(
+        "cluster {writer} writes {name}; without its mirror, this cluster no longer protects it"
+    ));
+    "the mirror of "
 }
 
 /// Mentions a removed stream of the same name, because the user may want to restore that one instead.
@@ -320,14 +333,15 @@ impl StreamArgs {
                         crate::units::show_quantity(messages, "message")
                     ));
                 }
-                confirm(yes, &removal_prompt(&name, grace_us))?;
+                let mirror_of = announce_mirror(&client, &name).await;
+                confirm(yes, &removal_prompt(&format!("{mirror_of}stream {name}"), grace_us))?;
                 let stream = client.meaning(&confirmed).delete_stream(&name, grace_us).await?;
                 output::status(match stream.removed_until_us {
                     Some(until) if grace_us != Some(0) => format!(
-                        "stream {name} is removed; `mainstem stream undelete {name}` can restore it until {}",
+                        "{mirror_of}stream {name} is removed; `mainstem stream undelete {name}` can restore it until {}",
                         show_time_us(until)
                     ),
-                    Some(_) | None => format!("stream {name} is removed"),
+                    Some(_) | None => format!("{mirror_of}stream {name} is removed"),
                 });
                 Ok(())
             }

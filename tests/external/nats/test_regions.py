@@ -166,3 +166,18 @@ def test_planned_failover_rejects_no_http_write_permanently(regions: tuple[Serve
         calls = [("POST", "/v1/pub/orders"), ("PUT", "/v1/kv/state/k")]
         for task in [switched, *(pool.submit(write, server, *call) for server in regions for call in calls)]:
             task.result()
+
+
+def says(server: Server, line: str, key: Path | None = None) -> str:
+    command = [program(), "-s", server.address, "--key-file", str(key or server.folder / "admin.key"), *line.split()]
+    done = subprocess.run(command, input="", capture_output=True, text=True, check=False, timeout=60)
+    return done.stdout + done.stderr
+
+
+def test_removal_at_a_mirror_says_so(regions: tuple[Server, Server]) -> None:
+    eu, us = regions
+    for line in ("stream rm orders --yes", "kv rm state --yes"):
+        output = says(us, line)
+        assert "the mirror of" in output
+        assert "cluster eu writes" in output
+        assert "mirror" not in says(eu, line)
