@@ -101,6 +101,9 @@ enum GatewayCommand {
     Rm {
         /// Name of the other cluster
         name: String,
+        /// Do not ask for confirmation when users would be locked out
+        #[arg(long, short)]
+        yes: bool,
     },
     /// List linked clusters
     #[command(visible_alias = "list")]
@@ -407,8 +410,9 @@ impl GatewayArgs {
                 let status = await_link_state(&client, &name, false, renew).await?;
                 print_outcome(&status, &link_policies(&client).await?, format)
             }
-            GatewayCommand::Rm { name } => {
+            GatewayCommand::Rm { name, yes } => {
                 find(&client, &name).await?;
+                crate::region::retire::confirm_lockouts(&client, &name, yes).await?;
                 client.remove_remote(&name).await?;
                 output::status(format!("removed the link to {name}"));
                 Ok(())

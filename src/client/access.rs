@@ -136,6 +136,13 @@ impl Client {
         self.connection.call(Idempotency::Safe, call).await
     }
 
+    /// Turns the users that this cluster carries from the linked cluster `from` into local users, with their credentials.
+    pub async fn adopt_users(&self, from: &str) -> Result<v1::RestoreUsersResponse, ClientError> {
+        let request = message!(v1::RestoreUsersRequest { cluster: from.into() });
+        let call = async |c| shared_users(c).adopt_users(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
     /// Lists all users, fetching every page.
     pub async fn list_users(&self) -> Result<Vec<v1::User>, ClientError> {
         let mut all = Vec::new();

@@ -2,6 +2,7 @@
 
 mod lockouts;
 mod plan;
+pub(crate) mod retire;
 mod status;
 mod switch;
 
@@ -94,6 +95,9 @@ enum RegionCommand {
         /// Cluster from which the streams failed over
         #[arg(long, value_name = "CLUSTER")]
         from: String,
+        /// Also make its carried users local, so that their keys work without the link
+        #[arg(long)]
+        users: bool,
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
@@ -290,11 +294,15 @@ impl RegionArgs {
                 let protections = futures_util::future::try_join_all(requests).await?;
                 return status::print(&response.regions, &protections, all, format);
             }
-            RegionCommand::Adopt { from, yes } => {
+            RegionCommand::Adopt { from, users, yes } => {
+                let kept = if users { "streams and users" } else { "streams" };
                 confirm(
                     yes,
-                    &format!("End the failover from {from}, and keep its streams in this cluster?"),
+                    &format!("End the failover from {from}, and keep its {kept} in this cluster?"),
                 )?;
+                if users {
+                    retire::adopt_users(&client, &from).await?;
+                }
                 client.end_failover(&from).await?;
                 output::status(format!(
                     "adopted all streams that failed over from {from}; to protect new streams, run \

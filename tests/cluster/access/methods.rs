@@ -138,7 +138,7 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "AcceptLoss" => ("", Vec::new()),
         "ListQuarantined" | "ReadQuarantined" | "DropQuarantined" => ("", Vec::new()),
         "ListLockouts" => ("operate", Vec::new()),
-        "ExportUsers" | "RestoreUsers" => ("", Vec::new()),
+        "ExportUsers" | "RestoreUsers" | "AdoptUsers" => ("", Vec::new()),
         "RecordBackup" | "ListBackups" | "ForgetBackup" => ("operate", Vec::new()),
         // These need both `read` and `observe`, or both `manage` and `publish`.
         "ExportShard" => ("", request!(ExportShardRequest, name: stream)),

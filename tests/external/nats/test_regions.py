@@ -181,3 +181,22 @@ def test_removal_at_a_mirror_says_so(regions: tuple[Server, Server]) -> None:
         assert "the mirror of" in output
         assert "cluster eu writes" in output
         assert "mirror" not in says(eu, line)
+
+
+@pytest.mark.parametrize("adopt", [False, True])
+def test_lost_region_is_retired(regions: tuple[Server, Server], tmp_path: Path, adopt: bool) -> None:
+    eu, us = regions
+    eu.kill()
+    admin(us, "region failover --from eu --force --yes")
+    if not adopt:
+        assert "locks out eu/admin, eu/guest, eu/shop" in says(us, "gateway rm eu")
+        return
+    admin(us, "key revoke --yes " + (tmp_path / "guest.key").read_text().split("_")[1])
+    line = "region adopt --from eu --users --yes"
+    assert says(us, line).startswith("adopted user eu-admin\nadopted user shop\n")
+    assert says(us, line).startswith("adopted all streams")
+    assert says(us, "gateway rm eu") == "removed the link to eu\n"
+    says(us, "pub orders retired", tmp_path / "shop.key")
+    assert mirrored(us, "orders").strip() == "retired"
+    assert "BAD_CREDENTIAL" in says(us, "user whoami", tmp_path / "guest.key")
+    assert "may not" in says(us, "user ls", eu.folder / "admin.key")

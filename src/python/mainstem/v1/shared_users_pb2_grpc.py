@@ -24,6 +24,11 @@ class SharedUserServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersResponse.FromString,
                 )
+        self.AdoptUsers = channel.unary_unary(
+                '/mainstem.v1.SharedUserService/AdoptUsers',
+                request_serializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersResponse.FromString,
+                )
 
 
 class SharedUserServiceServicer(object):
@@ -44,6 +49,14 @@ class SharedUserServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AdoptUsers(self, request, context):
+        """Turns the users that this cluster carries from a linked cluster into local users, with their credentials. That cluster need not be
+        reachable. A user whose name is taken becomes `CLUSTER-NAME`. The call can be repeated, and needs the role `admin`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SharedUserServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -54,6 +67,11 @@ def add_SharedUserServiceServicer_to_server(servicer, server):
             ),
             'RestoreUsers': grpc.unary_unary_rpc_method_handler(
                     servicer.RestoreUsers,
+                    request_deserializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersResponse.SerializeToString,
+            ),
+            'AdoptUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdoptUsers,
                     request_deserializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersResponse.SerializeToString,
             ),
@@ -96,6 +114,23 @@ class SharedUserService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.SharedUserService/RestoreUsers',
+            mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersRequest.SerializeToString,
+            mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def AdoptUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.SharedUserService/AdoptUsers',
             mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersRequest.SerializeToString,
             mainstem_dot_v1_dot_shared__users__pb2.RestoreUsersResponse.FromString,
             options, channel_credentials,

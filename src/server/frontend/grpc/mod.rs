@@ -270,6 +270,7 @@ grpc!(AccessService {
 grpc!(SharedUserService {
     access.list_lockouts: ListLockoutsRequest -> ListLockoutsResponse;
     access.restore_users: RestoreUsersRequest -> RestoreUsersResponse;
+    access.adopt_users: RestoreUsersRequest -> RestoreUsersResponse;
 });
 
 grpc!(IntegrityService {

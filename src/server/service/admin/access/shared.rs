@@ -151,22 +151,61 @@ impl AccessHandler {
     ) -> Result<v1::RestoreUsersResponse, ServiceError> {
         self.admission.ensure_accepting_changes(context, Permission::Admin)?;
         self.link_to(&request.cluster)?;
-        let (users, _) = self.remote_users(&request.cluster, pb::UserList::Orphaned).await?;
+        let (mut users, _) = self.remote_users(&request.cluster, pb::UserList::Orphaned).await?;
+        users.retain(|user| self.control.view().access().user(&user.name).is_none());
         let mut response = v1::RestoreUsersResponse::default();
         for user in users {
-            let name = user.name.clone();
-            if self.control.view().access().user(&name).is_some() {
-                continue;
+            self.create_local_user(context, user, &mut response).await?;
+        }
+        Ok(response)
+    }
+
+    pub async fn adopt_users(
+        &self,
+        context: &RequestContext,
+        request: v1::RestoreUsersRequest,
+    ) -> Result<v1::RestoreUsersResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context, Permission::Admin)?;
+        self.control.catch_up().await?;
+        self.link_to(&request.cluster)?;
+        let (view, mut response) = (self.control.view(), v1::RestoreUsersResponse::default());
+        let names = Vec::from_iter(
+            view.access()
+                .copies_after(&request.cluster, "")
+                .map(|copy| copy.user.name().to_owned()),
+        );
+        for name in names {
+            // Read each user just before its creation, so that a key that was revoked in the meantime is not adopted.
+            let access = view.access();
+            let user = access.effective_user(&name).unwrap_or_default();
+            let mut user = restorable(access.without_roles(user), self.admission.now_us());
+            split_user_name(&name).1.clone_into(&mut user.name);
+            if access.user(&user.name).is_some() {
+                user.name = name.replace('/', "-");
             }
-            let op = Op::CreateUser(restorable(user, self.admission.now_us()));
-            let created = self.control.access().commit(context.origin(String::new()), op).await;
-            if let Err(AdminError::Refused(why)) = &created {
-                response.failures.insert(name, why.to_string());
-            } else {
-                created?;
-                response.restored.push(name);
+            if !user.credentials.is_empty() {
+                self.create_local_user(context, user, &mut response).await?;
             }
         }
         Ok(response)
+    }
+
+    /// Creates a user from another cluster's record, and adds the outcome to `response`.
+    async fn create_local_user(
+        &self,
+        context: &RequestContext,
+        user: v1::User,
+        response: &mut v1::RestoreUsersResponse,
+    ) -> Result<(), ServiceError> {
+        let name = user.name.clone();
+        let op = Op::CreateUser(restorable(user, self.admission.now_us()));
+        let created = self.control.access().commit(context.origin(String::new()), op).await;
+        if let Err(AdminError::Refused(why)) = &created {
+            response.failures.insert(name, why.to_string());
+        } else {
+            created?;
+            response.restored.push(name);
+        }
+        Ok(())
     }
 }
