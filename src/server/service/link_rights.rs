@@ -65,8 +65,13 @@ impl LinkOperation {
             .iter()
             .filter_map(|right| RemoteRight::try_from(*right).ok());
         let all: Vec<String> = all.chain([right]).map(RemoteRight::word).collect();
+        let alternative = if right == RemoteRight::Admin {
+            "connect to that cluster, for example with `--context`. To give the link full control instead, "
+        } else {
+            ""
+        };
         let message = format!(
-            "cluster {own:?} does not allow {caller:?} to {}: run `mainstem gateway add {caller} --allow {}` in that \
+            "cluster {own:?} does not allow {caller:?} to {}: {alternative}run `mainstem gateway add {caller} --allow {}` in that \
              cluster",
             action_of(right),
             all.join(",")

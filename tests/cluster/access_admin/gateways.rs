@@ -108,7 +108,10 @@ async fn stricter_mode_of_the_two_clusters_applies() {
 
     // The link's rights are an upper bound.
     let refused = billing.try_run("stream purge orders --yes --cluster us").unwrap_err();
-    assert!(refused.contains("does not allow \"eu\" to admin"), "{refused}");
+    assert!(
+        refused.contains("does not allow \"eu\" to admin: connect to"),
+        "{refused}"
+    );
     // The denial and the report have the command, and the denial says where to run it.
     let denial = publish(&shop).await.unwrap_err().message;
     assert!(
