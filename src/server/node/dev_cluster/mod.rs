@@ -488,6 +488,8 @@ async fn wait_until_healthy(members: &[Member], started_at: Instant) -> Result<(
             Ok(report) => {
                 let live = report.summary.map_or(0, |summary| summary.live_nodes) as usize;
                 let voters = report.meta.as_ref().map_or(0, |meta| meta.voters);
+                // A group is briefly leaderless after its only replica has moved. A long move does not delay the start.
+                let is_balancing = report.summary.is_some_and(|summary| summary.changes > 0);
                 match report.problems.first() {
                     Some(problem) => NotReady::Problem(problem.text.clone()),
                     None if live < members.len() => NotReady::NodesOffline {
@@ -495,6 +497,9 @@ async fn wait_until_healthy(members: &[Member], started_at: Instant) -> Result<(
                         expected: members.len(),
                     },
                     None if voters < meta_voters(members.len()) => NotReady::TooFewVoters(voters),
+                    None if is_balancing && started_at.elapsed() < START_TIMEOUT / 4 => {
+                        NotReady::Problem("replicas are moving".to_owned())
+                    }
                     None => return Ok(()),
                 }
             }
