@@ -1,10 +1,10 @@
 """Slow and failing handlers."""
 
 import asyncio
-import os
 import queue
 import signal
 import subprocess
+import sys
 import threading
 import time
 
@@ -123,10 +123,11 @@ def test_strict_order_runs_one_handler_across_an_edit_and_a_replay(jobs, server)
 def test_frozen_worker_does_not_use_up_the_attempts(jobs, server):
     jobs.create_consumer("jobs", "w", exclusive=True, strict_order=True, ack_wait=5, max_deliver=7)
     jobs.publish("jobs.a", "1")
-    command = [os.environ["MAINSTEM_PROGRAM"], "-s", server.address, "consume", "jobs", "w", "--follow"]
+    consumer = f"mainstem.Client({server.address!r}).consumer('jobs', 'w')"
+    command = [sys.executable, "-uc", f"import mainstem\nfor message in {consumer}: print(message.sequence)"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as worker, jobs.consumer("jobs", "w") as standby:
         try:
-            worker.stdout.readline()
+            assert worker.stdout.readline() == b"1\n"
             worker.send_signal(signal.SIGSTOP)
             assert standby.next(40).payload == b"1"
         finally:
@@ -137,11 +138,12 @@ def test_cancelled_job_counts_as_an_attempt(jobs, server):
     jobs.create_consumer("jobs", "w", exclusive=True)
     jobs.publish("jobs.a", "1")
     with grpc.insecure_channel(server.address) as channel:
-        for attempt in range(1, 6):
+        for attempt in range(1, 21):
             requests = queue.Queue()
             requests.put(decoded_pb2.WorkRequest(open={"stream": "jobs", "consumer": "w"}))
             call = decoded_pb2_grpc.DecodedServiceStub(channel).Work(iter(requests.get, None), timeout=60)
             assert next(call).attempt == attempt
+            time.sleep(0.05)
             call.cancel()
             requests.put(None)
 
