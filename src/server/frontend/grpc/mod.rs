@@ -81,12 +81,12 @@ fn response_with_permit<T>(message: T, memory: Option<BytePermit>) -> Response<T
 }
 
 /// Returns from the method with the response of another region, if that region serves the request. Otherwise evaluates to
-/// [`regions::follows_writer`].
+/// `follows_writer`.
 macro_rules! routed {
     ($service:expr, $request:ident) => {
         match regions::forward(&$service, &$request).await? {
-            Some(response) => return Ok(response),
-            None => regions::follows_writer(&$request),
+            regions::Routed::Remote(response) => return Ok(response),
+            regions::Routed::Local { follows_writer } => follows_writer,
         }
     };
 }

@@ -144,14 +144,26 @@ fn selected_cluster(metadata: &MetadataMap) -> Option<Cow<'_, str>> {
     Some(String::from_utf8_lossy(name.as_bytes()))
 }
 
-/// Returns the response of another region, or `None` if this cluster handles the request.
+pub(super) enum Routed<T> {
+    Remote(Response<T>),
+    /// This cluster handles the request. With `follows_writer`, a retry goes to whichever cluster then writes the stream.
+    Local {
+        follows_writer: bool,
+    },
+}
+
+/// Sends the request to another region, if that region serves it.
 pub(super) async fn forward<Q: Routable>(
     service: &Service,
     request: &Request<Q>,
-) -> Result<Option<Response<Q::Response>>, Status> {
+) -> Result<Routed<Q::Response>, Status> {
     let mut names = DerivedNames::default();
-    let Some(forward) = Forward::of(service, request, request.get_ref().target(&mut names)).await? else {
-        return Ok(None);
+    let target = request.get_ref().target(&mut names);
+    let Some(forward) = Forward::of(service, request, target).await? else {
+        let follows_writer = target.is_some_and(|target| target.usage == Usage::Write)
+            && request.extensions().get::<LinkedClusters>().is_some()
+            && selected_cluster(request.metadata()).is_none();
+        return Ok(Routed::Local { follows_writer });
     };
     let copy = Request::from_parts(
         request.metadata().clone(),
@@ -163,7 +175,7 @@ pub(super) async fn forward<Q: Routable>(
     let response = if has_fallback {
         match tokio::time::timeout(FALLBACK_TIMEOUT, call).await {
             Ok(response) if response.as_ref().err().is_none_or(forwarded::is_definitive) => response,
-            Ok(_) | Err(_) => return Ok(None),
+            Ok(_) | Err(_) => return Ok(Routed::Local { follows_writer: false }),
         }
     } else {
         call.await
@@ -174,17 +186,7 @@ pub(super) async fn forward<Q: Routable>(
     if let Some(generation) = generation {
         response.metadata_mut().insert(super::GENERATION_HEADER, generation);
     }
-    Ok(Some(response))
-}
-
-/// Returns whether this node sends the request to whichever cluster writes its stream.
-pub(super) fn follows_writer<Q: Routable>(request: &Request<Q>) -> bool {
-    request.extensions().get::<LinkedClusters>().is_some()
-        && selected_cluster(request.metadata()).is_none()
-        && request
-            .get_ref()
-            .target(&mut DerivedNames::default())
-            .is_some_and(|target| target.usage == Usage::Write)
+    Ok(Routed::Remote(response))
 }
 
 /// Makes the error retryable if the stream moved after the request was routed, because a retry reaches the new writer.
