@@ -262,6 +262,7 @@ fn hint(e: &ClientError) -> Option<String> {
              abandon the groups that lose their quorum"
         }
         "NOT_ENOUGH_NODES" => "add nodes or request fewer replicas; `mainstem cluster nodes` lists the nodes",
+        "STANDBY_UNAVAILABLE" => "`mainstem cluster health` shows the cause, and the command that resumes publishes",
         "GROUP_SHARED" => "pass --whole-group to move all shards of the Raft group",
         "LEADERLESS" | "NO_QUORUM" => "`mainstem cluster health` shows which nodes are missing",
         "HAND_OVER_FAILED" | "NODE_SILENT" => {

@@ -473,6 +473,12 @@ pub(super) fn describe_quarantine(rejoined: &RejoinMirrorResponse) -> String {
 
 async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
     let joined = client.rejoin_mirror(stream).await?;
+    if joined.discarded_messages > 0 {
+        output::status(format!(
+            "discarded {}",
+            show_quantity(joined.discarded_messages, "unacknowledged message")
+        ));
+    }
     if !joined.aside.is_empty() {
         output::status(describe_quarantine(&joined));
         for (shard, from) in &joined.aside_from {
@@ -550,6 +556,17 @@ impl MirrorArgs {
                 if force {
                     let mirror = find_mirror(&client, &stream).await?;
                     output::status(forced_promotion_warning(&mirror));
+                    if client
+                        .get_stream(&stream)
+                        .await?
+                        .spec
+                        .is_some_and(|spec| spec.is_mirrored())
+                    {
+                        output::status(format!(
+                            "Mirrored durability will be lowered until {} has rejoined.",
+                            mirror.cluster
+                        ));
+                    }
                     warn_of_unchecked_consumers(&client, &mirror).await?;
                     confirm(yes, &format!("Make this cluster the writer of {stream}?"))?;
                 }

@@ -90,6 +90,15 @@ impl Client {
         Ok(self.connection.call(Idempotency::Safe, call).await?.policy)
     }
 
+    /// Lets streams with mirrored durability acknowledge messages without their standby, until it has caught up.
+    pub async fn lower_durability(
+        &self,
+        request: v1::LowerDurabilityRequest,
+    ) -> Result<v1::LowerDurabilityResponse, ClientError> {
+        let call = async |c| regions(c).lower_durability(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
     /// Compares the streams of linked clusters with their copies in this cluster, in all namespaces.
     pub async fn region_status(
         &self,

@@ -150,6 +150,7 @@ features! {
     IndependentAckWait = 5, "A consumer's backoff does not shorten its explicit ack wait.";
     NakReasons = 5, "A dead letter has the reason of its last nak.";
     StrictOrder = 5, "`consumer create --strict-order`";
+    MirroredDurability = 5, "`--durability mirrored`";
 }
 
 #[cfg(test)]

@@ -74,6 +74,8 @@ impl ExportArgs {
                 None => (format!("streams.{}", quoted_key(&name)), StreamSpec::default()),
             };
             default.shards = 1;
+            // A failover changes the standby.
+            default.standby.clone_from(&spec.standby);
             default.duplicate_window_us.get_or_insert(DUPLICATE_WINDOW_DEFAULT_US);
             sections.push(section(&header, &spec, &default));
             let consumers = match client.list_consumers(&name).await {

@@ -284,7 +284,7 @@ fn to_toml(value: Value<'_>) -> Toml {
         }
         Value::Discard(policy) => word(DISCARD, policy.into()),
         Value::Retention(policy) => word(RETENTION, policy.into()),
-        Value::Durability(_) => value.to_string().into(),
+        Value::Durability(level) => level.word().into(),
         Value::Partitioning(partitioning) => match partitioning.and_then(|partitioning| partitioning.by.as_ref()) {
             None | Some(By::Subject(_)) => "subject".into(),
             Some(By::Key(_)) => "key".into(),

@@ -292,6 +292,9 @@ fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
         None => warning.message.clone(),
     });
     let mut warnings: Vec<_> = warnings.collect();
+    if plan.spec.is_mirrored() {
+        warnings.push(format!("its durability is lowered until {} has a mirror that has caught up; `mainstem stream edit --standby` selects another cluster", plan.spec.standby));
+    }
     if restored.stream != plan.spec.name && BucketName::of_stream(&plan.spec.name).is_some() {
         warnings.push(format!(
             "the keys keep the subjects of the original bucket, so read them with `mainstem sub {} --namespace {}`",

@@ -64,6 +64,9 @@ pub(super) struct CreateArgs {
     /// Maximum size of a value, including its key
     #[arg(long, value_name = "SIZE", value_parser = value_size)]
     max_value_size: Option<u32>,
+    /// With `mirrored`, writes and locks also wait for a standby region
+    #[arg(long, value_name = "MODE")]
+    durability: Option<crate::region::durability::Level>,
 }
 
 #[derive(Debug, Args)]
@@ -82,6 +85,9 @@ pub(super) struct EditArgs {
     /// Maximum size of a value, including its key; 0 for the server's limit
     #[arg(long, value_name = "SIZE", value_parser = value_size)]
     max_value_size: Option<u32>,
+    /// With `mirrored`, writes and locks also wait for a standby region
+    #[arg(long, value_name = "MODE")]
+    durability: Option<crate::region::durability::Level>,
     /// Revisions to keep per key, 1 to 64; a lower value deletes the older revisions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     history: Option<u32>,
@@ -128,6 +134,7 @@ impl CreateArgs {
             history: self.history,
             replicas: self.replicas.unwrap_or_default(),
             shards: self.shards,
+            durability: self.durability.map(Into::into).unwrap_or_default(),
             max_age: self.max_age.filter(|age| !age.is_zero()),
             marker_ttl: self.marker_ttl,
             max_value_bytes: self.max_value_size.filter(|size| *size > 0),
@@ -186,6 +193,9 @@ impl EditArgs {
         if let Some(replicas) = self.replicas {
             config = config.replicas(replicas);
         }
+        if let Some(level) = self.durability {
+            config = config.durability(level.into());
+        }
         if let Some(age) = self.max_age {
             config = config.max_age(Some(age).filter(|age| !age.is_zero()));
         }
@@ -209,7 +219,7 @@ impl EditArgs {
             return show(bucket, stream, Format::Table);
         }
         if config == unchanged {
-            let message = "no setting to change was given; use --history, --replicas, --max-age, --marker-ttl or --max-value-size";
+            let message = "no setting to change was given; use --history, --replicas, --max-age, --marker-ttl, --max-value-size or --durability";
             return Err(Failure::usage(message));
         }
         let edited = client.meaning(&stream).edit_stream(config).await;
@@ -271,6 +281,7 @@ fn show(bucket: &str, stream: Stream, format: Format) -> Result<(), Failure> {
     };
     let mut pairs = vec![("bucket", bucket.to_owned()), ("stream", spec.name.clone())];
     pairs.extend(flags(&spec).map(|(flag, value)| (flag.trim_start_matches('-'), value)));
+    pairs.extend(crate::stream::show::durability(&spec, stream.durability_lowered));
     pairs.extend([
         ("delete markers", delete_markers.to_owned()),
         ("revisions", format!("{}, including markers", show_count(revisions))),

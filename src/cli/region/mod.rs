@@ -1,5 +1,6 @@
 //! `mainstem region`.
 
+pub(crate) mod durability;
 mod lockouts;
 mod plan;
 pub(crate) mod retire;
@@ -88,6 +89,11 @@ enum RegionCommand {
     /// the failover, and any others that belong to this cluster. Each stream rejoins, catches up and is promoted. Exits
     /// with 10 unless every selected stream is written here, and can be repeated after an interruption.
     Failback(SwitchArgs),
+    /// Resume publishes to streams with mirrored durability while their standby is unavailable
+    ///
+    /// Run this in the cluster that writes the streams. Their acks then wait only for the local quorum, and health fails,
+    /// until the standby has caught up and the level is restored.
+    LowerDurability(durability::LowerArgs),
     /// End a failover without failing back; the streams stay in this cluster
     ///
     /// Existing mirrors are kept. The other cluster then mirrors new streams only if it has a policy.
@@ -118,6 +124,9 @@ struct ProtectArgs {
     /// Number of replicas of new mirrors; 0 uses the origin's number [default: unchanged, initially 0]
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
+    /// With `mirrored`, the acks of these streams must wait for this cluster [default: unchanged]
+    #[arg(long, value_name = "MODE")]
+    durability: Option<durability::Level>,
     /// Maximum time to wait until the mirrors exist
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = units::duration)]
     wait: Duration,
@@ -211,9 +220,22 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         patterns: query.patterns.clone(),
         exclusions: query.exclusions.clone(),
         replicas: args.replicas,
+        mirrored: args.durability.map(|level| level == durability::Level::Mirrored),
         ..ProtectRegionRequest::default()
     };
-    client.protect_region(request).await?;
+    let is_mirrored = request.mirrored == Some(true);
+    if client.protect_region(request).await?.mirrored_patterns.is_empty() && is_mirrored {
+        let message = "the policy was stored without --durability, which needs cluster version 5";
+        return Err(Failure::new(Exit::Unhealthy, message));
+    }
+    // A stream is not protected until the writer's acks wait for this cluster.
+    let unraised = |region: &RegionStatus| {
+        let mirrors = region
+            .streams
+            .iter()
+            .filter(|stream| is_mirrored && stream.state() == RegionStreamState::Mirrored);
+        mirrors.filter(|stream| !stream.has_acknowledged).count() as u64
+    };
     let (started, mut last_report) = (Instant::now(), Instant::now());
     let region = loop {
         let mut region = fetch(client, &query).await.map_err(|failure| {
@@ -222,7 +244,7 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
             failure
         })?;
         region.streams.retain(|stream| stream.in_policy);
-        let pending = status::count(&region, RegionStreamState::Pending);
+        let pending = status::count(&region, RegionStreamState::Pending) + unraised(&region);
         if pending == 0 || !region.problem.is_empty() || started.elapsed() >= args.wait {
             break region;
         }
@@ -242,6 +264,12 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
             "no mirror exists for {}",
             units::show_quantity(missing, "matching stream")
         )
+    } else if unraised(&region) > 0 {
+        format!(
+            "the acks of {} do not wait for this cluster yet, which needs cluster version 5 and the right `take-over` in {}",
+            units::show_quantity(unraised(&region), "stream"),
+            args.from
+        )
     } else {
         return Ok(());
     };
@@ -257,6 +285,7 @@ impl RegionArgs {
         let namespace = self.connect.namespace(globals)?;
         let (args, mode) = match self.command {
             RegionCommand::Protect(args) => return protect(&client, &namespace, args).await,
+            RegionCommand::LowerDurability(args) => return args.run(&client, &namespace).await,
             RegionCommand::Unprotect {
                 patterns,
                 from,

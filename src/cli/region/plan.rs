@@ -97,15 +97,31 @@ impl Selection {
         }
     }
 
+    /// Describes whether moving a stream can lose acknowledged messages. The standby cannot know what the writer has done
+    /// since the last contact, so a forced failover is never reported as safe without a condition.
+    pub fn loss(&self, stream: &RegionStream) -> String {
+        if self.mode != Mode::Forced || self.next_step(stream) == Step::Done {
+            "none".to_owned()
+        } else if stream.has_acknowledged {
+            format!("only if {} has lowered its durability", self.query.cluster)
+        } else {
+            "possible".to_owned()
+        }
+    }
+
     pub fn table(&self, streams: &[&RegionStream]) -> output::Table {
-        let mut table = output::table(&["STREAM", "STATE", "BEHIND", "PLAN"]);
+        let columns = if self.mode == Mode::Forced { 5 } else { 4 };
+        let mut table =
+            output::table(&["STREAM", "STATE", "BEHIND", "PLAN", "LOSS OF ACKNOWLEDGED MESSAGES"][..columns]);
         for stream in streams {
-            table.add_row([
+            let row = [
                 display_name(stream),
                 state_name(stream.state()).to_owned(),
                 describe_lag(stream),
                 self.describe(stream),
-            ]);
+                self.loss(stream),
+            ];
+            table.add_row(row[..columns].to_vec());
         }
         table
     }
@@ -123,7 +139,7 @@ impl Selection {
             return match streams.filter(must_rejoin).count() {
                 0 => format!("No message is lost. {pause}"),
                 count => format!(
-                    "{} must rejoin {from}. Messages that exist only in this cluster are moved to streams named \
+                    "{} must rejoin {from}. Acknowledged messages that exist only in this cluster are moved to streams named \
                      NAME-aside-N, and are not merged. {pause}",
                     show_quantity(count as u64, "stream")
                 ),
@@ -145,6 +161,9 @@ impl Selection {
             .iter()
             .filter(|stream| stream.behind_messages.is_none())
             .count();
+        if promoted.iter().any(|stream| stream.mirrored_durability) {
+            text += &format!(" Mirrored durability will be lowered until {from} has rejoined.");
+        }
         if unknown > 0 {
             text += &format!(" The lag of {} is unknown.", show_quantity(unknown as u64, "mirror"));
         }

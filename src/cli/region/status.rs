@@ -41,6 +41,7 @@ pub(super) fn count(region: &RegionStatus, state: State) -> u64 {
 pub(super) struct PolicyJson<'a> {
     patterns: &'a [String],
     exclusions: &'a [String],
+    mirrored_patterns: &'a [String],
     replicas: u32,
 }
 
@@ -48,6 +49,7 @@ pub(super) fn policy_json(policy: &RegionPolicy) -> PolicyJson<'_> {
     PolicyJson {
         patterns: &policy.patterns,
         exclusions: &policy.exclusions,
+        mirrored_patterns: &policy.mirrored_patterns,
         replicas: policy.replicas,
     }
 }
@@ -139,6 +141,12 @@ pub(super) fn describe_policy(policy: Option<&RegionPolicy>) -> String {
     }
     if policy.replicas > 0 {
         text += &format!(" with {}", show_quantity(policy.replicas.into(), "replica"));
+    }
+    if !policy.mirrored_patterns.is_empty() {
+        text += &format!(
+            ", and requiring mirrored durability for {}",
+            policy.mirrored_patterns.join(" ")
+        );
     }
     text
 }

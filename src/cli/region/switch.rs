@@ -138,6 +138,10 @@ impl Task {
 }
 
 fn report_quarantine(stream: &RegionStream, rejoined: &RejoinMirrorResponse) {
+    if rejoined.discarded_messages > 0 {
+        let messages = show_quantity(rejoined.discarded_messages, "unacknowledged message");
+        output::status(format!("{}: discarded {messages}", display_name(stream)));
+    }
     if rejoined.aside.is_empty() {
         return;
     }
@@ -405,6 +409,7 @@ struct PlannedJson<'a> {
     #[serde(flatten)]
     stream: StreamJson<'a>,
     plan: String,
+    loss: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -528,6 +533,7 @@ pub(super) async fn run(
             let planned = selected.iter().map(|stream| PlannedJson {
                 stream: stream_json(stream),
                 plan: selection.describe(stream),
+                loss: selection.loss(stream),
             });
             print_json(selection, &region, true, planned.collect(), &locked_out)?;
         } else {

@@ -104,12 +104,12 @@ fn flags_of(option: &SpecOption<StreamSpec>, spec: &StreamSpec) -> Vec<String> {
         Value::Number { .. }
         | Value::Choice { .. }
         | Value::Start(_)
-        | Value::Durability(_)
         | Value::Transform(_)
         | Value::Placement(None) => {
             vec![value.to_string()]
         }
         Value::Text(text) => vec![text.to_owned()],
+        Value::Durability(level) => vec![level.word().to_owned()],
         Value::Subjects(subjects) | Value::Filters(subjects) => {
             subjects.iter().map(|subject| subject.replace(',', "\\,")).collect()
         }

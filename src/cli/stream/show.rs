@@ -183,6 +183,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     if !stream.written_in.is_empty() {
         pairs.push(("written in", roles.writer(stream)));
     }
+    pairs.extend(durability(&spec, stream.durability_lowered));
     pairs.extend(options::lines(STREAM, &spec, Section::InfoFeatures, number));
     if let Some(retention) = retention {
         pairs.push(("retention", retention.to_owned()));
@@ -286,4 +287,14 @@ fn notes(shard: &Shard) -> String {
         notes.push(format!("{} {}{behind}", name(r), r.state));
     }
     notes.join("; ")
+}
+
+/// Returns the line of `stream info` and `kv info` for a stream with mirrored durability.
+pub(crate) fn durability(spec: &crate::client::proto::StreamSpec, is_lowered: bool) -> Option<(&'static str, String)> {
+    let text = if is_lowered {
+        format!("lowered to quorum; mirrored again when {} has caught up", spec.standby)
+    } else {
+        format!("mirrored to {}", spec.standby)
+    };
+    spec.is_mirrored().then_some(("durability", text))
 }

@@ -51,7 +51,10 @@ macro_rules! enums {
     )*};
 }
 
-enums! { AccessMode Consistency Durability RemoteRight UpgradeAction }
+enums! { AccessMode Consistency RemoteRight UpgradeAction }
+
+// Every later level includes the released one.
+conversion!(v1::Durability => proto::Durability, |level| i32::from(level).try_into().unwrap_or(proto::Durability::QuorumSynced));
 
 /// Converts a oneof by way of the message that contains it.
 macro_rules! oneof {

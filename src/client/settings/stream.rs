@@ -217,6 +217,10 @@ impl StreamConfig {
         "allow_rollup": fn allow_rollup(spec, enabled: bool) { spec.allow_rollup = enabled; }
         /// Allows [delayed messages](crate::Message::with_delay).
         "allow_schedules": fn allow_schedules(spec, enabled: bool) { spec.allow_schedules = enabled; }
+        /// Sets the guarantee of an ack.
+        "durability": fn durability(spec, level: crate::wire::v1::Durability) { spec.set_durability(level); }
+        /// Selects the linked cluster for which mirrored acks wait.
+        "standby": fn standby(spec, cluster: &str) { cluster.clone_into(&mut spec.standby); }
         /// Forbids the removal of single messages. Cannot be undone.
         "deny_delete": fn deny_delete(spec) { spec.deny_delete = true; }
         /// Forbids purges. Cannot be undone.

@@ -204,6 +204,7 @@ reasons! {
         reset, recreated, restored or promoted by force after the delivery.";
     STALE_EPOCH: Aborted, DidNotHappen, "The request was based on outdated state. Read the current state and retry.";
     STALE_INCARNATION: FailedPrecondition, CannotWork, "The cluster has seen a later start of this node, so its disk is stale or a copy.";
+    STANDBY_UNAVAILABLE: Unavailable, DidNotHappen | MayHaveHappened, "The stream has mirrored durability, and its standby region does not confirm messages. Retry with the same message ID or producer sequence. An operator can [lower the level](../operate/mirrored-durability.md#the-standby-is-unavailable).";
     STOPPING: Unavailable, DidNotHappen, "The node is shutting down, was removed, or is waiting to join its cluster. Reconnect, preferably to another node.";
     STORAGE_FAILED: Internal, DidNotHappen, "A read from storage failed. Check the node's log.";
     STORE_TAKEN: FailedPrecondition, CannotWork, "This data directory has already joined as another node, so this disk is a copy.";

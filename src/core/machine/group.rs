@@ -207,6 +207,13 @@ impl GroupMachine {
                 Ok(shard) => GroupOutcome::Mirrored(shard.apply_mirror(view, sink, level, mirror)?),
                 Err(outcome) => outcome,
             },
+            Op::Confirm(confirm) => match self.open_shard(confirm.shard_id) {
+                Ok(shard) => {
+                    shard.apply_confirm(sink, confirm.tail);
+                    GroupOutcome::Updated(UpdateOutcome::Applied)
+                }
+                Err(outcome) => outcome,
+            },
             Op::ImportConsumers(import) => match self.open_shard(import.shard_id) {
                 Ok(shard) => GroupOutcome::ConsumersImported(shard.apply_import_consumers(sink, import)),
                 Err(outcome) => outcome,
@@ -374,6 +381,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         closed: catalog.closed,
         publish_revision: catalog.publish_revision,
         follows: catalog.follows,
+        mirrored: catalog.mirrored || (own.mirrored && !catalog.follows),
         consumers_follow: catalog.consumers_follow,
         epoch_mark: catalog.epoch_mark,
         awaits_consumers: catalog.awaits_consumers,

@@ -24,7 +24,7 @@ pub use outcome::{
     Duplicate, DuplicateItem, ExpireOutcome, ItemOutcome, MirrorOutcome, MirrorRejection, PublishRejection,
     PurgeOutcome, PurgeRejection, StoredItem, UpdateOutcome,
 };
-pub use shard::{AdoptFault, Epochs, ExpiryDeadlines, ShardMachine, Timing, batch_digest};
+pub use shard::{AdoptFault, Confirmations, Epochs, ExpiryDeadlines, ShardMachine, Timing, batch_digest};
 
 use mainstem_protocol::feature::Feature;
 use port::ViewError;

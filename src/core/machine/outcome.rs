@@ -18,6 +18,17 @@ pub enum ItemOutcome {
     Rejected(PublishRejection),
 }
 
+impl ItemOutcome {
+    /// Returns whether the outcome is an ack with mirrored durability.
+    pub fn is_mirrored(&self) -> bool {
+        match self {
+            Self::Stored(item) => item.mirrored,
+            Self::AllDuplicates(item) => item.mirrored,
+            Self::Rejected(_) => false,
+        }
+    }
+}
+
 /// The position at which a published batch was stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredItem {
@@ -40,6 +51,8 @@ pub struct StoredItem {
     /// For a counter stream, the total of each record's subject after that record. A duplicate record gets the current
     /// total. Empty for a retried batch.
     pub totals: Vec<i64>,
+    /// Whether the ack must wait until the standby has confirmed the messages below `tail`.
+    pub mirrored: bool,
 }
 
 /// The outcome of a published batch in which every message ID was a duplicate, so that nothing was stored.
@@ -57,6 +70,8 @@ pub struct DuplicateItem {
     pub whole_duplicate: bool,
     /// For a counter stream, the current total of each record's subject. Empty for a retried batch.
     pub totals: Vec<i64>,
+    /// Whether the ack must wait until the standby has confirmed the messages below `tail`.
+    pub mirrored: bool,
 }
 
 /// A record that was not stored because its message ID is a duplicate.

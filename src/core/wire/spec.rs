@@ -141,7 +141,7 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     }
     check_metadata(&spec.metadata)?;
     let durability = match Durability::try_from(spec.durability) {
-        Ok(Durability::Unspecified | Durability::QuorumSynced) => Durability::QuorumSynced,
+        Ok(level) => Durability::of(level == Durability::Mirrored),
         Err(_) => {
             return Err(SpecError::new(
                 "durability",
@@ -166,6 +166,11 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         limits: Some(normalise_limits(&spec.limits.unwrap_or_default())?),
         duplicate_window_us: Some(window),
         durability: durability as i32,
+        standby: if spec.is_mirrored() {
+            spec.standby.clone()
+        } else {
+            String::new()
+        },
         placement: normalise_placement(spec.placement.as_ref())?,
         sources: normalise_sources(&spec.name, &spec.sources)?,
         retention: match RetentionPolicy::try_from(spec.retention) {

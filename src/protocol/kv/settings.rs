@@ -41,6 +41,8 @@ pub struct BucketSettings {
     pub marker_ttl: Option<Duration>,
     /// The maximum size of a value together with its key, in bytes.
     pub max_value_bytes: Option<u32>,
+    /// Whether writes and locks also wait for a standby region.
+    pub durability: v1::Durability,
 }
 
 impl BucketSettings {
@@ -88,6 +90,12 @@ impl BucketSettings {
         self
     }
 
+    /// Sets the guarantee of a successful write.
+    #[must_use]
+    pub fn durability(self, durability: v1::Durability) -> Self {
+        Self { durability, ..self }
+    }
+
     /// Returns the spec of the stream that stores a bucket with this name and these settings.
     pub fn stream_spec(&self, name: &str) -> v1::StreamSpec {
         let fits_marker = self.max_value_bytes.is_none_or(|max| max >= MARKER_BYTES);
@@ -97,6 +105,7 @@ impl BucketSettings {
             subjects: vec![BucketName::new(name).subject(">")],
             replicas: self.replicas,
             shards: self.shards,
+            durability: self.durability.into(),
             max_per_subject: self.history.max(1),
             duplicate_window_us: Some(micros(DUPLICATE_WINDOW)),
             duplicate_ids_max: Some(DUPLICATE_IDS_MAX),

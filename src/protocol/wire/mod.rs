@@ -5,6 +5,7 @@ mod clients;
 mod code;
 mod codec;
 mod convert_partition;
+mod durability;
 pub mod jetstream_keys;
 pub mod options;
 mod version;

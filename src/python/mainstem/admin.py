@@ -74,6 +74,10 @@ class StreamSettings(TypedDict, total=False):
     tags: Mapping[str, str]
     """Places replicas only on nodes with these tags."""
     sources: Iterable[Source]
+    durability: Literal["quorum", "mirrored"]
+    """With "mirrored", an ack also waits until a standby region has stored the message."""
+    standby: str
+    """The linked cluster for which mirrored acks wait. Default: the first one that mirrors the stream."""
     allow_rollup: bool
     """Allows messages with `rollup`, which replace earlier messages."""
     allow_schedules: bool
@@ -119,7 +123,9 @@ _PLAIN_STREAM_SETTINGS = {
     "replicas",
     "sealed",
     "shards",
+    "standby",
 }
+_DURABILITY = {"quorum": types.DURABILITY_QUORUM_SYNCED, "mirrored": types.DURABILITY_MIRRORED}
 _RETENTION = {
     "limits": types.RETENTION_POLICY_LIMITS,
     "interest": types.RETENTION_POLICY_INTEREST,
@@ -192,6 +198,10 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
             if value not in _RETENTION:
                 raise invalid(f"retention is one of {', '.join(_RETENTION)}, not {value!r}")
             spec.retention = _RETENTION[value]
+        elif setting == "durability":
+            if value not in _DURABILITY:
+                raise invalid(f"durability is one of {', '.join(_DURABILITY)}, not {value!r}")
+            spec.durability = _DURABILITY[value]
         elif setting == "sources":
             spec.sources.extend(_sources(value))
         elif setting == "transform":

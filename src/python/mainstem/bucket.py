@@ -9,7 +9,7 @@ import time
 import uuid
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Literal, TypedDict
 
 from mainstem import rpc
 from mainstem.admin import NewStreamSettings, stream_spec
@@ -69,6 +69,8 @@ class BucketSettings(TypedDict, total=False):
     """How long watchers can see that a key was deleted or has expired; at least a second. Default: an hour."""
     max_value_bytes: int | None
     """The size limit of a value, including its key."""
+    durability: Literal["quorum", "mirrored"]
+    """With "mirrored", writes and locks also wait for a standby region."""
 
 
 def stream_of(bucket: str) -> str:
@@ -104,9 +106,11 @@ def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
 
 async def create_bucket(client: Client, name: str, settings: BucketSettings) -> None:
     stream, fallback = stream_of(name), stream_settings(name, settings)
+    if "durability" in settings:
+        fallback["durability"] = settings["durability"]
     spec, _ = stream_spec(client._namespace, stream, fallback)
-    # The service does not create buckets that are too small for expiry markers.
-    if spec.HasField("delete_marker_ttl_us"):
+    # The service does not create buckets that are too small for expiry markers. An older one ignores `durability`.
+    if spec.HasField("delete_marker_ttl_us") and not spec.durability:
         request = key_value_pb2.CreateBucketRequest(
             namespace=spec.namespace,
             bucket=name,

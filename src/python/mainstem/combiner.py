@@ -15,6 +15,7 @@ from mainstem.errors import MainstemError, Retry, closed
 from mainstem.messages import Ack, Message
 from mainstem.tasks import keep
 from mainstem.v1 import publish_pb2
+from mainstem.v1.types_pb2 import DURABILITY_MIRRORED
 
 # How long a publish waits for others, and only while another one is in flight.
 _LINGER = 0.001
@@ -68,7 +69,11 @@ async def call_publish(
 
 def acks_of(response: publish_pb2.PublishResponse) -> list[Ack]:
     stream_id, epoch = response.stream_id, response.epoch
-    return [Ack(stream_id, a.shard, a.sequence or None, a.duplicate, a.append_time_us, epoch) for a in response.acks]
+    mirrored = response.durability == DURABILITY_MIRRORED
+    return [
+        Ack(stream_id, a.shard, a.sequence or None, a.duplicate, a.append_time_us, epoch, mirrored)
+        for a in response.acks
+    ]
 
 
 @dataclass

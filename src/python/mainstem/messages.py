@@ -354,6 +354,8 @@ class Ack:
     append_time_us: int
     epoch: int = 1
     """For a write to a bucket, higher after each restore and forced promotion. Always 1 from a `Publisher`."""
+    mirrored: bool = False
+    """Whether a quorum in the standby region has fsynced the message too."""
 
     @property
     def append_time(self) -> datetime:

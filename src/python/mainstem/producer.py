@@ -447,7 +447,14 @@ class Producer(Live):
                     duplicate = before < len(duplicates) and duplicates[before] == position
                     sequence = outcome.first + position - before if is_known and not duplicate else None
                     waiter.set_result(
-                        Ack(self._identity[0], outcome.shard, sequence, duplicate, outcome.append_time_us)
+                        Ack(
+                            self._identity[0],
+                            outcome.shard,
+                            sequence,
+                            duplicate,
+                            outcome.append_time_us,
+                            mirrored=outcome.durability == types.DURABILITY_MIRRORED,
+                        )
                     )
         self._memory_freed.set()
         self._completed.set()

@@ -158,6 +158,9 @@ pub enum PublishError {
          batch first"
     )]
     EarlierUnknown,
+    /// The standby of a stream with mirrored durability does not confirm messages.
+    #[error("{why}; {}", if *may_be_stored { "the message may be stored when the standby returns" } else { "nothing was stored" })]
+    Standby { why: String, may_be_stored: bool },
     /// The shard was moved to another group.
     #[error("the shard has just been moved to {to}; nothing was stored, try again")]
     Moved { to: GroupId },
@@ -191,6 +194,7 @@ impl PublishError {
             PublishError::NoLeader { .. } | PublishError::Moved { .. } => reason::NOT_LEADER,
             PublishError::NoQuorum { .. } => reason::NO_QUORUM,
             PublishError::EarlierUnknown => reason::EARLIER_UNKNOWN,
+            PublishError::Standby { .. } => reason::STANDBY_UNAVAILABLE,
             PublishError::Stopping => reason::STOPPING,
             PublishError::Removed => reason::STREAM_REMOVED,
             PublishError::Damaged(_) => reason::DAMAGED,
@@ -201,7 +205,14 @@ impl PublishError {
         if let PublishError::Refused(refusal) = self {
             return refusal.retry();
         }
-        if matches!(self, PublishError::Undecided(_)) {
+        if matches!(
+            self,
+            PublishError::Undecided(_)
+                | PublishError::Standby {
+                    may_be_stored: true,
+                    ..
+                }
+        ) {
             RetryClass::MayHaveHappened
         } else {
             self.reason().retry
@@ -277,6 +288,8 @@ pub enum ReadError {
         "the shard cannot be read from this node now: its replica was removed from this node or is lagging; try again"
     )]
     ReplicaUnavailable,
+    #[error("the result depends on a message that the stream's standby region has not confirmed; try again")]
+    Unconfirmed,
     /// The consumer is on standby. `writer` is the cluster in which it is active.
     #[error("the consumer is on standby, because {}", describe_writer(stream, writer.as_deref()))]
     Standby { stream: String, writer: Option<String> },
@@ -330,6 +343,7 @@ impl ReadError {
             ReadError::Deleted(_) => reason::DELETED,
             ReadError::NoMessage(_) => reason::NO_MESSAGE,
             ReadError::Barrier(_) => reason::NO_QUORUM,
+            ReadError::Unconfirmed => reason::STANDBY_UNAVAILABLE,
             ReadError::Unreachable(_) | ReadError::ReplicaUnavailable => reason::NOT_LEADER,
             ReadError::Unknown(_) => reason::OUTCOME_UNKNOWN,
             ReadError::Removed => reason::STREAM_REMOVED,

@@ -38,6 +38,8 @@ pub struct ShardChunk {
 /// Reads the batches of a shard in their stored form.
 pub struct ChunkReader {
     reader: ShardReader,
+    /// Whether a chunk waits until the stream's standby has confirmed its batches.
+    pub awaits_standby: bool,
 }
 
 impl ChunkReader {
@@ -46,6 +48,7 @@ impl ChunkReader {
         let shares = super::read::reader::FILL_BYTES / bytes.max(1);
         Self {
             reader: self.reader.share_read_ahead(shares),
+            ..self
         }
     }
 
@@ -70,6 +73,14 @@ impl ChunkReader {
                 .collect();
             // Hold back the batches that the writer epochs do not cover yet.
             batches.retain(|batch| batch.base < below.get());
+            let first = batches.first().filter(|_| self.awaits_standby);
+            if let Some(end) = first.map(|first| Sequence::new(first.base + 1)) {
+                let confirmed = match self.reader.confirmation_of(end) {
+                    Some(confirmation) => confirmation.await?,
+                    None => self.reader.positions(),
+                };
+                batches.retain(|batch| batch.base < confirmed.visible_tail().get());
+            }
             let Some(last) = batches.last() else {
                 // The batches may have been trimmed during the read.
                 if self.reader.next() < at.tail && self.reader.next() < self.reader.positions().floor {
@@ -96,6 +107,12 @@ impl ChunkReader {
     /// the messages copied so far. Valid after [`next`](Self::next).
     pub fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         self.reader.source_progress()
+    }
+
+    /// Returns a tail that covers the replacement of every message that a chunk has reported as deleted.
+    pub async fn settled_tail(&mut self) -> Sequence {
+        self.reader.wait_for_apply().await;
+        self.positions().tail
     }
 
     /// Waits until the shard has changed since the last call to [`next`](Self::next).
@@ -146,6 +163,7 @@ impl Mirroring {
     pub fn chunk_reader(&self, access: &ShardAccess, from: Sequence) -> ChunkReader {
         ChunkReader {
             reader: self.replicas.reader(access, from, None),
+            awaits_standby: false,
         }
     }
 

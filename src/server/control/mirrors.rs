@@ -54,6 +54,7 @@ impl StreamAdmin {
             let what = "mirrors need cluster version 2; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()));
         }
+        self.check_durability(&spec)?;
         let mut copy = super::failover::at_level(copy, self.local.view.feature_level());
         if Feature::MirrorOrigin.is_active(self.local.view.feature_level()) {
             copy.first_origin = copy.cluster.clone();
@@ -72,6 +73,15 @@ impl StreamAdmin {
             self.wait_for_outcome(&namespace, &name, outcome, is_created).await?,
             existed,
         ))
+    }
+
+    /// Rejects mirrored durability below its cluster version, because a promotion would silently drop the setting.
+    fn check_durability(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
+        if spec.is_mirrored() && !Feature::MirroredDurability.is_active(self.local.view.feature_level()) {
+            let what = "mirrored durability needs cluster version 5; see `mainstem cluster upgrade`";
+            return Err(AdminError::NotReady(what.into()));
+        }
+        Ok(())
     }
 
     /// Passes the stream's latest failover state (this cluster's role and the writer epoch) to `decide` and commits the
@@ -178,6 +188,7 @@ impl StreamAdmin {
             sources: localize_sources(theirs, clusters),
             ..theirs.clone()
         };
+        self.check_durability(&spec)?;
         let own = (&stream.spec, self.local.view.feature_level());
         options::merge_from_cluster(STREAM, (&mut spec, their_level), own);
         if spec == stream.spec {

@@ -292,7 +292,44 @@ impl StreamAdmin {
                 .cached_update_outcome(&origin.request_id, &namespace, &name)?
                 .ok_or(refused)?,
         };
-        let stream = self.wait_for_outcome(&namespace, &name, outcome, |_| true).await?;
+        self.finish_update(&namespace, &name, outcome).await
+    }
+
+    /// Lowers a stream's mirrored durability until at least the given time, or restores it for `None`. Fails if `stream`
+    /// is not the latest revision.
+    pub async fn set_lowered(
+        &self,
+        stream: &StreamView,
+        until_us: Option<u64>,
+        origin: Origin,
+    ) -> Result<(), AdminError> {
+        if stream.rescued_revision != 0 {
+            let why = "a rescue may have rolled back its settings: first confirm them with `mainstem stream edit`";
+            return Err(AdminError::Invalid(why.into()));
+        }
+        let (namespace, name) = stream.key();
+        let update = pb::UpdateStream {
+            namespace: namespace.clone(),
+            name: name.clone(),
+            spec: Some(stream.spec.clone()),
+            base_revision: stream.revision.get(),
+            stream_id: stream.id.to_string(),
+            lower_until_us: until_us,
+            restore_durability: until_us.is_none(),
+            ..pb::UpdateStream::default()
+        };
+        let outcome = self.propose_update(&origin, update).await?;
+        self.finish_update(&namespace, &name, outcome).await.map(drop)
+    }
+
+    /// Waits until this node and the stream's shards have applied an update.
+    async fn finish_update(
+        &self,
+        namespace: &str,
+        name: &str,
+        outcome: MetaOutcome,
+    ) -> Result<Arc<StreamView>, AdminError> {
+        let stream = self.wait_for_outcome(namespace, name, outcome, |_| true).await?;
         self.wait_for_shards(stream.id).await;
         let mut behind = self.local.view.shards_behind(stream.id);
         behind.extend(self.local.view.shards_still_open(stream.id));

@@ -29,7 +29,7 @@ use crate::wire::{internal as pb, raised_limits};
 
 /// Interval at which a call that streams an idle shard sends the shard's current range of sequences, so that the
 /// receiving cluster knows that it is caught up.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of batches whose deleted messages are listed in one response.
 const MAX_DELETED_BATCHES: usize = 64;
 
@@ -54,6 +54,10 @@ struct Feed {
     access: ShardAccess,
     parts: ChunkReader,
     pacer: Pacer,
+    /// The receiving cluster, if it is able to be the stream's standby.
+    candidate: Option<String>,
+    /// The tail that covers the replacements of all messages that the standby was too late to receive.
+    complete_at: u64,
     /// The response message to send next: the first one, or the rest of one that was split.
     queued: Option<pb::FollowFrame>,
     /// The sequence below which the receiving cluster has the deduplication state.
@@ -96,6 +100,7 @@ struct Feed {
 pub(super) async fn follow(
     local: &LocalCluster,
     draining: watch::Receiver<bool>,
+    caller: String,
     request: pb::FollowRequest,
 ) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, ServiceError> {
     let broker = local.broker.clone();
@@ -118,7 +123,10 @@ pub(super) async fn follow(
     let from = Sequence::new(request.from.max(1));
     let tail = access.positions().tail;
     let mut parts = broker.mirroring().chunk_reader(&access, from);
-    let part = parts.next().await?;
+    let candidate =
+        (!request.gathers && Feature::MirroredDurability.is_active(request.feature_level)).then_some(caller);
+    parts.awaits_standby = candidate.as_ref() != Some(&stream.spec.standby);
+    let mut part = parts.next().await?;
     let common = Epochs::of(request.epochs).common(from, &part.epochs, tail.max(part.at.tail));
     let is_over = common != Some(from) && !request.gathers;
     if !is_over && from == part.at.tail {
@@ -131,6 +139,8 @@ pub(super) async fn follow(
         access,
         parts,
         pacer: local.pacer.clone(),
+        candidate,
+        complete_at: 0,
         sent: from,
         floor: Sequence::FIRST,
         removed: None,
@@ -163,6 +173,7 @@ pub(super) async fn follow(
             tail: feed.parts.positions().tail,
         });
     }
+    feed.track_replacements(&mut part).await;
     let mut first = feed.frame(part, Vec::new());
     if is_over {
         first = pb::FollowFrame {
@@ -244,6 +255,31 @@ async fn consumers_changed(consumers: &mut Option<ConsumerFeed>) -> Result<(), R
 }
 
 impl Feed {
+    /// Returns the stream if the receiving cluster is its standby.
+    fn standby_of(&self) -> Option<Arc<StreamView>> {
+        let stream = self.broker.view().stream_of(self.access.place.shard)?;
+        (self.candidate.as_ref() == Some(&stream.spec.standby)).then_some(stream)
+    }
+
+    /// Raises `complete_at` if a chunk lacks messages that later ones may have replaced. Otherwise the standby could
+    /// confirm a put although it has neither that value nor a newer one.
+    async fn track_replacements(&mut self, part: &mut ShardChunk) {
+        if part.at.standby.required_from.is_none()
+            || !self.standby_of().is_some_and(|stream| stream.replaces_messages())
+        {
+            return;
+        }
+        let floor = part.at.floor.get();
+        if let Some(first) = part.batches.first_mut().filter(|first| first.base < floor) {
+            // The standby may postpone the trim, so it must know that these messages are deleted.
+            let trimmed = (floor - first.base).min(stored_count(first)) as u32;
+            let listed = first.deleted.partition_point(|offset| *offset < trimmed);
+            first.deleted.splice(..listed, 0..trimmed);
+        }
+        if part.at.floor > self.sent || part.batches.iter().any(|batch| !batch.deleted.is_empty()) {
+            self.complete_at = self.parts.settled_tail().await.get();
+        }
+    }
     /// Builds the response message for a chunk of the shard. Includes the withheld deletions once the receiving cluster
     /// has every message that existed when they happened.
     fn frame(&mut self, part: ShardChunk, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
@@ -279,6 +315,12 @@ impl Feed {
             epochs: epochs.stored().to_vec(),
             floor: self.floor.get(),
             tail: at.tail.get(),
+            complete_at: self.complete_at,
+            acknowledged_tail: at
+                .standby
+                .required_from
+                .and_then(|_| self.standby_of())
+                .map(|_| at.visible_tail().get()),
             messages: at.messages,
             bytes: at.bytes,
             last_time_us: at.last_time.map_or(0, |time| time.get()),
@@ -403,6 +445,7 @@ impl Feed {
                 batches: frame.batches.drain(..covered).collect(),
                 epochs: frame.epochs.clone(),
                 ids: frame.ids.clone(),
+                complete_at: frame.complete_at,
                 floor,
                 tail,
                 last_time_us: frame.last_time_us,
@@ -437,7 +480,9 @@ impl Feed {
         let heartbeat_at = self.pacer.tick_start() + HEARTBEAT_INTERVAL;
         loop {
             let deleted = self.deleted().await?;
-            let part = self.parts.next().await?;
+            self.parts.awaits_standby = self.standby_of().is_none();
+            let mut part = self.parts.next().await?;
+            self.track_replacements(&mut part).await;
             let (at, floor) = (part.at, self.floor);
             let mut frame = self.frame(part, deleted);
             self.add_ids(&at, &mut frame).await?;
@@ -485,10 +530,12 @@ impl Feed {
     }
 
     /// Returns whether the next frame may wait for other feeds. A source could miss messages that are deleted in the
-    /// meantime, and a sealed stream rejects publishes until its mirror has caught up.
+    /// meantime. Publishers wait for a standby, and for the mirror of a sealed stream.
     fn may_wait(&self) -> bool {
         let stream = self.broker.view().stream_of(self.access.place.shard);
         let copy = stream.as_ref().and_then(|stream| stream.copy.as_ref());
-        self.purges.is_some() && copy.is_none_or(|copy| copy.role() != pb::CopyRole::HandingOver)
+        self.purges.is_some()
+            && self.standby_of().is_none()
+            && copy.is_none_or(|copy| copy.role() != pb::CopyRole::HandingOver)
     }
 }

@@ -129,7 +129,12 @@ impl gateway_server::Gateway for LinkService {
     type FollowStream = BoxStream<'static, Result<pb::FollowFrame, Status>>;
 
     async fn follow(&self, request: Call<pb::FollowRequest>) -> Result<Response<Self::FollowStream>, Status> {
-        let frames = feed::follow(&self.0.local, self.0.draining.clone(), request.into_inner()).await?;
+        let (caller, request) = (caller_of(&request)?, request.into_inner());
+        let frames = if request.confirmations {
+            crate::standby::report::follow(self.0.clone(), caller, request).await?
+        } else {
+            feed::follow(&self.0.local, self.0.draining.clone(), caller, request).await?
+        };
         Ok(Response::new(frames))
     }
 

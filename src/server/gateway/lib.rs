@@ -31,6 +31,7 @@ mod protection;
 mod retention;
 mod retry;
 mod source;
+mod standby;
 mod tunnel;
 mod version;
 
@@ -137,6 +138,8 @@ impl Gateway {
         tasks.spawn("sources", self.sources.clone().run(tasks.clone(), tasks.token()));
         tasks.spawn("copies", self.clone().run_state_exchange(tasks.token()));
         tasks.spawn("failovers", self.clone().run_failovers(tasks.clone(), tasks.token()));
+        tasks.spawn("standbys", self.clone().run_confirmations(tasks.clone(), tasks.token()));
+        tasks.spawn_cancellable("durability", self.clone().maintain_durability());
         tasks.spawn("names", self.names.clone().run(tasks.token()));
         tasks.spawn("policies", self.policies.clone().run(tasks.token()));
     }
@@ -231,7 +234,7 @@ impl Links for Gateway {
     }
 
     fn policy_failures(&self) -> Vec<pb::PolicyFailure> {
-        self.policies.failures()
+        [self.policies.failures(), self.standby_outages()].concat()
     }
 
     fn describe<'a>(

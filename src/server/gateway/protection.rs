@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -87,7 +88,12 @@ impl ProtectionReports {
     async fn poll(&self, cluster: &str, update_count: bool) {
         let protection = self.refresh(cluster).await;
         self.track_gaps(cluster, &protection);
-        let summary = protection.report.summary.clone().unwrap_or_default();
+        let mut summary = protection.report.summary.clone().unwrap_or_default();
+        if !Feature::MirroredDurability.is_active(self.local.broker.view().feature_level())
+            && let Some(policy) = &mut summary.policy
+        {
+            policy.mirrored_patterns.clear();
+        }
         let stored = self
             .local
             .record()
@@ -220,6 +226,7 @@ impl ProtectionReports {
             }
         }
         report.mirrors.sort_unstable();
+        report.feature_level = view.feature_level();
         for stream in held_streams(view, caller) {
             let ((namespace, name), stream_id) = (stream.key(), stream.id.to_string());
             report.held.push(pb::HeldStream {

@@ -95,6 +95,7 @@ impl Footprint {
     pub(crate) fn of(command: &pb::GroupCommand) -> Option<Self> {
         let (shard, work, sharing) = match &command.op {
             Some(Op::Expire(expire)) => (expire.shard_id, EXPIRE_WORK, Sharing::Exclusive),
+            Some(Op::Confirm(confirm)) => (confirm.shard_id, 1, Sharing::Exclusive),
             Some(Op::Consume(consume)) => (
                 consume.shard_id,
                 CONSUME_WORK + settled::weight(&consume.settled),

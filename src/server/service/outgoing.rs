@@ -84,8 +84,13 @@ impl FramePermit {
     }
 }
 
+/// Delays queued frames. If it returns a frame, that frame replaces them and ends the session.
+pub(super) type Gate<T> = futures_util::future::BoxFuture<'static, Option<T>>;
+
+type Queued<T> = (Vec<T>, Option<FramePermit>, Option<Gate<T>>);
+
 struct State<T> {
-    queue: VecDeque<(Vec<T>, Option<FramePermit>)>,
+    queue: VecDeque<Queued<T>>,
     /// The remaining frames that share the permit in `sending`.
     current: std::vec::IntoIter<T>,
     /// Memory reserved for the frame that the transport is currently sending.
@@ -232,10 +237,20 @@ impl<T> Sender<T> {
 
     /// Queues frames that share one slot and one permit, so that the transport can write them together.
     pub(super) async fn send_all(&self, frames: Vec<T>, permit: Option<FramePermit>) -> Result<(), Disconnected> {
+        self.send_after(None, frames, permit).await
+    }
+
+    /// Like [`send_all`](Self::send_all), but these and all later frames wait for `gate`.
+    pub(super) async fn send_after(
+        &self,
+        gate: Option<Gate<T>>,
+        frames: Vec<T>,
+        permit: Option<FramePermit>,
+    ) -> Result<(), Disconnected> {
         if frames.is_empty() {
             return Ok(());
         }
-        let mut frame = Some((frames, permit));
+        let mut frame = Some((frames, permit, gate));
         let try_push = || {
             let mut state = self.shared.state.lock();
             if state.is_disconnected {
@@ -262,7 +277,7 @@ impl<T> Sender<T> {
     /// Queues the last frame, even if the queue is full.
     pub(super) fn send_last(&self, frame: T) {
         let mut state = self.shared.state.lock();
-        state.queue.push_back((vec![frame], None));
+        state.queue.push_back((vec![frame], None, None));
         state.ended = true;
         wake(state);
     }
@@ -270,7 +285,7 @@ impl<T> Sender<T> {
     /// Returns `true` if the client has read nothing for [`STALL_TIMEOUT`] and holds memory that other readers need.
     pub(super) fn is_stalled(&self) -> bool {
         let state = self.shared.state.lock();
-        let holds = state.sending.is_some() || state.queue.iter().any(|(_, room)| room.is_some());
+        let holds = state.sending.is_some() || state.queue.iter().any(|(_, room, _)| room.is_some());
         holds && state.taken.elapsed() >= STALL_TIMEOUT && is_exhausted(&self.memory)
     }
 
@@ -357,14 +372,24 @@ impl<T> Stream for Frames<T> {
         state.current = Vec::new().into_iter();
         // A poll means that the previous frame has been sent, as far as the client's flow control window allows.
         let sent = state.sending.take();
-        let polled = match state.queue.pop_front() {
-            Some((frames, room)) => {
+        let gate = state.queue.front_mut().and_then(|(_, _, gate)| gate.as_mut());
+        let next = match gate.map_or(Poll::Ready(None), |gate| gate.as_mut().poll(cx)) {
+            Poll::Ready(None) => state.queue.pop_front(),
+            Poll::Ready(Some(last)) => {
+                state.queue.clear();
+                (state.ended, state.is_disconnected) = (true, true);
+                Some((vec![last], None, None))
+            }
+            Poll::Pending => None,
+        };
+        let polled = match next {
+            Some((frames, room, _)) => {
                 state.current = frames.into_iter();
                 state.sending = room.filter(|_| !state.is_on_demand);
                 state.taken = Instant::now();
                 Poll::Ready(state.current.next())
             }
-            None if state.ended => Poll::Ready(None),
+            None if state.ended && state.queue.is_empty() => Poll::Ready(None),
             None => {
                 state.waker = Some(cx.waker().clone());
                 Poll::Pending

@@ -276,6 +276,7 @@ impl Naive {
         let append_time = TimeUs::new(self.clock);
         if stored.is_empty() {
             return ItemOutcome::AllDuplicates(DuplicateItem {
+                mirrored: false,
                 tail: Sequence::new(self.tail),
                 append_time,
                 term: Term::new(term),
@@ -307,6 +308,7 @@ impl Naive {
         }
         self.ids.extend(fresh);
         ItemOutcome::Stored(StoredItem {
+            mirrored: false,
             first: Sequence::new(first),
             last: Sequence::new(self.tail - 1),
             tail: Sequence::new(self.tail),

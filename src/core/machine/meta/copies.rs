@@ -48,6 +48,12 @@ fn quarantine_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
         allow_ttl: false,
         delete_marker_ttl_us: None,
         allow_schedules: false,
+        durability: if spec.is_mirrored() {
+            crate::wire::v1::Durability::QuorumSynced.into()
+        } else {
+            spec.durability
+        },
+        standby: String::new(),
         ..spec.clone()
     }
 }
@@ -78,6 +84,7 @@ impl StreamTable {
             ..pb::StreamRecord::clone(&stream)
         };
         cluster.replace_copy(&mut changed, set.copy.clone());
+        super::durability::follow_role(&mut changed, stream.copy.as_ref());
         let stream = self.put(sink, changed);
         Ok(Commit::Revision(MetaOutcome::StreamUpdated(stream)))
     }

@@ -148,6 +148,10 @@ impl StreamSelector {
         };
         policy.patterns = texts(self.patterns);
         policy.exclusions = texts(self.exclusions);
+        policy
+            .mirrored_patterns
+            .retain(|pattern| policy.patterns.contains(pattern));
+        policy.mirrored_patterns.sort_unstable();
         if policy.patterns.len() + policy.exclusions.len() > PATTERNS_MAX {
             return Err(PolicyError::TooManyPatterns);
         }
@@ -220,7 +224,14 @@ pub fn changed_policy(
             if policy.replicas > REPLICAS_MAX {
                 return Err(PolicyError::TooManyReplicas);
             }
-            selector.protect(StreamSelector::parse(&request.patterns, &request.exclusions)?)?;
+            let added = StreamSelector::parse(&request.patterns, &request.exclusions)?;
+            if let Some(is_mirrored) = request.mirrored {
+                for pattern in added.patterns.iter().map(ToString::to_string) {
+                    policy.mirrored_patterns.retain(|other| *other != pattern);
+                    policy.mirrored_patterns.extend(is_mirrored.then_some(pattern));
+                }
+            }
+            selector.protect(added)?;
         }
         Change::Unprotect(request) => {
             if request.all != request.patterns.is_empty() {

@@ -35,7 +35,8 @@ impl pb::RemoteProtection {
     /// Returns whether a record from another cluster is within the limits of the catalog.
     pub fn is_valid(&self) -> bool {
         let is_valid = |policy: &v1::RegionPolicy| {
-            policy.cluster.is_empty() && StreamSelector::parse(&policy.patterns, &policy.exclusions).is_ok()
+            let parses = |patterns| StreamSelector::parse(patterns, &policy.exclusions).is_ok();
+            policy.cluster.is_empty() && parses(&policy.patterns) && parses(&policy.mirrored_patterns)
         };
         self.failover_scopes.len() <= SCOPES_MAX && self.policy.iter().chain(&self.failover_scopes).all(is_valid)
     }

@@ -132,8 +132,10 @@ impl MetaMachine {
         if let Some(fields) = spec::fixed_difference(old, new, self.cluster.version()) {
             return Err(MetaRejection::Fixed { name: name(), fields });
         }
+        let lowered_until_us = super::durability::lowered_after(&stream, new, update);
+        let changes_level = lowered_until_us != stream.lowered_until_us || old.is_mirrored() != new.is_mirrored();
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
-        if spec::difference(old, new).is_none() && stream.rescued_revision == 0 {
+        if spec::difference(old, new).is_none() && stream.rescued_revision == 0 && !changes_level {
             return Ok(Commit::Done(MetaOutcome::StreamUpdated(stream)));
         }
         // Only the writer checks for reverted permanent settings. A mirror accepts any change that its origin made.
@@ -157,7 +159,11 @@ impl MetaMachine {
         self.placer().check_dedicated_groups(&stream, new)?;
         self.groups.retarget(sink, &stream, new);
         let (publish_revision, former_subjects) = lose_subjects(&self.cluster, &stream, new);
-        let loosened_revision = next_loosened_revision(&self.cluster, &stream, old, new);
+        let loosened_revision = if changes_level {
+            stream.next_revision()
+        } else {
+            next_loosened_revision(&self.cluster, &stream, old, new)
+        };
         let stream = self.streams.put(
             sink,
             pb::StreamRecord {
@@ -166,6 +172,7 @@ impl MetaMachine {
                 former_subjects,
                 loosened_revision,
                 rescued_revision: 0,
+                lowered_until_us,
                 spec: Some(new.clone()),
                 ..pb::StreamRecord::clone(&stream)
             },

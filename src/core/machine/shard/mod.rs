@@ -8,6 +8,7 @@
 
 mod advisories;
 mod budget;
+mod confirmation;
 mod consumers;
 mod dedup;
 mod epochs;
@@ -43,6 +44,7 @@ use retention::Retention;
 use schedules::Schedules;
 use store::{MessageStore, first_sequence};
 
+pub use confirmation::Confirmations;
 pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX};
 pub use epochs::Epochs;
 pub use expire::ExpiryDeadlines;
@@ -71,6 +73,7 @@ pub struct ShardMachine {
     retention: Retention,
     schedules: Schedules,
     mirror: MirrorState,
+    confirmation: pb::Confirmation,
     consumers: ConsumerTable,
     advisories: AdvisoryQueue,
     sources: SourcePositions,
@@ -92,6 +95,7 @@ impl ShardMachine {
             retention: Retention::load(&config, &pb::ShardRecord::default()),
             schedules: Schedules::default(),
             mirror: MirrorState::default(),
+            confirmation: pb::Confirmation::default(),
             consumers: ConsumerTable::default(),
             advisories: AdvisoryQueue::default(),
             sources: SourcePositions::default(),
@@ -100,6 +104,7 @@ impl ShardMachine {
             rollups: RollupState::default(),
             config,
         };
+        machine.configure_confirmation();
         machine.write(sink);
         machine
     }
@@ -138,6 +143,7 @@ impl ShardMachine {
             resync: record.resync,
             moves: MoveState::load(&record),
             mirror: MirrorState::load(record.epochs),
+            confirmation: record.confirmation.unwrap_or_default(),
             consumers: ConsumerTable::with_removed(record.removed_consumers),
             advisories: AdvisoryQueue::default(),
             rollups: RollupState::default(),
@@ -277,6 +283,7 @@ impl ShardMachine {
         }
         let did_await = self.config.awaits_consumers;
         let did_follow = std::mem::replace(&mut self.config, config).follows;
+        self.configure_confirmation();
         let old_epoch = self.mirror.epochs().newest();
         self.mirror.begin_epoch(&self.store, &self.config, revision, did_follow);
         let (epoch, epoch_start) = (self.mirror.epochs().newest(), self.mirror.epoch_start());
@@ -351,6 +358,7 @@ impl ShardMachine {
             epochs: self.mirror.epochs().stored().to_vec(),
             sources: self.source_positions(),
             resync: self.resync,
+            confirmation: Some(self.confirmation).filter(|state| *state != pb::Confirmation::default()),
             removed_consumers: self.consumers.removed().to_vec(),
             ..pb::ShardRecord::default()
         };

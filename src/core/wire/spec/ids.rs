@@ -58,6 +58,8 @@ pub fn as_declared(requested: &StreamSpec, current: &StreamSpec) -> StreamSpec {
         .filter(|max| *max == DUPLICATE_IDS_DEFAULT_LEVEL_2);
     let mut spec = requested.clone();
     spec.duplicate_ids_max = requested.duplicate_ids_max.or(earlier_default);
+    // A failover changes the standby.
+    spec.standby.clear();
     options::inherit(STREAM, &mut spec, current, |_| false);
     spec
 }

@@ -64,7 +64,11 @@ pub const STREAM: &[Row] = &[
         number(s.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT), s.duplicate_ids_max.is_some())
     }).editable().flag("duplicate-ids"),
     option!(metadata, |s| Value::Pairs(&s.metadata)).editable().flag("metadata"),
-    option!(durability, |s| Value::Durability(s.durability())),
+    option!(durability, |s| Value::Durability(s.durability()))
+        .since(Feature::MirroredDurability).editable().flag("durability")
+        .help("With `mirrored`, an ack also waits until a standby region has stored the message")
+        .slot(|s| Slot::Choice(&mut s.durability, &["quorum", "mirrored"]))
+        .form(14, "Durability", "Mirrored: acks also wait for a standby region"),
     option!(dedicated).editable().flag("dedicated"),
     option!(placement, |s| Value::Placement(s.placement.as_ref())).editable().flag("placement"),
     option!(sources, |s| Value::Sources(&s.sources)).since(Feature::Sources).editable().flag("source"),
@@ -130,6 +134,10 @@ pub const STREAM: &[Row] = &[
             line(InfoFeatures, 10, "schedules", "allowed"),
             line(ConsolePublishing, 6, "Schedules", "allowed").or("not allowed"),
         ]),
+    option!(standby, |s| Value::Text(&s.standby)).since(Feature::MirroredDurability).editable().flag("standby")
+        .help("Linked cluster for which mirrored acks wait [default: the first one that mirrors the stream]")
+        .slot(|s| Slot::Text(&mut s.standby))
+        .lines(&[line(ConsolePublishing, 9, "Durability", "mirrored to {}")]),
 ];
 
 fn limits(spec: &StreamSpec) -> Limits {

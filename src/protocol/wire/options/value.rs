@@ -112,7 +112,7 @@ impl Value<'_> {
             Self::Start(start) => start.is_some(),
             Self::Pairs(pairs) => !pairs.is_empty(),
             Self::Discard(policy) => policy == DiscardPolicy::New,
-            Self::Durability(Durability::Unspecified | Durability::QuorumSynced) => false,
+            Self::Durability(level) => level == Durability::Mirrored,
             Self::Retention(policy) => !matches!(policy, RetentionPolicy::Unspecified | RetentionPolicy::Limits),
             Self::Partitioning(by) => by.is_some_and(|p| !matches!(p.by, None | Some(By::Subject(_)))),
             Self::Placement(placement) => placement.is_some(),

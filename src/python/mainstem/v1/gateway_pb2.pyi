@@ -211,7 +211,7 @@ class RejoinMirrorRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
 
 class RejoinMirrorResponse(_message.Message):
-    __slots__ = ("mirror", "aside", "aside_messages", "aside_from")
+    __slots__ = ("mirror", "aside", "aside_messages", "aside_from", "discarded_messages")
     class AsideFromEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -223,11 +223,13 @@ class RejoinMirrorResponse(_message.Message):
     ASIDE_FIELD_NUMBER: _ClassVar[int]
     ASIDE_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     ASIDE_FROM_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     mirror: Mirror
     aside: str
     aside_messages: int
     aside_from: _containers.ScalarMap[int, int]
-    def __init__(self, mirror: _Optional[_Union[Mirror, _Mapping]] = ..., aside: _Optional[str] = ..., aside_messages: _Optional[int] = ..., aside_from: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    discarded_messages: int
+    def __init__(self, mirror: _Optional[_Union[Mirror, _Mapping]] = ..., aside: _Optional[str] = ..., aside_messages: _Optional[int] = ..., aside_from: _Optional[_Mapping[int, int]] = ..., discarded_messages: _Optional[int] = ...) -> None: ...
 
 class DetachMirrorRequest(_message.Message):
     __slots__ = ("namespace", "name")
@@ -264,7 +266,7 @@ class Mirror(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., role: _Optional[_Union[MirrorRole, str]] = ..., cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MirrorShard, _Mapping]]] = ..., promoting: bool = ...) -> None: ...
 
 class MirrorShard(_message.Message):
-    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes", "consumers")
+    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes", "consumers", "has_acknowledged")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAIL_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_TAIL_FIELD_NUMBER: _ClassVar[int]
@@ -273,6 +275,7 @@ class MirrorShard(_message.Message):
     HEARD_US_FIELD_NUMBER: _ClassVar[int]
     BEHIND_BYTES_FIELD_NUMBER: _ClassVar[int]
     CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     index: int
     tail: int
     origin_tail: int
@@ -281,7 +284,8 @@ class MirrorShard(_message.Message):
     heard_us: int
     behind_bytes: int
     consumers: MirrorConsumers
-    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ..., consumers: _Optional[_Union[MirrorConsumers, _Mapping]] = ...) -> None: ...
+    has_acknowledged: bool
+    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ..., consumers: _Optional[_Union[MirrorConsumers, _Mapping]] = ..., has_acknowledged: bool = ...) -> None: ...
 
 class MirrorConsumers(_message.Message):
     __slots__ = ("followed", "behind_us", "conflicts")

@@ -31,7 +31,7 @@ class KeyEntry(_message.Message):
     def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., time_us: _Optional[int] = ..., deleted: bool = ...) -> None: ...
 
 class CreateBucketRequest(_message.Message):
-    __slots__ = ("namespace", "bucket", "history", "replicas", "shards", "max_age_us", "marker_ttl_us", "max_value_bytes")
+    __slots__ = ("namespace", "bucket", "history", "replicas", "shards", "max_age_us", "marker_ttl_us", "max_value_bytes", "durability")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -40,6 +40,7 @@ class CreateBucketRequest(_message.Message):
     MAX_AGE_US_FIELD_NUMBER: _ClassVar[int]
     MARKER_TTL_US_FIELD_NUMBER: _ClassVar[int]
     MAX_VALUE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DURABILITY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     bucket: str
     history: int
@@ -48,7 +49,8 @@ class CreateBucketRequest(_message.Message):
     max_age_us: int
     marker_ttl_us: int
     max_value_bytes: int
-    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., history: _Optional[int] = ..., replicas: _Optional[int] = ..., shards: _Optional[int] = ..., max_age_us: _Optional[int] = ..., marker_ttl_us: _Optional[int] = ..., max_value_bytes: _Optional[int] = ...) -> None: ...
+    durability: _types_pb2.Durability
+    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., history: _Optional[int] = ..., replicas: _Optional[int] = ..., shards: _Optional[int] = ..., max_age_us: _Optional[int] = ..., marker_ttl_us: _Optional[int] = ..., max_value_bytes: _Optional[int] = ..., durability: _Optional[_Union[_types_pb2.Durability, str]] = ...) -> None: ...
 
 class CreateBucketResponse(_message.Message):
     __slots__ = ("existed",)
@@ -95,10 +97,12 @@ class PutKeyRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., if_revision: _Optional[int] = ..., if_exists: bool = ..., ttl_us: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class PutKeyResponse(_message.Message):
-    __slots__ = ("revision",)
+    __slots__ = ("revision", "durability")
     REVISION_FIELD_NUMBER: _ClassVar[int]
+    DURABILITY_FIELD_NUMBER: _ClassVar[int]
     revision: int
-    def __init__(self, revision: _Optional[int] = ...) -> None: ...
+    durability: _types_pb2.Durability
+    def __init__(self, revision: _Optional[int] = ..., durability: _Optional[_Union[_types_pb2.Durability, str]] = ...) -> None: ...
 
 class DeleteKeyRequest(_message.Message):
     __slots__ = ("namespace", "bucket", "key", "if_revision", "if_exists", "request_id")

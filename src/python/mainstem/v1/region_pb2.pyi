@@ -26,30 +26,34 @@ REGION_STREAM_STATE_WRITTEN_HERE: RegionStreamState
 REGION_STREAM_STATE_TAKEN_OVER: RegionStreamState
 
 class RegionPolicy(_message.Message):
-    __slots__ = ("cluster", "patterns", "exclusions", "replicas")
+    __slots__ = ("cluster", "patterns", "exclusions", "replicas", "mirrored_patterns")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     PATTERNS_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIONS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    MIRRORED_PATTERNS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     patterns: _containers.RepeatedScalarFieldContainer[str]
     exclusions: _containers.RepeatedScalarFieldContainer[str]
     replicas: int
-    def __init__(self, cluster: _Optional[str] = ..., patterns: _Optional[_Iterable[str]] = ..., exclusions: _Optional[_Iterable[str]] = ..., replicas: _Optional[int] = ...) -> None: ...
+    mirrored_patterns: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster: _Optional[str] = ..., patterns: _Optional[_Iterable[str]] = ..., exclusions: _Optional[_Iterable[str]] = ..., replicas: _Optional[int] = ..., mirrored_patterns: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ProtectRegionRequest(_message.Message):
-    __slots__ = ("cluster", "patterns", "exclusions", "replicas", "request_id")
+    __slots__ = ("cluster", "patterns", "exclusions", "replicas", "request_id", "mirrored")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     PATTERNS_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIONS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    MIRRORED_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     patterns: _containers.RepeatedScalarFieldContainer[str]
     exclusions: _containers.RepeatedScalarFieldContainer[str]
     replicas: int
     request_id: str
-    def __init__(self, cluster: _Optional[str] = ..., patterns: _Optional[_Iterable[str]] = ..., exclusions: _Optional[_Iterable[str]] = ..., replicas: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
+    mirrored: bool
+    def __init__(self, cluster: _Optional[str] = ..., patterns: _Optional[_Iterable[str]] = ..., exclusions: _Optional[_Iterable[str]] = ..., replicas: _Optional[int] = ..., request_id: _Optional[str] = ..., mirrored: bool = ...) -> None: ...
 
 class ProtectRegionResponse(_message.Message):
     __slots__ = ("policy",)
@@ -110,7 +114,7 @@ class RegionStatus(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., policy: _Optional[_Union[RegionPolicy, _Mapping]] = ..., streams: _Optional[_Iterable[_Union[RegionStream, _Mapping]]] = ..., listed_us: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class RegionStream(_message.Message):
-    __slots__ = ("namespace", "name", "state", "reason", "in_policy", "created_here", "written_there", "behind_messages", "behind_us", "last_contact_us")
+    __slots__ = ("namespace", "name", "state", "reason", "in_policy", "created_here", "written_there", "behind_messages", "behind_us", "last_contact_us", "has_acknowledged", "mirrored_durability")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -121,6 +125,8 @@ class RegionStream(_message.Message):
     BEHIND_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BEHIND_US_FIELD_NUMBER: _ClassVar[int]
     LAST_CONTACT_US_FIELD_NUMBER: _ClassVar[int]
+    HAS_ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    MIRRORED_DURABILITY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     state: RegionStreamState
@@ -131,4 +137,33 @@ class RegionStream(_message.Message):
     behind_messages: int
     behind_us: int
     last_contact_us: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[RegionStreamState, str]] = ..., reason: _Optional[str] = ..., in_policy: bool = ..., created_here: bool = ..., written_there: bool = ..., behind_messages: _Optional[int] = ..., behind_us: _Optional[int] = ..., last_contact_us: _Optional[int] = ...) -> None: ...
+    has_acknowledged: bool
+    mirrored_durability: bool
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[RegionStreamState, str]] = ..., reason: _Optional[str] = ..., in_policy: bool = ..., created_here: bool = ..., written_there: bool = ..., behind_messages: _Optional[int] = ..., behind_us: _Optional[int] = ..., last_contact_us: _Optional[int] = ..., has_acknowledged: bool = ..., mirrored_durability: bool = ...) -> None: ...
+
+class LowerDurabilityRequest(_message.Message):
+    __slots__ = ("standby", "patterns", "hold_us", "dry_run")
+    STANDBY_FIELD_NUMBER: _ClassVar[int]
+    PATTERNS_FIELD_NUMBER: _ClassVar[int]
+    HOLD_US_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    standby: str
+    patterns: _containers.RepeatedScalarFieldContainer[str]
+    hold_us: int
+    dry_run: bool
+    def __init__(self, standby: _Optional[str] = ..., patterns: _Optional[_Iterable[str]] = ..., hold_us: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+
+class LowerDurabilityResponse(_message.Message):
+    __slots__ = ("streams", "failures")
+    class FailuresEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    STREAMS_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    streams: _containers.RepeatedScalarFieldContainer[str]
+    failures: _containers.ScalarMap[str, str]
+    def __init__(self, streams: _Optional[_Iterable[str]] = ..., failures: _Optional[_Mapping[str, str]] = ...) -> None: ...

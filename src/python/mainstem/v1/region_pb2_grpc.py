@@ -29,6 +29,11 @@ class RegionServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_region__pb2.GetRegionStatusRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_region__pb2.GetRegionStatusResponse.FromString,
                 )
+        self.LowerDurability = channel.unary_unary(
+                '/mainstem.v1.RegionService/LowerDurability',
+                request_serializer=mainstem_dot_v1_dot_region__pb2.LowerDurabilityRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_region__pb2.LowerDurabilityResponse.FromString,
+                )
 
 
 class RegionServiceServicer(object):
@@ -55,6 +60,13 @@ class RegionServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LowerDurability(self, request, context):
+        """Lets streams with mirrored durability acknowledge messages without their standby, until its mirrors have caught up.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RegionServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -72,6 +84,11 @@ def add_RegionServiceServicer_to_server(servicer, server):
                     servicer.GetRegionStatus,
                     request_deserializer=mainstem_dot_v1_dot_region__pb2.GetRegionStatusRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_region__pb2.GetRegionStatusResponse.SerializeToString,
+            ),
+            'LowerDurability': grpc.unary_unary_rpc_method_handler(
+                    servicer.LowerDurability,
+                    request_deserializer=mainstem_dot_v1_dot_region__pb2.LowerDurabilityRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_region__pb2.LowerDurabilityResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -131,5 +148,22 @@ class RegionService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.RegionService/GetRegionStatus',
             mainstem_dot_v1_dot_region__pb2.GetRegionStatusRequest.SerializeToString,
             mainstem_dot_v1_dot_region__pb2.GetRegionStatusResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def LowerDurability(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.RegionService/LowerDurability',
+            mainstem_dot_v1_dot_region__pb2.LowerDurabilityRequest.SerializeToString,
+            mainstem_dot_v1_dot_region__pb2.LowerDurabilityResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -16,6 +16,7 @@ class Durability(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     DURABILITY_UNSPECIFIED: _ClassVar[Durability]
     DURABILITY_QUORUM_SYNCED: _ClassVar[Durability]
+    DURABILITY_MIRRORED: _ClassVar[Durability]
 
 class RetentionPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -41,6 +42,7 @@ DISCARD_POLICY_OLD: DiscardPolicy
 DISCARD_POLICY_NEW: DiscardPolicy
 DURABILITY_UNSPECIFIED: Durability
 DURABILITY_QUORUM_SYNCED: Durability
+DURABILITY_MIRRORED: Durability
 RETENTION_POLICY_UNSPECIFIED: RetentionPolicy
 RETENTION_POLICY_LIMITS: RetentionPolicy
 RETENTION_POLICY_INTEREST: RetentionPolicy
@@ -92,7 +94,7 @@ class Limits(_message.Message):
     def __init__(self, max_age_us: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_messages: _Optional[int] = ..., max_message_bytes: _Optional[int] = ..., discard: _Optional[_Union[DiscardPolicy, str]] = ...) -> None: ...
 
 class StreamSpec(_message.Message):
-    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish")
+    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish", "standby")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -130,6 +132,7 @@ class StreamSpec(_message.Message):
     ALLOW_SCHEDULES_FIELD_NUMBER: _ClassVar[int]
     JETSTREAM_FIELD_NUMBER: _ClassVar[int]
     REPUBLISH_FIELD_NUMBER: _ClassVar[int]
+    STANDBY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     description: str
@@ -160,7 +163,8 @@ class StreamSpec(_message.Message):
     allow_schedules: bool
     jetstream: JetStreamSettings
     republish: Republish
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ...) -> None: ...
+    standby: str
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ..., standby: _Optional[str] = ...) -> None: ...
 
 class JetStreamSettings(_message.Message):
     __slots__ = ("mirror", "starts")
@@ -232,7 +236,7 @@ class Placement(_message.Message):
     def __init__(self, zones: _Optional[_Iterable[str]] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring")
+    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring", "durability_lowered")
     SPEC_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -244,6 +248,7 @@ class Stream(_message.Message):
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_IN_FIELD_NUMBER: _ClassVar[int]
     RESTORING_FIELD_NUMBER: _ClassVar[int]
+    DURABILITY_LOWERED_FIELD_NUMBER: _ClassVar[int]
     spec: StreamSpec
     stream_id: str
     epoch: int
@@ -255,7 +260,8 @@ class Stream(_message.Message):
     shards: _containers.RepeatedCompositeFieldContainer[Shard]
     written_in: str
     restoring: bool
-    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ...) -> None: ...
+    durability_lowered: bool
+    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ..., durability_lowered: bool = ...) -> None: ...
 
 class ShardMap(_message.Message):
     __slots__ = ("epoch", "ranges")

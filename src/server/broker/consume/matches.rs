@@ -45,9 +45,15 @@ pub(super) struct Matches {
 impl Matches {
     /// Waits until the shard may have a message for the consumer at or after `tail`.
     pub async fn new_messages(&self, shard: &ShardHandle, tail: Sequence) {
-        match &self.subscription {
+        let mut positions = shard.watch();
+        // A subscription reports a match when it is stored, which can be before the standby confirms it.
+        match self
+            .subscription
+            .as_ref()
+            .filter(|_| positions.borrow().standby.required_from.is_none())
+        {
             Some(subscription) => subscription.matched().await,
-            None => drop(shard.watch().wait_for(|at| at.tail > tail || at.removed).await),
+            None => drop(positions.wait_for(|at| at.visible_tail() > tail || at.removed).await),
         }
     }
 }

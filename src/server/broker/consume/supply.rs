@@ -58,7 +58,7 @@ impl Supply {
         let Some(consumers) = consumers.upgrade() else { return };
         let (mut catalog, mut positions) = (consumers.view.watch(), shared.watch());
         // A replica whose disk stalls wakes its readers, and stops leading without a leader change.
-        let is_changed = |at: &Positions| at.closed || at.tail > self.tail || !group.is_leader();
+        let is_changed = |at: &Positions| at.closed || at.visible_tail() > self.tail || !group.is_leader();
         let shard_changed = async { positions.wait_for(is_changed).await.is_ok() };
         tokio::select! {
             () = consumers.changes.changed(group, shared, consumer, self.revision + 1) => {}
@@ -99,7 +99,7 @@ impl Dispatcher {
 
     pub(super) async fn supply(&mut self, status: &ConsumerStatus) -> Supply {
         let proposed = self.shared.in_flight.started();
-        let at = self.shared.positions();
+        let at = self.shared.positions().visible();
         let (tail, first) = (at.tail, self.first_candidate(status, &at));
         let counted = self.counted_backlog(status, &at).await;
         let now = Instant::now();
@@ -119,6 +119,7 @@ impl Dispatcher {
         let frees_slots = status.is_blocked_by_trimmed(at.floor, time);
         let has_any = pause.is_none() && (status.has_any(first, until, time) || (first < until && frees_slots));
         let is_coming = self.is_simple(status)
+            && at.standby.required_from.is_none()
             && status.takes_new(time)
             && self.expects_match()
             && self.shared.in_flight.has_after(self.publishes_at_last_claim);

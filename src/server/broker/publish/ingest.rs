@@ -39,6 +39,8 @@ pub struct ReplyTo {
     /// Time at which the batch was submitted.
     pub submitted: Instant,
     pub channel: mpsc::Sender<(u64, Outcome)>,
+    /// The size of a batch whose memory was released before its outcome is sent.
+    pub(crate) released_bytes: usize,
 }
 
 impl ReplyTo {
@@ -48,6 +50,7 @@ impl ReplyTo {
             tag,
             submitted,
             channel,
+            released_bytes: 0,
         }
     }
 
@@ -225,16 +228,11 @@ impl Ingest {
         closed: ClosedProducers,
     ) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let (tx, rx) = mailbox("ingest", MAILBOX_BATCHES);
-        let (router, clock, metrics) = (
-            publishes.router.clone(),
-            publishes.clock.clone(),
-            publishes.metrics.clone(),
-        );
-        let worker = Worker::new(shard, group, router, clock, metrics.clone(), rx, closed.clone());
+        let worker = Worker::new(shard, group, publishes, rx, closed.clone());
         let ingest = Self {
             closed,
             mailbox: tx,
-            metrics,
+            metrics: publishes.metrics.clone(),
         };
         // Boxed, because each wrapper of a spawned future would otherwise reserve space for a copy.
         (
@@ -292,7 +290,7 @@ pub(crate) fn send_outcome(
     outcome: Outcome,
 ) {
     if counted {
-        metrics.record_outcome(reply.submitted, permit.bytes(), &outcome);
+        metrics.record_outcome(reply.submitted, permit.bytes() + reply.released_bytes, &outcome);
     }
     reply.send(outcome);
 }

@@ -83,9 +83,18 @@ impl Publishes {
             };
             let (tag, outcome) = answer.ok_or(PublishError::Stopping)?;
             let access = usize::try_from(tag).ok().and_then(|tag| shards.get(tag));
-            let place = access.ok_or(PublishError::Stopping)?.place;
+            let access = access.ok_or(PublishError::Stopping)?;
+            let place = access.place;
             match last_used(place.group, submitted, outcome) {
                 Ok(last) => {
+                    if last.is_some() && stream.spec.is_mirrored() {
+                        self.await_standby(access)
+                            .await
+                            .map_err(|error| PublishError::Standby {
+                                why: error.to_string(),
+                                may_be_stored: false,
+                            })?;
+                    }
                     found.used.extend(last.map(|last| (place.index, last)));
                     found.unanswered.retain(|index| *index != place.index);
                 }
@@ -97,6 +106,12 @@ impl Publishes {
             Some(error) if found.unanswered.len() == shards.len() => Err(error),
             Some(_) | None => Ok(found),
         }
+    }
+
+    /// Waits until the standby has every stored batch, because a producer may treat a used sequence as acknowledged.
+    async fn await_standby(&self, access: &crate::ShardAccess) -> Result<(), crate::error::ReadError> {
+        let access = self.replicas.ready(access, crate::Consistency::Linearizable).await?;
+        self.replicas.confirmed(&access, access.positions().tail).await
     }
 }
 

@@ -32,6 +32,7 @@ mod entry;
 mod linger;
 mod outcome;
 mod overdue;
+mod standby;
 mod unknown_outcomes;
 
 use std::collections::VecDeque;
@@ -203,6 +204,8 @@ pub(crate) struct Worker {
     /// Number of consecutive checks that found the leader or quorum unreachable.
     failed_checks: u32,
     unknown_outcomes: UnknownOutcomes,
+    replicas: Arc<crate::Replicas>,
+    unconfirmed: standby::Unconfirmed,
     linger: Linger,
     closed: ClosedProducers,
 }
@@ -211,18 +214,18 @@ impl Worker {
     pub fn new(
         shard: ShardId,
         first_group: GroupId,
-        router: Arc<Router>,
-        clock: Clock,
-        metrics: Arc<BrokerMetrics>,
+        publishes: &super::Publishes,
         inbox: Receiver<Item>,
         closed: ClosedProducers,
     ) -> Self {
         Self {
             shard,
             fallback_group: first_group,
-            router,
-            clock,
-            metrics,
+            router: publishes.router.clone(),
+            clock: publishes.clock.clone(),
+            metrics: publishes.metrics.clone(),
+            replicas: publishes.replicas.clone(),
+            unconfirmed: standby::Unconfirmed::default(),
             inbox,
             in_flight: VecDeque::new(),
             failed: VecDeque::new(),
@@ -246,6 +249,7 @@ impl Worker {
         self.in_flight.is_empty()
             && self.failed.is_empty()
             && self.retries.is_empty()
+            && self.unconfirmed.is_empty()
             && self.unknown_outcomes.is_expired()
     }
 
@@ -285,6 +289,7 @@ impl Worker {
             tokio::select! {
                 biased;
                 (waiting, group, answer) = next_outcome(&mut self.in_flight) => self.finish(waiting, group, answer),
+                at = self.unconfirmed.next() => self.release(at),
                 item = self.inbox.recv(), if !full && !held => match item {
                     Some(item) => {
                         was_used = true;
@@ -325,6 +330,7 @@ impl Worker {
         for waiting in std::mem::take(&mut self.failed) {
             self.complete(waiting, Err(PublishError::Stopping));
         }
+        self.release(None);
     }
 
     /// Returns the next batch to send, retries first.
@@ -411,6 +417,10 @@ impl Worker {
     }
 
     async fn propose(&mut self, replica: &Group, mut waiting: Vec<PendingBatch>) {
+        let here = self.router.groups.directory().get(self.shard);
+        if let Some(error) = here.as_ref().and_then(|shared| self.standby_outage(shared)) {
+            return self.enqueue_send_failure(waiting, replica.id, error);
+        }
         let work = waiting.iter().map(entry::bundle_work).sum();
         let mut items = self.items_of(&mut waiting);
         let ids_share = self.router.groups.directory().id_budget.share();
@@ -418,7 +428,6 @@ impl Worker {
         self.metrics
             .record_entry(items.len(), items.iter().map(|i| i.batch.len()).sum());
         self.clock.settled().await;
-        let here = self.router.groups.directory().get(self.shard);
         let remembered = here.as_ref().map_or(0, |shared| shared.positions().duplicate_window_us);
         let command = pb::GroupCommand {
             feature_level: self.router.view.feature_level(),

@@ -180,6 +180,9 @@ impl PointReads {
                 break;
             }
         }
+        if let Some(last) = all.iter().flatten().map(|found| found.sequence).max() {
+            self.replicas.confirmed(access, last.plus(1)).await?;
+        }
         Ok(all)
     }
 

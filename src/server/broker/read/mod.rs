@@ -1,5 +1,6 @@
 //! The read path: replica selection, read barriers, sequential readers and point reads.
 
+pub(crate) mod confirmed;
 pub mod get;
 mod last_n;
 pub mod lookup;

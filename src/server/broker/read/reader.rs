@@ -14,6 +14,7 @@ mod scheduled;
 mod slice;
 mod source;
 mod stored;
+mod unconfirmed;
 mod watch;
 
 use std::sync::{Arc, Weak};
@@ -164,6 +165,9 @@ pub struct ShardReader {
     decoding: bool,
     consistency: Consistency,
     watch: Option<Box<Watch>>,
+    hides_unconfirmed: bool,
+    /// The reader's position after its last delivery.
+    delivered_to: Sequence,
 }
 
 impl ShardReader {
@@ -194,6 +198,8 @@ impl ShardReader {
             decoding: false,
             consistency: Consistency::Linearizable,
             watch: None,
+            hides_unconfirmed: false,
+            delivered_to: Sequence::FIRST,
         }
     }
 
@@ -326,7 +332,8 @@ impl ShardReader {
 
     /// Returns the shard's first retained sequence, tail and counters, as of the last applied log entry.
     pub fn positions(&self) -> Positions {
-        *self.positions.borrow()
+        let at = *self.positions.borrow();
+        if self.hides_unconfirmed { at.visible() } else { at }
     }
 
     /// Waits until the shard has changed since the last call to `step`.
@@ -347,7 +354,8 @@ impl ShardReader {
 
     async fn step_stored(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         self.find_replica().await?;
-        let mut at = *self.positions.borrow_and_update();
+        self.positions.mark_unchanged();
+        let mut at = self.positions();
         if at.removed {
             return Err(ReadError::Removed);
         }
@@ -400,7 +408,7 @@ impl ShardReader {
                 }
                 Found::Trimmed(to) => return Ok(self.truncated(to)),
                 Found::Delivery(delivery, next) => {
-                    self.next = next;
+                    (self.next, self.delivered_to) = (next, next);
                     self.misses = 0;
                     self.drop_passed();
                     return Ok(Step::Deliver(delivery));
@@ -498,23 +506,28 @@ impl ShardReader {
         if !self.skipped_deleted || !self.is_caught_up() {
             return;
         }
-        if let Source::Local { shared, groups } = &self.source
-            && groups.directory().is_applying(shared.shard)
-        {
-            let (groups, shard) = (groups.clone(), shared.shard);
-            let _ = run_blocking(move || groups.directory().wait_for_apply(shard)).await;
-        }
+        self.wait_for_apply().await;
         if self.end.is_some() {
             Box::pin(self.include_replacements()).await;
         }
         self.skipped_deleted = false;
     }
 
+    /// Waits until the known tail covers everything that the reader has found in storage.
+    pub(crate) async fn wait_for_apply(&mut self) {
+        if let Source::Local { shared, groups } = &self.source
+            && groups.directory().is_applying(shared.shard)
+        {
+            let (groups, shard) = (groups.clone(), shared.shard);
+            let _ = run_blocking(move || groups.directory().wait_for_apply(shard)).await;
+        }
+    }
+
     /// Waits until the tail is beyond the reader's position, or the shard is removed.
     pub async fn wait_for_message(&mut self) {
-        let next = self.next;
-        // This cannot fail, because the reader keeps the channel's sender alive through its source.
-        let _ = self.positions.wait_for(|at| at.tail > next || at.removed).await;
+        while self.positions().tail <= self.next && !self.positions().removed {
+            self.changed().await;
+        }
     }
 
     /// Switches to the best available replica. The position does not change.

@@ -80,6 +80,10 @@ pub struct RemoteShard {
 pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
     at.tail > known.tail
         || at.floor > known.floor
+|| at.standby.confirmed > known.standby.confirmed
+// An earlier release does not send `complete_tail`.
+|| (1..at.standby.complete_tail.get()).contains(&known.standby.complete_tail.get())
+|| (at.revision > known.revision && at.standby.required_from != known.standby.required_from)
         || at.watch_version > known.watch_version
         || at.last_deletion > known.last_deletion
         || (at.removed && !known.removed)
@@ -207,7 +211,14 @@ impl RemoteShard {
             } else {
                 (*known, known.removed || at.removed)
             };
+            let configured = if at.revision >= known.revision { *at } else { *known };
             *known = Positions {
+                revision: configured.revision,
+                standby: crate::machine::Confirmations {
+                    confirmed: known.standby.confirmed.max(at.standby.confirmed),
+                    required_from: configured.standby.required_from,
+                    complete_tail: known.standby.complete_tail.max(at.standby.complete_tail),
+                },
                 floor,
                 last_deletion,
                 ids_purged,

@@ -151,6 +151,13 @@ fn failure_to_pb(e: &PublishError) -> pb::RelayFailed {
             W::Unconfirmed
         }
         PublishError::Stopping => W::Stopping,
+        PublishError::Standby {
+            why,
+            may_be_stored: false,
+        } => {
+            failed.text.clone_from(why);
+            W::Standby
+        }
         PublishError::Removed => W::Removed,
         PublishError::Moved { to } => {
             failed.to_group = to.get();
@@ -172,6 +179,9 @@ fn failure_to_pb(e: &PublishError) -> pb::RelayFailed {
         | PublishError::PurgeRefused(_)
         | PublishError::Stream(_)
         | PublishError::EarlierUnknown
+        | PublishError::Standby {
+            may_be_stored: true, ..
+        }
         | PublishError::Undecided(_)
         | PublishError::BadBatch(_)
         | PublishError::BadMessage(_)
@@ -228,6 +238,10 @@ fn failure_from_pb(group: GroupId, failed: pb::RelayFailed) -> PublishError {
         },
         W::Unknown | W::Unspecified => ProposeError::Unknown { group }.into(),
         W::Stopping => PublishError::Stopping,
+        W::Standby => PublishError::Standby {
+            why: failed.text,
+            may_be_stored: false,
+        },
         W::Removed => PublishError::Removed,
         W::Moved => PublishError::Moved {
             to: GroupId::new(failed.to_group),
@@ -253,6 +267,7 @@ pub(crate) fn outcome_to_pb(outcome: &Outcome) -> pb::RelayOutcome {
             term: item.term.get(),
             duplicates: duplicates_to_pb(&item.duplicates),
             whole_duplicate: item.whole_duplicate,
+            mirrored: item.mirrored,
             totals: item.totals.clone(),
         }),
         Ok(ItemOutcome::AllDuplicates(item)) => Wire::AllDuplicates(pb::RelayStored {
@@ -263,6 +278,7 @@ pub(crate) fn outcome_to_pb(outcome: &Outcome) -> pb::RelayOutcome {
             term: item.term.get(),
             duplicates: duplicates_to_pb(&item.duplicates),
             whole_duplicate: item.whole_duplicate,
+            mirrored: item.mirrored,
             totals: item.totals.clone(),
         }),
         Ok(ItemOutcome::Rejected(refusal)) | Err(PublishError::Refused(refusal)) => {
@@ -289,6 +305,7 @@ pub(crate) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
                 term: Term::new(item.term),
                 duplicates: duplicates_from_pb(item.duplicates),
                 whole_duplicate: item.whole_duplicate,
+                mirrored: item.mirrored,
                 totals: item.totals,
             }))
         }
@@ -298,6 +315,7 @@ pub(crate) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
             term: Term::new(item.term),
             duplicates: duplicates_from_pb(item.duplicates),
             whole_duplicate: item.whole_duplicate,
+            mirrored: item.mirrored,
             totals: item.totals,
         })),
         Wire::Refused(refused) => rejection_from_pb(refused)
@@ -330,6 +348,9 @@ pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
         removed: at.removed,
         closed: at.closed,
         last_deletion: Some(at.last_deletion),
+        confirmed: at.standby.confirmed.get(),
+        required_from: at.standby.required_from.map(Sequence::get),
+        complete_tail: at.standby.complete_tail.get(),
         ids_purged: at.ids_purged,
         watch_version: at.watch_version,
         has_schedules: at.has_schedules,
@@ -350,6 +371,11 @@ pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         last_time: at.last_time_us.map(TimeUs::new),
         revision: Revision::new(at.revision),
         due: ExpiryDeadlines::NEVER,
+        standby: crate::machine::Confirmations {
+            confirmed: Sequence::new(at.confirmed),
+            required_from: at.required_from.map(Sequence::new),
+            complete_tail: Sequence::new(at.complete_tail),
+        },
         duplicate_window_us: 0,
         producer_idle_us: 0,
         closed: at.closed,
@@ -429,6 +455,7 @@ mod tests {
         ];
         let stored = [
             ItemOutcome::Stored(StoredItem {
+                mirrored: true,
                 first: Sequence::new(10),
                 last: Sequence::new(12),
                 tail: Sequence::new(13),
@@ -439,6 +466,7 @@ mod tests {
                 totals: vec![-3, 4],
             }),
             ItemOutcome::AllDuplicates(DuplicateItem {
+                mirrored: true,
                 tail: Sequence::new(13),
                 append_time: TimeUs::new(1_000),
                 term: Term::new(3),

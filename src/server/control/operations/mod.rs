@@ -2,6 +2,7 @@
 //! this API.
 
 mod commands;
+mod durability;
 mod error;
 mod readiness;
 mod region;

@@ -45,6 +45,12 @@ impl Operations {
             let what = "region policies need cluster version 3; see `mainstem cluster upgrade`";
             return Err(AdminError::NotReady(what.into()).into());
         }
+        if matches!(&change, Change::Protect(request) if request.mirrored.is_some())
+            && !Feature::MirroredDurability.is_active(self.view().feature_level())
+        {
+            let what = "mirrored durability needs cluster version 5; see `mainstem cluster upgrade`";
+            return Err(AdminError::NotReady(what.into()).into());
+        }
         // Validate first, so that an oversized request never reaches the log.
         changed_policy(&self.view().cluster().unwrap_or_default(), &change)?;
         let update = pb::UpdateRegionPolicy { change: Some(change) };
@@ -284,6 +290,7 @@ fn describe_copy(
 ) -> (State, String) {
     let copy = local.copy.clone().unwrap_or_default();
     let role = copy.role();
+    stream.mirrored_durability = local.spec.is_mirrored();
     // A mirror from before cluster version 3 has no first origin. If it has never failed over, it was created elsewhere.
     let has_failed_over = copy.epoch.is_some_and(|epoch| epoch.mark != 0);
     stream.created_here |= copy.first_origin.is_empty() && (has_failed_over || role != pb::CopyRole::Mirror);
@@ -325,6 +332,7 @@ fn describe_mirror(
     if shards.len() >= local.shards.len() {
         let behind = |shard: &&v1::MirrorShard| Some(shard.origin_tail?.saturating_sub(shard.tail));
         stream.behind_messages = shards.values().map(behind).sum();
+        stream.has_acknowledged = shards.values().all(|shard| shard.has_acknowledged);
         stream.behind_us = shards
             .values()
             .try_fold(0, |max, shard| Some(shard.behind_us?.max(max)));

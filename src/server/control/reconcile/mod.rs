@@ -198,6 +198,7 @@ fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
         publish_revision,
         follows: !accepts_publishes(stream.copy.as_ref()),
         epoch_mark: epoch_mark(stream.copy.as_ref()),
+        mirrored: stream.awaits_standby(),
         awaits_consumers: stream
             .copy
             .as_ref()

@@ -52,6 +52,11 @@ impl View {
         self.dependent(|stream| !stream.spec.sources.is_empty())
     }
 
+    /// Returns the active streams that have mirrored durability in their settings.
+    pub fn streams_with_standby(&self) -> Vec<Arc<StreamView>> {
+        self.dependent(|stream| stream.spec.is_mirrored() && stream.state == crate::wire::v1::StreamState::Active)
+    }
+
     fn dependent(&self, is_wanted: impl Fn(&StreamView) -> bool) -> Vec<Arc<StreamView>> {
         let inner = self.inner.read();
         let streams = inner.copies.iter().filter_map(|id| inner.streams.get(id));

@@ -494,7 +494,7 @@ impl MetaObserver for View {
                             } else {
                                 inner.updating.remove(&stream.id)
                             };
-                            if stream.copy.is_some() || !stream.spec.sources.is_empty() {
+                            if stream.copy.is_some() || !stream.spec.sources.is_empty() || stream.spec.is_mirrored() {
                                 inner.copies.insert(stream.id)
                             } else {
                                 inner.copies.remove(&stream.id)

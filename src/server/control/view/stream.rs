@@ -63,6 +63,8 @@ pub struct StreamView {
     /// The revision of the stream's settings if a rescue (a forced recovery from quorum loss) may have rolled them
     /// back, and otherwise 0. It stays set until an operator confirms the settings by editing the stream.
     pub rescued_revision: u64,
+    /// Set while mirrored durability is lowered: the earliest time at which it is restored.
+    pub lowered_until_us: Option<u64>,
     /// Cancelled when the stream is removed, which ends long-running reads.
     pub removal: CancellationToken,
     /// Cancelled when the stream fails over to another cluster, so that this cluster no longer accepts publishes to it.
@@ -150,6 +152,7 @@ impl StreamView {
             failover_id: record.failover_id,
             copy_revision: Revision::new(record.copy_revision),
             rescued_revision: record.rescued_revision,
+            lowered_until_us: record.lowered_until_us,
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),
         })
@@ -205,6 +208,22 @@ impl StreamView {
     /// Returns true if the stream is being restored from a backup, and so may be incomplete.
     pub fn is_restoring(&self) -> bool {
         self.copy.as_ref().is_some_and(|copy| copy.restoring)
+    }
+
+    /// Returns true if acks and readers wait for the standby. A fenced copy keeps hiding its unconfirmed messages.
+    pub fn awaits_standby(&self) -> bool {
+        let follows = |copy: &pb::StreamCopy| matches!(copy.role(), pb::CopyRole::Mirror | pb::CopyRole::Aside);
+        self.spec.is_mirrored() && self.lowered_until_us.is_none() && !self.copy.as_ref().is_some_and(follows)
+    }
+
+    /// Returns true if this cluster writes the stream without the mirrored durability of its settings.
+    pub fn is_lowered(&self) -> bool {
+        self.lowered_until_us.is_some() && self.written_elsewhere().is_none()
+    }
+
+    /// Returns true if a publish can delete an earlier message in order to replace it.
+    pub fn replaces_messages(&self) -> bool {
+        self.spec.max_per_subject > 0 || self.spec.allow_rollup || self.spec.allow_schedules
     }
 
     /// Returns the namespace and name.

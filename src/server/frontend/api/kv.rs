@@ -29,7 +29,12 @@ async fn create_bucket(call: Call, body: Body) -> Result<Response, ApiError> {
         "max_age",
         "marker_ttl",
         "max_value_bytes",
+        "durability",
     ])?;
+    let levels = [v1::Durability::QuorumSynced, v1::Durability::Mirrored];
+    let durability = query.parse("durability", "quorum or mirrored", |text| {
+        levels.into_iter().find(|level| level.word() == text)
+    })?;
     let request = v1::CreateBucketRequest {
         namespace: query.namespace(),
         bucket: call.param("bucket"),
@@ -39,6 +44,7 @@ async fn create_bucket(call: Call, body: Body) -> Result<Response, ApiError> {
         max_age_us: query.micros("max_age")?,
         marker_ttl_us: query.micros("marker_ttl")?,
         max_value_bytes: query.number("max_value_bytes")?,
+        durability: durability.unwrap_or_default().into(),
     };
     if !call.body(body).await?.is_empty() {
         let message = "a bucket's settings are query parameters, not a body; to set a value, use /v1/kv/BUCKET/KEY";

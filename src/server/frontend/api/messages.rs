@@ -56,6 +56,9 @@ pub(super) async fn publish(call: Call, body: Body) -> Result<Response, ApiError
         "duplicate": ack.duplicate,
         "time_us": ack.append_time_us,
     });
+    if response.durability() == v1::Durability::Mirrored {
+        json["mirrored"] = true.into();
+    }
     if let Some(total) = ack.total {
         json["total"] = total.into();
     }

@@ -248,6 +248,7 @@ grpc!(RegionService {
     links.protect_region: ProtectRegionRequest -> ProtectRegionResponse;
     links.unprotect_region: UnprotectRegionRequest -> UnprotectRegionResponse;
     links.get_region_status: GetRegionStatusRequest -> GetRegionStatusResponse;
+    links.lower_durability: LowerDurabilityRequest -> LowerDurabilityResponse;
 });
 
 grpc!(AccessService {

@@ -36,6 +36,16 @@ const MAX_CONCURRENT_APPLIES: usize = 16;
 /// Maximum number of streams whose role and writer epoch are announced in one request.
 const COPIES_MAX: usize = 1_000;
 
+/// Omits mirrored durability for a mirror that would reject it together with all other changes of the settings.
+fn spec_for(spec: &v1::StreamSpec, their_level: u32) -> v1::StreamSpec {
+    let mut spec = spec.clone();
+    if spec.is_mirrored() && !Feature::MirroredDurability.is_active(their_level) {
+        spec.set_durability(v1::Durability::QuorumSynced);
+        spec.standby.clear();
+    }
+    spec
+}
+
 impl Gateway {
     /// Returns the active streams that are mirrors or have been part of a region failover. Returns nothing if this node
     /// does not lead the catalog.
@@ -221,7 +231,8 @@ impl Gateway {
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
                     // Send no settings that a rescue may have rolled back, because the mirror's settings may be newer.
-                    spec: (is_current && stream.rescued_revision == 0).then(|| stream.spec.clone()),
+                    spec: (is_current && stream.rescued_revision == 0)
+                        .then(|| spec_for(&stream.spec, theirs.feature_level)),
                     ..self.announced_state(&stream)
                 },
                 None => pb::CopyState {

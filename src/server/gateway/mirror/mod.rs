@@ -73,6 +73,8 @@ impl Origin {
 #[derive(Debug, Clone, Default)]
 struct Progress {
     origin_tail: Option<u64>,
+    /// Set if the origin's acks waited for this cluster at the last contact.
+    acknowledged_tail: Option<u64>,
     /// Append time of the origin's newest message.
     origin_time: u64,
     /// Average message size at the origin, in bytes.
@@ -169,7 +171,21 @@ impl Mirrors {
             tracing::debug!(%shard, problem, "mirroring was interrupted; retrying");
             task.progress.lock().problem = problem;
         };
-        retry_until_cancelled(&self.links, &task.ended, || self.follow_once(shard, &task), failed).await;
+        let is_urgent = || {
+            self.local
+                .control
+                .view()
+                .stream_of(shard)
+                .is_some_and(|stream| stream.spec.is_mirrored())
+        };
+        retry_until_cancelled(
+            &self.links,
+            &task.ended,
+            is_urgent,
+            || self.follow_once(shard, &task),
+            failed,
+        )
+        .await;
     }
 
     /// Replicates a shard until an error occurs, or until the feed must be reopened to receive all consumers.
@@ -230,6 +246,7 @@ impl Mirrors {
             {
                 let mut progress = task.progress.lock();
                 progress.origin_tail = Some(frame.tail);
+                progress.acknowledged_tail = frame.acknowledged_tail;
                 progress.origin_time = frame.last_time_us;
                 progress.message_bytes = frame.bytes / frame.messages.max(1);
                 progress.last_frame = Some(Instant::now());
@@ -354,6 +371,9 @@ impl Mirrors {
                     index: task.origin.index,
                     tail,
                     origin_tail: progress.origin_tail,
+                    has_acknowledged: at
+                        .zip(progress.acknowledged_tail)
+                        .is_some_and(|(at, tail)| at.standby.complete_tail.get() >= tail),
                     behind_us: missing.map(|_| behind_us),
                     behind_bytes: missing.map(|messages| messages.saturating_mul(progress.message_bytes)),
                     problem: progress.problem,

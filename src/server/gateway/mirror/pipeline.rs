@@ -78,6 +78,7 @@ impl<'a> Pipeline<'a> {
                 epochs: part.epochs.clone(),
                 clock_us: part.last_time_us,
                 floor: part.floor,
+                complete_at: part.complete_at,
                 expired_marker: part.expired_marker,
                 batches: part.batches.clone(),
                 dedup: part.dedup.clone(),
@@ -97,9 +98,7 @@ impl<'a> Pipeline<'a> {
         let tail = self.writer.shard.positions().tail.get();
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
         // Keep messages that the new ones may supersede, unless the origin is empty.
-        let supersedes = stream.is_none_or(|stream| {
-            stream.spec.max_per_subject > 0 || stream.spec.allow_rollup || stream.spec.allow_schedules
-        });
+        let supersedes = stream.is_none_or(|stream| stream.replaces_messages());
         if supersedes && frame.floor < frame.tail {
             return Ok(());
         }

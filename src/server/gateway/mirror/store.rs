@@ -73,6 +73,7 @@ impl ShardWriter<'_> {
                 revision: 0,
                 epochs: frame.epochs.clone(),
                 clock_us: frame.last_time_us,
+                complete_at: frame.complete_at,
                 floor,
                 batches: some,
                 deleted,

@@ -267,7 +267,7 @@ impl Sources {
             );
             task.progress.lock().problem = problem;
         };
-        retry_until_cancelled(&self.links, &task.ended, || self.read_all(&task), failed).await;
+        retry_until_cancelled(&self.links, &task.ended, || false, || self.read_all(&task), failed).await;
     }
 
     /// Reads all shards of a source until reading any of them fails.
@@ -335,11 +335,12 @@ impl Sources {
             .replicas()
             .ready(&access, Consistency::Linearizable)
             .await?;
-        let parts = self
+        let mut parts = self
             .local
             .broker
             .mirroring()
             .chunk_reader(&ready, Sequence::new(from.max(1)));
+        parts.awaits_standby = true;
         Ok(Feed::Local(Box::new(parts), stream.removal.clone()))
     }
 

@@ -7,6 +7,7 @@ mod id_budget;
 pub(super) mod in_flight;
 mod index;
 mod sessions;
+mod standby;
 pub(super) mod subscriptions;
 mod tail_history;
 
@@ -18,7 +19,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
-use crate::machine::{ConsumerStatus, Epochs, ExpiryDeadlines, ShardMachine};
+use crate::machine::{Confirmations, ConsumerStatus, Epochs, ExpiryDeadlines, ShardMachine};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::SourceStamp;
 use consumer_statuses::ConsumerStatuses;
@@ -74,6 +75,7 @@ pub struct Positions {
     pub has_schedules: bool,
     /// Whether a subject may have several messages. This stays set for a while after the limit was lowered to one.
     pub has_history: bool,
+    pub standby: Confirmations,
 }
 
 impl Positions {
@@ -100,6 +102,7 @@ impl Positions {
             watch_version: 0,
             has_schedules: false,
             has_history: false,
+            standby: Confirmations::NONE,
         }
     }
 
@@ -127,11 +130,24 @@ impl Positions {
             watch_version: machine.watch_version(),
             has_schedules: machine.has_schedules(),
             has_history: machine.has_history(),
+            standby: machine.confirmations(),
         };
         Self {
             last_deletion: positions.removed_messages(),
             ..positions
         }
+    }
+
+    /// Returns the tail without the messages that wait for the standby's confirmation.
+    pub fn visible_tail(&self) -> Sequence {
+        self.standby.visible_tail(self.tail)
+    }
+
+    /// Returns the state as clients see it.
+    #[must_use]
+    pub fn visible(self) -> Self {
+        let tail = self.visible_tail().max(self.floor);
+        Self { tail, ..self }
     }
 
     /// Returns the number of messages trimmed or deleted so far. The count never decreases, and is equal on all
@@ -205,6 +221,7 @@ pub struct ShardHandle {
     pub in_flight: Arc<InFlightPublishes>,
     pub subscriptions: Arc<Subscriptions>,
     pub sessions: sessions::LiveSessions,
+    pub standby: standby::StandbyHealth,
 }
 
 impl ShardHandle {
@@ -229,6 +246,7 @@ impl ShardHandle {
             in_flight: Arc::default(),
             subscriptions: Arc::default(),
             sessions: sessions::LiveSessions::default(),
+            standby: standby::StandbyHealth::default(),
         })
     }
 

@@ -18,6 +18,7 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
         Op::Purge(c) => c.shard_id,
         Op::DropLostBatch(c) => c.shard_id,
         Op::Mirror(c) => c.shard_id,
+        Op::Confirm(c) => c.shard_id,
         Op::SetConsumer(c) => c.shard_id,
         Op::RemoveConsumer(c) => c.shard_id,
         Op::Consume(c) => c.shard_id,

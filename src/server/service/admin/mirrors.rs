@@ -19,6 +19,7 @@ use crate::control::failover;
 use crate::control::mirrors::localize_sources;
 use crate::control::operations::Operations;
 use crate::control::view::StreamView;
+use crate::model::Sequence;
 use crate::resolver::StreamResolver;
 use crate::topology::Topology;
 use crate::wire::internal::CopyRole;
@@ -419,7 +420,7 @@ impl MirrorHandler {
         context.require_manage(&stream, &[])?;
         let stream = self.resolver.with_copy_settled(stream).await;
         let own = stream.copy.clone().unwrap_or_default();
-        let next = failover::rejoin(&own).map_err(|error| cannot(&error))?;
+        let mut next = failover::rejoin(&own).map_err(|error| cannot(&error))?;
         if !stream.is_copy_settled() {
             return Err(cannot(
                 &"some of its shards do not know yet that another cluster writes it: try again",
@@ -430,6 +431,14 @@ impl MirrorHandler {
         let own_messages = compared.iter().map(|(tail, common)| tail.since(*common)).sum();
         let aside_from = (0..).zip(&compared).filter(|(_, (tail, common))| tail > common);
         let aside_from = aside_from.map(|(shard, (_, common))| (shard, common.get())).collect();
+        let discards = own_messages > 0 && self.is_acknowledged_only_below(&stream, &compared).await?;
+        if own_messages > 0 {
+            next.discard_aside_at = compared
+                .iter()
+                .filter(|_| discards)
+                .map(|(_, common)| common.get())
+                .collect();
+        }
         let (stream, aside) = match own_messages {
             0 => {
                 // The comparison with the other cluster is valid only if the stream's mirror state has not changed in
@@ -464,12 +473,34 @@ impl MirrorHandler {
             }
         };
         tracing::warn!(stream = %stream.spec.name, cluster = own.cluster, aside, "the stream now mirrors another cluster");
-        Ok(v1::RejoinMirrorResponse {
+        let mut response = v1::RejoinMirrorResponse {
             mirror: Some(self.mirror(&stream).await),
-            aside,
-            aside_messages: own_messages,
-            aside_from,
-        })
+            ..Default::default()
+        };
+        if discards {
+            response.discarded_messages = own_messages;
+        } else {
+            (response.aside, response.aside_messages, response.aside_from) = (aside, own_messages, aside_from);
+        }
+        Ok(response)
+    }
+
+    /// Returns true if no shard has acknowledged or delivered a message that the other cluster lacks. `compared` has each
+    /// shard's tail and the end of the common messages.
+    async fn is_acknowledged_only_below(
+        &self,
+        stream: &StreamView,
+        compared: &[(Sequence, Sequence)],
+    ) -> Result<bool, ServiceError> {
+        let mut shards = self.broker.shards_of(stream, &[])?;
+        self.broker
+            .replicas()
+            .all_ready(&mut shards, crate::broker::Consistency::Linearizable)
+            .await?;
+        Ok(shards
+            .iter()
+            .zip(compared)
+            .all(|(shard, (_, common))| shard.positions().visible_tail() <= *common))
     }
 
     pub async fn detach_mirror(

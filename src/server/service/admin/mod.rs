@@ -4,6 +4,7 @@ pub(super) mod access;
 pub(super) mod backup;
 pub(super) mod cluster;
 mod declare;
+mod durability;
 pub(super) mod integrity;
 pub(super) mod mirrors;
 mod older_mirrors;

@@ -129,6 +129,19 @@ impl LinkHandler {
         Ok(record.region_policy(cluster).and_then(|record| record.policy.clone()))
     }
 
+    pub async fn lower_durability(
+        &self,
+        context: &RequestContext,
+        request: v1::LowerDurabilityRequest,
+    ) -> Result<v1::LowerDurabilityResponse, ServiceError> {
+        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
+        let (until_us, origin) = (
+            self.admission.now_us().saturating_add(request.hold_us),
+            context.origin(String::new()),
+        );
+        Ok(self.operations.lower_durability(&request, until_us, &origin).await?)
+    }
+
     pub async fn get_region_status(
         &self,
         context: &RequestContext,

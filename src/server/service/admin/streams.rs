@@ -72,6 +72,7 @@ impl StreamHandler {
             }
         };
         let spec = self.with_bucket_defaults(spec).await?;
+        let spec = self.with_standby(spec).await?;
         let created = self.control.streams().create_stream(spec, origin).await;
         let (stream, existed) = created.map_err(|error| {
             if error.reason() == reason::QUOTA_EXCEEDED {
@@ -154,14 +155,15 @@ impl StreamHandler {
         context: &RequestContext,
         request: v1::UpdateStreamRequest,
     ) -> Result<v1::UpdateStreamResponse, ServiceError> {
-        let spec = request
+        let mut spec = request
             .spec
             .ok_or_else(|| ServiceError::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
         let permission = Permission::stream(Action::Manage, &spec.namespace, &spec.name);
         self.admission.ensure_accepting_changes(context, permission)?;
-        let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
+        let mut paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
         self.require_update(context, &spec, &paths).await?;
         self.check_older_mirrors(&spec, &paths).await?;
+        let has_new_standby = self.update_standby(&mut spec, &mut paths).await?;
         if self
             .broker
             .stream(&spec.namespace, &spec.name)
@@ -183,6 +185,11 @@ impl StreamHandler {
             .await
             .map_err(|error| redact(context, &namespace, error))
             .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
+        let stream = if has_new_standby {
+            self.await_raised(&stream).await?
+        } else {
+            stream
+        };
         Ok(v1::UpdateStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -513,6 +520,7 @@ fn stream_of(
         map: Some(v1::ShardMap::from(&stream.map)),
         shards: shards.collect(),
         restoring: stream.is_restoring(),
+        durability_lowered: stream.is_lowered(),
         written_in: stream
             .written_elsewhere()
             .map(|copy| copy.cluster.clone())

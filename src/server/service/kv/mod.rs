@@ -82,10 +82,12 @@ impl KeyValueHandler {
             max_age: request.max_age_us.map(Duration::from_micros),
             marker_ttl: request.marker_ttl_us.map(Duration::from_micros),
             max_value_bytes: request.max_value_bytes,
+            durability: v1::Durability::default(),
         };
         let request = v1::CreateStreamRequest {
             spec: Some(v1::StreamSpec {
                 namespace: bucket.namespace.clone(),
+                durability: request.durability,
                 ..settings.stream_spec(&bucket.name)
             }),
             request_id: String::new(),

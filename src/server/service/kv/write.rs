@@ -37,6 +37,7 @@ impl Condition {
 pub(super) struct Written {
     pub revision: u64,
     pub epoch: u64,
+    durability: i32,
     pub generation: BucketGeneration,
 }
 
@@ -96,6 +97,7 @@ impl KeyValueHandler {
         let written = self.write_if(context, &key, message, condition).await?;
         let response = v1::PutKeyResponse {
             revision: written.revision,
+            durability: written.durability,
         };
         Ok((response, written.generation))
     }
@@ -194,6 +196,7 @@ impl KeyValueHandler {
         Ok(Written {
             revision: ack.map_or(format::OUTDATED_REVISION, |ack| ack.sequence),
             epoch: response.epoch,
+            durability: response.durability,
             generation: BucketGeneration::new(&response.stream_id, response.epoch),
         })
     }

@@ -15,7 +15,7 @@ pub(crate) fn for_stored(shard: u32, producer_sequence: u64, stored: &StoredItem
         append_time_us: stored.append_time.get(),
         duplicates: stored.duplicates.iter().map(|d| d.position).collect(),
         duplicate: stored.whole_duplicate,
-        durability: v1::Durability::QuorumSynced.into(),
+        durability: v1::Durability::of(stored.mirrored).into(),
     }
 }
 
@@ -31,6 +31,6 @@ pub(crate) fn for_duplicates(shard: u32, producer_sequence: u64, item: &Duplicat
         append_time_us: item.append_time.get(),
         duplicates: item.duplicates.iter().map(|d| d.position).collect(),
         duplicate: item.whole_duplicate,
-        durability: v1::Durability::QuorumSynced.into(),
+        durability: v1::Durability::of(item.mirrored).into(),
     }
 }

@@ -225,13 +225,14 @@ impl PublishHandler {
         // Messages may be stored from here on, so do not return early. The channel closes if a reply is lost.
         drop(tx);
         let mut acks = vec![v1::MessageAck::default(); request.messages.len()];
-        let mut stored = 0;
+        let (mut stored, mut is_mirrored) = (0, true);
         let mut failures = Vec::new();
         while stored + failures.len() < places.len() {
             let Some((tag, outcome)) = rx.recv().await else {
                 failures.push(lost_outcome());
                 break;
             };
+            is_mirrored &= outcome.as_ref().is_ok_and(ItemOutcome::is_mirrored);
             let result = match usize::try_from(tag).ok().and_then(|tag| places.get(tag)) {
                 Some((shard, places)) => for_each_ack(*shard, places, outcome, |place, ack| {
                     if let Some(slot) = acks.get_mut(place) {
@@ -260,7 +261,7 @@ impl PublishHandler {
             stream_id: stream.id.to_string(),
             epoch: crate::fencing_epoch::of(&stream),
             acks,
-            durability: v1::Durability::QuorumSynced.into(),
+            durability: v1::Durability::of(is_mirrored).into(),
         })
     }
 

@@ -157,7 +157,8 @@ impl ReadHandler {
                     .replicas()
                     .reader(access, next, filters.clone())
                     .with_consistency(consistency);
-                let reader = reader.with_unverified_epoch(unverified_epoch(start.as_ref(), access, next));
+                let mut reader = reader.with_unverified_epoch(unverified_epoch(start.as_ref(), access, next));
+                reader.hide_unconfirmed(&stream);
                 (access.place, reader.share_read_ahead(accesses.len()).decoding())
             })
             .collect();
@@ -203,6 +204,8 @@ impl ReadHandler {
             let again = tokio::time::timeout(READ_TIMEOUT, self.confirm(&readers)).await;
             caught_up = matches!(again, Ok(Ok(()))) && all_at_tail(&readers);
         }
+        let confirmations = Vec::from_iter(readers.iter().filter_map(|(_, reader)| reader.confirmation()));
+        futures_util::future::try_join_all(confirmations).await?;
         let cursor = Cursor {
             stream: stream.id,
             epoch: stream.epoch,

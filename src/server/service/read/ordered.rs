@@ -101,6 +101,8 @@ pub struct OrderedReader {
     unread: u64,
     /// The last read reached the tail, and the buffer has not been emptied since.
     is_at_tail: bool,
+    /// The buffer has no message that waits for the stream's standby.
+    is_confirmed: bool,
 }
 
 impl ReadHandler {
@@ -159,7 +161,11 @@ impl ReadHandler {
             stream,
             unread: 0,
             is_at_tail: false,
+            is_confirmed: true,
         };
+        if !spec.last_per_subject {
+            reader.reader.hide_unconfirmed(&reader.stream);
+        }
         reader.fill().await?;
         reader.finish();
         Ok(reader)
@@ -235,7 +241,7 @@ impl ReadHandler {
 impl OrderedReader {
     /// Returns the next message, or `None` if [`fill`](Self::fill) must be called first.
     pub fn peek(&self) -> Option<&v1::Delivery> {
-        if self.buffer.messages.len() > 1 || self.is_at_tail {
+        if self.is_confirmed && (self.buffer.messages.len() > 1 || self.is_at_tail) {
             self.buffer.messages.front()
         } else {
             None
@@ -266,7 +272,7 @@ impl OrderedReader {
         handler.resolver.check_current(&current)?;
         self.context.throttle(Rate::Read).await;
         let (before, mut bytes) = (self.buffer.messages.len() + self.snapshot.len(), 0);
-        self.is_at_tail = false;
+        (self.is_at_tail, self.is_confirmed) = (false, false);
         if self.buffer.messages.len() < 2 {
             self.buffer.reserve(&handler.admission, PAGE_BYTES)?;
             let has_capacity =
@@ -281,6 +287,10 @@ impl OrderedReader {
             self.context.charge_session(Rate::Read, bytes);
             self.buffer.reserve(&handler.admission, bytes)?;
         }
+        if let Some(confirmation) = self.reader.confirmation() {
+            confirmation.await?;
+        }
+        self.is_confirmed = true;
         let read = (self.buffer.messages.len() + self.snapshot.len()).saturating_sub(before) as u64;
         handler.broker.metrics().record_read(read, bytes);
         self.unread = 0;

@@ -143,6 +143,7 @@ fn region_policy_updated(change: &pb::update_region_policy::Change) -> pb::Audit
                 ("patterns", list(&request.patterns)),
                 ("exclusions", list(&request.exclusions)),
                 ("replicas", list(request.replicas)),
+                ("mirrored", list(request.mirrored)),
             ];
             event("region.protect", "", &request.cluster, details)
         }
@@ -215,6 +216,15 @@ pub(super) fn describe(
         }
         Op::RecoverAdmin(key) => event("access.recover", "", ADMIN_USER, [("credentials", key.id.clone())]),
         Op::CreateStream(create) => stream_created(create)?,
+        Op::UpdateStream(update) if update.lower_until_us.is_some() || update.restore_durability => {
+            let action = if update.restore_durability {
+                "durability.restore"
+            } else {
+                "durability.lower"
+            };
+            let details = [("standby", update.spec.as_ref()?.standby.clone())];
+            event(action, &update.namespace, &update.name, details)
+        }
         Op::UpdateStream(update) => {
             let current = spec_of(streams.named(&update.namespace, &update.name)?);
             let changes = list(spec::changes(current, update.spec.as_ref()?));

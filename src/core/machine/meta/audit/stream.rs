@@ -134,6 +134,7 @@ impl MetaMachine {
                     base_revision: stream.revision,
                     unreachable_nodes: ensure.unreachable_nodes.clone(),
                     stream_id: stream.stream_id.clone(),
+                    ..pb::UpdateStream::default()
                 };
                 self.update_stream(sink, &update)
             }

@@ -167,6 +167,7 @@ impl ShardMachine {
         consume: &pb::Consume,
     ) -> Result<Option<Consumed>, ViewError> {
         let (floor, tail, has_schedules) = (self.store.floor(), self.store.tail(), self.has_schedules());
+        let tail = self.confirmations().visible_tail(tail).max(floor);
         let Some(state) = self.consumers.get_mut(consume.consumer) else {
             return Ok(None);
         };

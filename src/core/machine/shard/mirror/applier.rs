@@ -13,10 +13,14 @@ use crate::machine::shard::publish::sources::SourcePositions;
 use crate::machine::shard::publish::subjects::Subjects;
 use crate::machine::shard::retention::Retention;
 use crate::machine::shard::schedules::Schedules;
+use crate::machine::shard::store::GAP_MAX;
 use crate::machine::shard::store::MessageStore;
 use crate::machine::shard::store::trim::{Rule, Trimmed};
 use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
+
+/// Maximum number of sequences that a mirror stores as deleted messages in order to keep its older ones.
+const KEPT_GAP_MAX: u64 = 1_000_000;
 
 thread_local! {
     static SUBJECTS: RefCell<Subjects> = RefCell::default();
@@ -100,8 +104,13 @@ impl MirrorApplier<'_> {
         let mut work = self.store.budget(level);
         let floor = Sequence::new(mirror.floor);
         if mirror.is_empty && floor > self.store.tail() {
-            self.store.jump_to(view, sink, floor)?;
+            self.skip_to(view, sink, mirror, floor)?;
         }
+        let floor = if self.store.tail().get() < mirror.complete_at {
+            self.store.floor()
+        } else {
+            floor
+        };
         let trimmed = self.store.trim(view, sink, Rule::Below(floor), &mut work)?;
         // All received messages may already have been deleted.
         self.store.drop_if_empty(sink);
@@ -121,6 +130,26 @@ impl MirrorApplier<'_> {
         Ok(trimmed)
     }
 
+    /// Moves the tail past messages that the origin has trimmed. That deletes the older messages, unless the command
+    /// lacks some of their replacements.
+    fn skip_to(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        mirror: &pb::Mirror,
+        to: Sequence,
+    ) -> Result<(), ViewError> {
+        let end = mirror.batches.last().map_or(to, |last| stored(last).end());
+        if end.get() >= mirror.complete_at || self.store.messages() == 0 || to.since(self.store.tail()) > KEPT_GAP_MAX {
+            return self.store.jump_to(view, sink, to);
+        }
+        for base in (self.store.tail().get()..to.get()).step_by(GAP_MAX as usize) {
+            self.store
+                .append_gap(sink, (to.get() - base).min(GAP_MAX) as u32, Term::new(0));
+        }
+        Ok(())
+    }
+
     /// Stores the new batches with their subject index entries and message IDs. Returns a rejection only for data that
     /// passed its checksum but is not a valid batch.
     fn store_mirrored(
@@ -138,7 +167,7 @@ impl MirrorApplier<'_> {
             .collect::<Vec<_>>()
         {
             if batch.base > self.store.tail() {
-                self.store.jump_to(view, sink, batch.base)?;
+                self.skip_to(view, sink, mirror, batch.base)?;
             }
             let base = *first.get_or_insert(batch.base);
             if let Some(instructions) = &mirrored.instructions {

@@ -49,6 +49,7 @@ impl ShardMachine {
         if Feature::WatchResync.is_active(level) {
             self.note_missed_marker(mirror);
         }
+        self.await_replacements(mirror.complete_at);
         let trimmed = self.at_level(level, |shard| {
             let mut applier = MirrorApplier {
                 config: &shard.config,

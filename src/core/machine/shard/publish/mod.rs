@@ -240,6 +240,7 @@ impl ShardMachine {
             let outcome = if source.is_some() && item.batch.is_empty() {
                 // This range of the source stream has no messages for this shard.
                 ItemOutcome::AllDuplicates(DuplicateItem {
+                    mirrored: self.config.mirrored,
                     tail: self.store.tail(),
                     append_time: self.clock,
                     term: entry.term,
@@ -354,6 +355,7 @@ impl ShardMachine {
         Ok(match checked {
             Ok(found) if found.duplicates.len() == found.view.len() as usize => {
                 ItemOutcome::AllDuplicates(DuplicateItem {
+                    mirrored: self.config.mirrored,
                     tail: self.store.tail(),
                     append_time: self.clock,
                     term: entry.term,
@@ -606,6 +608,7 @@ impl ShardMachine {
         self.rollups
             .apply(entry.view, sink, &mut self.store, (item, all), entry.base, records)?;
         Ok(StoredItem {
+            mirrored: self.config.mirrored,
             first,
             last: Sequence::new(self.store.tail().get() - 1),
             tail: self.store.tail(),
@@ -653,6 +656,7 @@ impl ShardMachine {
             .collect();
         Ok(match count {
             0 => ItemOutcome::AllDuplicates(DuplicateItem {
+                mirrored: self.config.mirrored,
                 tail: self.store.tail(),
                 append_time,
                 term,
@@ -661,6 +665,7 @@ impl ShardMachine {
                 totals: Vec::new(),
             }),
             _ => ItemOutcome::Stored(StoredItem {
+                mirrored: self.config.mirrored,
                 first,
                 last: first.plus(count - 1),
                 tail: self.store.tail(),

@@ -5,12 +5,9 @@ use mainstem_protocol::feature::Feature;
 use super::{Entry, ShardMachine};
 use crate::machine::outcome::PublishRejection;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
-use crate::model::batch::erased_batch;
-use crate::model::{Sequence, StoredBatch, TimeUs};
+use crate::machine::shard::store::GAP_MAX;
+use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
-
-/// Maximum number of sequences that one log entry skips.
-const GAP_MAX: u64 = 50_000;
 
 pub(super) fn position(level: u32, item: &pb::PublishItem) -> Option<&pb::OriginalPosition> {
     if !Feature::JetStreamRules.is_active(level) {
@@ -58,21 +55,8 @@ impl ShardMachine {
             return Some(PublishRejection::BadBatch);
         };
         let count = gap.min(GAP_MAX.saturating_sub(tail.since(entry.base))) as u32;
-        if count > 0
-            && self.store.messages() > 0
-            && let Some(batch) = erased_batch(count)
-        {
-            let placeholder = StoredBatch {
-                base: tail,
-                append_time: self.store.last_time(),
-                term: entry.term,
-                record_count: count,
-                rejected: Vec::new(),
-                batch,
-                producer: None,
-            };
-            let deleted: Vec<u32> = (0..count).collect();
-            self.store.append_mirrored(sink, placeholder, &deleted, 0, 0);
+        if count > 0 && self.store.messages() > 0 {
+            self.store.append_gap(sink, count, entry.term);
         }
         (self.store.tail().get() < original.sequence).then_some(PublishRejection::SourceAt { next: stamp.from })
     }

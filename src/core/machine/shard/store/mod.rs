@@ -22,6 +22,9 @@ use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 use trim::Head;
 
+/// Maximum number of skipped sequences in one placeholder batch.
+pub(crate) const GAP_MAX: u64 = 50_000;
+
 /// The in-memory state of a shard's messages. The messages themselves are in storage.
 #[derive(Debug)]
 pub(crate) struct MessageStore {
@@ -203,6 +206,23 @@ impl MessageStore {
         if !deleted.is_empty() {
             self.put_holes(sink, base, deleted.to_vec());
         }
+    }
+
+    /// Appends `count` deleted messages.
+    pub fn append_gap(&mut self, sink: &mut dyn ShardSink, count: u32, term: crate::model::Term) {
+        let Some(batch) = crate::model::batch::erased_batch(count) else {
+            return;
+        };
+        let placeholder = StoredBatch {
+            base: self.tail(),
+            append_time: self.last_time(),
+            term,
+            record_count: count,
+            rejected: Vec::new(),
+            batch,
+            producer: None,
+        };
+        self.append_mirrored(sink, placeholder, &Vec::from_iter(0..count), 0, 0);
     }
 
     /// Returns the last batch that the current log entry has appended.

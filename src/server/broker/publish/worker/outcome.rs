@@ -89,8 +89,8 @@ impl Worker {
         self.complete(waiting, Err(why));
     }
 
-    /// Reports the final outcome of a batch.
-    pub(super) fn complete(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
+    /// Sends the final outcome of a batch to its caller.
+    pub(super) fn respond(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
         let group = self.group();
         let stamp = waiting.stamp().copied();
         // An earlier attempt with an unknown outcome makes the batch uncertain, even if the batch is blocked and was
@@ -111,6 +111,10 @@ impl Worker {
                     Finality::Inconclusive => unknown(),
                 }
             }
+            Err(PublishError::Standby { why, .. }) => Err(PublishError::Standby {
+                why,
+                may_be_stored: waiting.uncertain,
+            }),
             Err(_) if waiting.uncertain => unknown(),
             // If this node knows that the quorum is lost, report that instead of `NotLeader`. A forwarding node cannot
             // see this node's quorum state, and would keep retrying.
@@ -213,7 +217,7 @@ fn reported_reach(outcome: &Outcome) -> Option<Reachability> {
 }
 
 /// Returns `true` if a batch with this outcome may be in the log.
-fn may_be_stored(outcome: &Outcome) -> bool {
+pub(super) fn may_be_stored(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer)) => false,
         Ok(_) => true,

@@ -244,7 +244,8 @@ impl<R: Receipt> Producer<R> {
 
     /// Prepares the next round after the first batch has failed without consuming its sequence.
     async fn recover(&mut self, error: &ServiceError) {
-        let is_permanent = error.retry == RetryClass::CannotWork;
+        // The standby has already had its time, and a NATS client would time out during a retry.
+        let is_permanent = error.retry == RetryClass::CannotWork || error.reason == reason::STANDBY_UNAVAILABLE;
         if self.unknown > 0 && (is_permanent || self.batches[0].is_overdue()) {
             let unknown = ServiceError::new(reason::OUTCOME_UNKNOWN, error.message.clone());
             (0..std::mem::take(&mut self.unknown)).for_each(|_| self.fail(0, &unknown));

@@ -50,12 +50,18 @@ impl Session {
             (cursor.next[index].1, cursor.marks[index]) = (next, reader.epoch_token_at(next));
             frames.push(Ok(response(Out::Batch(frame_of(*shard, delivery, cursor.encode())))));
         }
+        let gate = reader.confirmation().map(|confirmation| -> crate::outgoing::Gate<_> {
+            Box::pin(async { Some(Err(confirmation.await.err()?.into())) })
+        });
         self.credit.spend(messages, bytes);
         self.context.charge_session(Rate::Read, bytes);
         self.handler.broker.metrics().record_read(messages, bytes);
         self.account_ahead();
         let permit = unless_stalled(output, output.fit(permit, memory)).await?;
-        output.send_all(frames, Some(permit)).await.map_err(|_| End::Done)?;
+        output
+            .send_after(gate, frames, Some(permit))
+            .await
+            .map_err(|_| End::Done)?;
         self.last_sent = Instant::now();
         Ok(bytes)
     }

@@ -70,6 +70,7 @@ pub(super) async fn open(
             if format == Format::Decoded {
                 reader = reader.decoding();
             }
+            reader.hide_unconfirmed(&stream);
             if open.stop_at_tail {
                 reader.stop_at_tail(&stream);
             }

@@ -1,0 +1,144 @@
+//! Holds the outcomes of batches until the standby region has confirmed them.
+//!
+//! Only the node that received a batch waits. The leader's pipeline, and the peer calls that streams share, do not.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::outcome::may_be_stored;
+use super::{PendingBatch, Worker};
+use crate::error::{PublishError, ReadError};
+use crate::machine::{DuplicateItem, ItemOutcome, StoredItem};
+use crate::model::Sequence;
+use crate::publish::ingest::Outcome;
+use crate::raft::Positions;
+use crate::read::confirmed::STANDBY_TIMEOUT;
+
+/// The wait of a batch that has used up its time before it was stored, for example during an election.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+enum Condition {
+    /// An ack needs the messages below this sequence in the standby, even if the level is lowered in the meantime.
+    Confirmed(Sequence),
+    /// A failed expectation reveals the message with this sequence.
+    Visible(Sequence),
+}
+
+impl Condition {
+    fn is_met(self, at: &Positions) -> bool {
+        match self {
+            Self::Confirmed(tail) => at.standby.confirmed >= tail,
+            Self::Visible(sequence) => at.visible_tail() > sequence,
+        }
+    }
+}
+
+/// The held outcomes in order. Those without a condition only wait for their turn.
+#[derive(Default)]
+pub(super) struct Unconfirmed {
+    queue: VecDeque<(PendingBatch, Outcome, Option<Condition>)>,
+    /// Waits for the condition of the first outcome.
+    wait: Option<BoxFuture<'static, Result<Positions, ReadError>>>,
+}
+
+impl Unconfirmed {
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Returns the shard's state when the first outcome can be sent, or `None` at its deadline. Cancel safe.
+    pub async fn next(&mut self) -> Option<Positions> {
+        match &mut self.wait {
+            Some(wait) => wait.await.ok(),
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Worker {
+    /// Reports the final outcome of a batch, as soon as the stream's durability allows it.
+    pub(super) fn complete(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
+        let condition = self.condition_of(&outcome);
+        if waiting.relayed || (condition.is_none() && self.unconfirmed.is_empty()) {
+            return self.respond(waiting, outcome);
+        }
+        // An unavailable standby must not use up the memory that other streams need.
+        waiting.item.batch = Bytes::new();
+        if let Some((reply, permit)) = &mut waiting.reply {
+            reply.released_bytes = permit.bytes();
+            permit.shrink_to(0);
+        }
+        self.unconfirmed.queue.push_back((waiting, outcome, condition));
+        if self.unconfirmed.wait.is_none() {
+            self.await_first();
+        }
+    }
+
+    fn condition_of(&self, outcome: &Outcome) -> Option<Condition> {
+        match outcome.as_ref().ok()? {
+            ItemOutcome::Stored(StoredItem { mirrored, tail, .. })
+            | ItemOutcome::AllDuplicates(DuplicateItem { mirrored, tail, .. }) => {
+                mirrored.then_some(Condition::Confirmed(*tail))
+            }
+            ItemOutcome::Rejected(rejection) => {
+                let actual = rejection.actual()?;
+                self.router
+                    .view
+                    .stream_of(self.shard)?
+                    .awaits_standby()
+                    .then_some(Condition::Visible(actual))
+            }
+        }
+    }
+
+    fn await_first(&mut self) {
+        self.unconfirmed.wait = self.unconfirmed.queue.front().map(|(first, _, condition)| {
+            let (wait, condition) = (STANDBY_TIMEOUT.saturating_sub(first.submitted.elapsed()), *condition);
+            let is_met = move |at: &Positions| condition.is_none_or(|condition| condition.is_met(at));
+            self.replicas
+                .state_when(self.shard, Instant::now() + wait.max(WAIT_MIN), is_met)
+        });
+    }
+
+    /// Sends the outcomes that the state `at` allows. Without a state, fails all that have a condition.
+    pub(super) fn release(&mut self, at: Option<Positions>) {
+        while let Some((mut waiting, mut outcome, condition)) = self.unconfirmed.queue.pop_front() {
+            let is_unmet = condition.is_some_and(|condition| !at.is_some_and(|at| condition.is_met(&at)));
+            if is_unmet && at.is_some() {
+                self.unconfirmed.queue.push_front((waiting, outcome, condition));
+                break;
+            }
+            // A producer's acks stay in order, so none may follow an unknown outcome.
+            if is_unmet || (outcome.is_ok() && self.is_blocked(&waiting)) {
+                waiting.uncertain |= may_be_stored(&outcome);
+                outcome = Err(self.standby_error("it has not confirmed the message in time"));
+            }
+            self.respond(waiting, outcome);
+        }
+        self.await_first();
+    }
+
+    /// Returns an error if the leader must not store further batches, because nothing would confirm them.
+    pub(super) fn standby_outage(&self, shard: &crate::raft::ShardHandle) -> Option<PublishError> {
+        let cause = shard.standby.outage()?;
+        shard
+            .positions()
+            .standby
+            .required_from
+            .map(|_| self.standby_error(&cause))
+    }
+
+    fn standby_error(&self, cause: &str) -> PublishError {
+        let stream = self.router.view.stream_of(self.shard);
+        let standby = stream.as_ref().map_or("", |stream| &stream.spec.standby);
+        PublishError::Standby {
+            why: format!("the stream has mirrored durability, and its standby {standby:?} is unavailable: {cause}"),
+            may_be_stored: false,
+        }
+    }
+}

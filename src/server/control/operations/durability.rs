@@ -1,0 +1,99 @@
+//! Chooses the standby of a stream with mirrored durability, and lowers the level during an outage.
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+
+use super::{OperationError, Operations};
+use crate::Origin;
+use crate::error::AdminError;
+use crate::machine::meta::StreamSelector;
+use crate::region::held_streams;
+use crate::wire::v1;
+use mainstem_protocol::feature::Feature;
+
+const CONCURRENT_UPDATES_MAX: usize = 64;
+
+impl Operations {
+    /// Returns the first linked cluster that can be a stream's standby. If `wanted` is not empty, considers only that one.
+    pub async fn choose_standby(&self, namespace: &str, name: &str, wanted: &str) -> Result<String, OperationError> {
+        let record = if wanted.is_empty() {
+            self.view().cluster().unwrap_or_default()
+        } else {
+            self.record_with_link(wanted).await?
+        };
+        let mut clusters = Vec::from_iter(record.remotes.iter().map(|remote| remote.name.as_str()));
+        clusters.retain(|cluster| wanted.is_empty() || *cluster == wanted);
+        clusters.sort_unstable();
+        let mut obstacles = Vec::new();
+        if clusters.is_empty() {
+            let why = "mirrored durability needs a standby region, but this cluster is not linked to another one";
+            return Err(OperationError::Invalid(why.into()));
+        }
+        let links = self.links().map_err(|error| AdminError::NotReady(error.to_string()))?;
+        let reports = join_all(Vec::from_iter(
+            clusters.iter().map(|cluster| links.protection(cluster, true)),
+        ))
+        .await;
+        let (own, current) = (&record.cluster_name, self.view().stream(namespace, name));
+        let selects = |policy: &v1::RegionPolicy| StreamSelector::of(policy).matches(namespace, name);
+        for (cluster, theirs) in clusters.into_iter().zip(&reports) {
+            let failover = record.link(cluster).and_then(|link| link.failover.as_ref());
+            let joins_failover = current.is_none()
+                && failover.is_some_and(|failover| failover.scopes.iter().any(selects))
+                && !held_streams(self.view(), cluster).is_empty();
+            let mut policy = theirs.report.summary.iter().flat_map(|summary| &summary.policy);
+            let has_mirror = current.as_ref().is_some_and(|stream| theirs.has_mirror(stream));
+            obstacles.push(if let Some(why) = theirs.unknown_because() {
+                format!("{cluster}: {why}")
+            } else if !Feature::MirroredDurability.is_active(theirs.report.feature_level) {
+                format!("{cluster} is below cluster version 5")
+            } else if !record.allows_takeover_by(cluster) {
+                format!("{cluster} does not have the right `take-over` in this cluster")
+            } else if has_mirror || joins_failover || policy.any(selects) {
+                return Ok(cluster.to_owned());
+            } else {
+                format!("{cluster} does not mirror the stream: run `mainstem region protect --from {own} {namespace}/{name}` there")
+            });
+        }
+        let why = format!("mirrored durability needs a standby region: {}", obstacles.join("; "));
+        if reports.iter().any(|theirs| theirs.problem.is_some()) {
+            return Err(AdminError::NotReady(why).into());
+        }
+        Err(OperationError::Invalid(why))
+    }
+
+    /// Lowers the level of the selected streams until at least `until_us`.
+    pub async fn lower_durability(
+        &self,
+        request: &v1::LowerDurabilityRequest,
+        until_us: u64,
+        origin: &Origin,
+    ) -> Result<v1::LowerDurabilityResponse, OperationError> {
+        let selector = StreamSelector::parse(&request.patterns, &[])?;
+        self.control.catch_up().await?;
+        let (mut response, mut updates) = (v1::LowerDurabilityResponse::default(), Vec::new());
+        for stream in self.view().streams_with_standby() {
+            let (namespace, name) = stream.key();
+            let is_selected = request.patterns.is_empty() || selector.matches(&namespace, &name);
+            if is_selected && stream.spec.standby == request.standby && stream.written_elsewhere().is_none() {
+                let name = format!("{namespace}/{name}");
+                response.streams.push(name.clone());
+                updates.push(async move {
+                    let lowered = self
+                        .control
+                        .streams()
+                        .set_lowered(&stream, Some(until_us), origin.clone());
+                    lowered.await.err().map(|error| (name, error.to_string()))
+                });
+            }
+        }
+        response.streams.sort_unstable();
+        let mut updates = futures_util::stream::iter(updates).buffer_unordered(CONCURRENT_UPDATES_MAX);
+        while !request.dry_run
+            && let Some(failure) = updates.next().await
+        {
+            response.failures.extend(failure);
+        }
+        Ok(response)
+    }
+}

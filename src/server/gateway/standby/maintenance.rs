@@ -1,0 +1,156 @@
+//! The catalog leader's work for mirrored durability: it raises the streams that a policy selects, restores lowered
+//! streams, and removes former copies that hold only unacknowledged messages. It never lowers a level.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use tokio::time::timeout;
+
+use super::{LAG_LIMIT, confirmed_by};
+use crate::Gateway;
+use crate::control::Origin;
+use crate::control::operations::LinkError;
+use crate::control::view::StreamView;
+use crate::local::is_shared;
+use crate::machine::meta::RequiredStandbys;
+use crate::model::StreamId;
+use crate::wire::{internal as pb, v1};
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+const CONCURRENT_STEPS_MAX: usize = 64;
+
+enum Step {
+    Raise(String),
+    Restore,
+    DiscardAside,
+}
+
+impl Gateway {
+    pub(crate) async fn maintain_durability(self: Arc<Self>) {
+        // The catalog revision at which there was nothing to do.
+        let mut settled = None;
+        loop {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+            let revision = self.local.catalog_revision();
+            if !self.local.control.leads_meta() || settled == Some(revision) {
+                continue;
+            }
+            let mut steps = Vec::new();
+            for (stream, step) in self.pending_steps() {
+                steps.push(timeout(STEP_TIMEOUT, self.run_step(stream, step)));
+            }
+            settled = steps.is_empty().then_some(revision);
+            futures_util::stream::iter(steps)
+                .buffer_unordered(CONCURRENT_STEPS_MAX)
+                .count()
+                .await;
+        }
+    }
+
+    fn pending_steps(&self) -> Vec<(Arc<StreamView>, Step)> {
+        let (view, required) = (self.local.control.view(), RequiredStandbys::of(&self.local.record()));
+        let mut streams = if required.is_empty() {
+            view.streams_with_standby()
+        } else {
+            view.all_streams()
+        };
+        streams.retain(|stream| is_shared(stream) && stream.rescued_revision == 0);
+        let mut steps = Vec::new();
+        for stream in streams {
+            let standby = required.get(&stream.spec.namespace, &stream.spec.name);
+            match standby.filter(|_| !stream.spec.is_mirrored() && stream.written_elsewhere().is_none()) {
+                Some(standby) => steps.push((stream, Step::Raise(standby.to_owned()))),
+                None if stream.is_lowered() => steps.push((stream, Step::Restore)),
+                None => {}
+            }
+        }
+        for stream in view.copies() {
+            if is_shared(&stream)
+                && stream
+                    .copy
+                    .as_ref()
+                    .is_some_and(|copy| !copy.discard_aside_at.is_empty())
+            {
+                steps.push((stream, Step::DiscardAside));
+            }
+        }
+        steps
+    }
+
+    async fn run_step(&self, stream: Arc<StreamView>, step: Step) {
+        let result = match step {
+            Step::Raise(standby) => self.raise(&stream, standby).await,
+            Step::Restore => self.restore(&stream).await,
+            Step::DiscardAside => self.discard_aside(&stream).await,
+        };
+        if let Err(error) = result {
+            tracing::debug!(stream = %stream.spec.name, %error, "cannot maintain mirrored durability; retrying");
+        }
+    }
+
+    async fn raise(&self, stream: &StreamView, standby: String) -> Result<(), LinkError> {
+        let spec = v1::StreamSpec {
+            durability: v1::Durability::Mirrored.into(),
+            standby,
+            ..stream.spec.clone()
+        };
+        let (paths, id) = (["durability", "standby"].map(str::to_owned), stream.id.to_string());
+        let streams = self.local.control.streams();
+        streams
+            .update_stream(spec, &paths, (&id, Some(stream.revision.get())), Origin::default())
+            .await?;
+        Ok(())
+    }
+
+    /// Restores the level if the standby would confirm a new message in each shard in time.
+    async fn restore(&self, stream: &StreamView) -> Result<(), LinkError> {
+        if stream.lowered_until_us > Some(self.local.clock.now_us()) {
+            return Ok(());
+        }
+        let mut checks = Vec::new();
+        for access in self.local.broker.shards_of(stream, &[])? {
+            checks.push(async move {
+                let mut feed = self.open_confirmations(stream, access.place.index).await?;
+                let (epochs, at) = self.local.committed_state(&access).await?;
+                let caught_up = async {
+                    while confirmed_by(feed.next().await?, &epochs, at.tail) < at.tail {}
+                    Ok::<_, LinkError>(())
+                };
+                timeout(LAG_LIMIT / 2, caught_up).await?
+            });
+        }
+        futures_util::future::try_join_all(checks).await?;
+        self.local
+            .control
+            .streams()
+            .set_lowered(stream, None, Origin::default())
+            .await?;
+        tracing::info!(stream = %stream.spec.name, standby = stream.spec.standby, "mirrored durability is in force");
+        Ok(())
+    }
+
+    /// Removes the former copy of a stream once the new mirror has copied their common messages from it.
+    async fn discard_aside(&self, stream: &StreamView) -> Result<(), LinkError> {
+        let (mut copy, streams) = (stream.copy.clone().unwrap_or_default(), self.local.control.streams());
+        let tails = std::mem::take(&mut copy.discard_aside_at);
+        // After a forced promotion of the new mirror, only the former copy may have some of those messages.
+        if copy.role() == pb::CopyRole::Mirror || copy.epoch.is_some_and(|epoch| epoch.granted) {
+            for (access, tail) in self.local.broker.shards_of(stream, &[])?.into_iter().zip(tails) {
+                if self.local.committed_state(&access).await?.1.tail.get() < tail {
+                    return Ok(());
+                }
+            }
+            let aside = StreamId::parse(&copy.aside_id).and_then(|id| self.local.control.view().stream_by_id(id));
+            if let Some(aside) = aside.filter(|aside| aside.state == v1::StreamState::Active) {
+                let ((namespace, name), id) = (aside.key(), aside.id.to_string());
+                streams
+                    .remove_stream(&namespace, &name, None, (id, None), Origin::default())
+                    .await?;
+            }
+        }
+        streams.replace_copy(Origin::default(), stream, copy).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Mirrored durability. The leader of each shard follows the tail of the standby's mirror, and commits it to the shard's
+//! log, which releases the waiting acks and readers. See `docs/internals/regions.md`.
+
+mod maintenance;
+pub(super) mod report;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::Gateway;
+use crate::base::Tasks;
+use crate::control::operations::LinkError;
+use crate::control::view::{ShardPlace, StreamView};
+use crate::error::CallError;
+use crate::leadership::Leadership;
+use crate::liveness::RemoteFeed;
+use crate::machine::Epochs;
+use crate::model::{Sequence, ShardId};
+use crate::policy::MAX_REPORTED_FAILURES;
+use crate::retry::retry_until_cancelled;
+use crate::wire::internal as pb;
+
+/// A standby keeps up if it confirms each message within this time.
+const LAG_LIMIT: Duration = Duration::from_secs(2);
+
+/// Returns the sequence below which the standby that sent `frame` has the messages of the local copy. A promotion of the
+/// standby starts a new epoch, so nothing that it stores afterwards counts.
+fn confirmed_by(frame: pb::FollowFrame, epochs: &Epochs, tail: Sequence) -> Sequence {
+    let theirs = Sequence::new(frame.complete_tail).max(Sequence::FIRST);
+    epochs
+        .common(tail, &Epochs::of(frame.epochs), theirs)
+        .unwrap_or(Sequence::FIRST)
+}
+
+impl Gateway {
+    fn streams_awaiting_standby(&self) -> Vec<Arc<StreamView>> {
+        let mut streams = self.local.control.view().streams_with_standby();
+        streams.retain(|stream| stream.awaits_standby() && stream.taken_over_by().is_none());
+        streams
+    }
+
+    /// Runs a task for each shard with mirrored durability that this node leads, until cancelled.
+    pub(super) async fn run_confirmations(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
+        let mut running: BTreeMap<(ShardId, String), DropGuard> = BTreeMap::new();
+        while !token.is_cancelled() {
+            let (mut leadership, mut previous) = (Leadership::current(&self.local), std::mem::take(&mut running));
+            for stream in self.streams_awaiting_standby() {
+                for place in stream
+                    .shards
+                    .iter()
+                    .filter(|place| leadership.leads(&self.local, place))
+                {
+                    let key = (place.shard, stream.spec.standby.clone());
+                    let task = previous.remove(&key).unwrap_or_else(|| {
+                        let ended = token.child_token();
+                        let task = self.clone().confirm(stream.clone(), *place, ended.clone());
+                        tasks.spawn(format!("standby {}", place.shard), task);
+                        ended.drop_guard()
+                    });
+                    running.insert(key, task);
+                }
+            }
+            drop(previous);
+            token.run_until_cancelled(leadership.changed(&self.local)).await;
+        }
+    }
+
+    async fn confirm(self: Arc<Self>, stream: Arc<StreamView>, place: ShardPlace, ended: CancellationToken) {
+        let shard = || self.local.broker.groups().directory().get(place.shard);
+        let failed = |problem| {
+            if let Some(shard) = shard() {
+                shard.standby.record_problem(problem);
+            }
+        };
+        failed("it has not responded yet".to_owned());
+        retry_until_cancelled(
+            &self.links,
+            &ended,
+            || true,
+            || self.confirm_once(&stream, place),
+            failed,
+        )
+        .await;
+        if let Some(shard) = shard() {
+            shard.standby.clear();
+        }
+    }
+
+    async fn confirm_once(&self, stream: &StreamView, place: ShardPlace) -> Result<(), LinkError> {
+        let leader = self.local.broker.replicas().local_leader(place.shard);
+        let (group, shard) = leader.ok_or("the shard's leader has changed")?;
+        group.read_barrier().await?;
+        let mut feed = self.open_confirmations(stream, place.index).await?;
+        while shard.moved_to(group.id).is_none() {
+            let mut frame = feed.next().await?;
+            while let Some(Ok(later)) = feed.next().now_or_never() {
+                frame = later;
+            }
+            let (epochs, tail) = shard.epochs();
+            let confirmed = confirmed_by(frame, &epochs, tail);
+            if shard.age_of(confirmed) < LAG_LIMIT {
+                shard.standby.record_success();
+            } else {
+                shard
+                    .standby
+                    .record_problem("its mirror is behind; `mainstem region status` there shows why".to_owned());
+            }
+            if confirmed > shard.positions().standby.confirmed {
+                let op = pb::group_command::Op::Confirm(pb::Confirm {
+                    shard_id: place.shard.get(),
+                    tail: confirmed.get(),
+                });
+                group
+                    .submit(self.local.broker.view().feature_level(), op)
+                    .await?
+                    .wait()
+                    .await?;
+            }
+        }
+        Err("the shard has moved".into())
+    }
+
+    async fn open_confirmations(&self, stream: &StreamView, shard: u32) -> Result<RemoteFeed, CallError> {
+        let request = pb::FollowRequest {
+            stream_id: stream.id.to_string(),
+            shard,
+            confirmations: true,
+            // An earlier release then sends no messages.
+            probe: true,
+            ..pb::FollowRequest::default()
+        };
+        self.links.open_feed(&stream.spec.standby, request).await
+    }
+
+    /// Returns the streams for which this node rejects publishes because of their standby.
+    pub(super) fn standby_outages(&self) -> Vec<pb::PolicyFailure> {
+        let outage = |place: &ShardPlace| {
+            self.local
+                .broker
+                .groups()
+                .directory()
+                .get(place.shard)?
+                .standby
+                .outage()
+        };
+        let failures = self.streams_awaiting_standby().into_iter().filter_map(|stream| {
+            let (reason, (namespace, name)) = (stream.shards.iter().find_map(outage)?, stream.key());
+            let (cluster, cause) = (stream.spec.standby.clone(), pb::PolicyFailureCause::Standby.into());
+            Some(pb::PolicyFailure {
+                cluster,
+                namespace,
+                name,
+                reason,
+                cause,
+            })
+        });
+        failures.take(MAX_REPORTED_FAILURES).collect()
+    }
+}

@@ -1,0 +1,115 @@
+//! Checks the durability that a request asks for, and fills in the stream's standby.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstem_protocol::feature::Feature;
+
+use super::streams::StreamHandler;
+use crate::ServiceError;
+use crate::base::reason;
+use crate::broker::namespace_or_default;
+use crate::control::view::StreamView;
+use crate::machine::meta::RequiredStandbys;
+use crate::wire::v1::{Durability, StreamSpec};
+
+/// Time that an edit waits for the standby to catch up.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl StreamHandler {
+    /// Completes the spec of a new stream. A region policy overrides the requested level.
+    pub(super) async fn with_standby(&self, mut spec: StreamSpec) -> Result<StreamSpec, ServiceError> {
+        let view = self.broker.view();
+        if view.stream(namespace_or_default(&spec.namespace), &spec.name).is_none() {
+            if self.required_standby(&spec).is_some() {
+                spec.set_durability(Durability::Mirrored);
+            }
+            self.resolve_standby(&mut spec, "").await?;
+        }
+        Ok(spec)
+    }
+
+    /// Completes an update. Returns whether it selects a new standby.
+    pub(super) async fn update_standby(
+        &self,
+        spec: &mut StreamSpec,
+        paths: &mut Vec<String>,
+    ) -> Result<bool, ServiceError> {
+        let [has_level, has_standby] = ["durability", "standby"].map(|name| paths.iter().any(|path| path == name));
+        if !has_level && !has_standby {
+            return Ok(false);
+        }
+        self.control.catch_up().await?;
+        let current = self.resolver.stream(&spec.namespace, &spec.name).await?;
+        self.resolver.check_writes(&current)?;
+        if !has_level {
+            spec.durability = current.spec.durability;
+        }
+        if !has_standby {
+            spec.standby.clear();
+            paths.push("standby".to_owned());
+        }
+        self.resolve_standby(spec, &current.spec.standby).await?;
+        Ok(spec.is_mirrored() && spec.standby != current.spec.standby)
+    }
+
+    fn required_standby(&self, spec: &StreamSpec) -> Option<String> {
+        let required = RequiredStandbys::of(&self.broker.view().cluster()?);
+        required
+            .get(namespace_or_default(&spec.namespace), &spec.name)
+            .map(str::to_owned)
+    }
+
+    async fn resolve_standby(&self, spec: &mut StreamSpec, current: &str) -> Result<(), ServiceError> {
+        let view = self.broker.view();
+        // A program names the same standby after the stream has failed over to it.
+        let is_own = view.cluster().is_some_and(|own| own.cluster_name == spec.standby);
+        if spec.is_mirrored() && (spec.standby.is_empty() || is_own) {
+            current.clone_into(&mut spec.standby);
+        }
+        let is_unchanged = !current.is_empty() && spec.standby == current;
+        let why = match self.required_standby(spec) {
+            _ if spec.is_mirrored() && is_unchanged => return Ok(()),
+            Some(required) if spec.is_mirrored() && (spec.standby.is_empty() || spec.standby == required) => {
+                spec.standby = required;
+                return Ok(());
+            }
+            Some(required) => format!(
+                "durability: the region policy of cluster {required:?} requires mirrored durability with that standby; \
+                 during an outage, run `mainstem region lower-durability --standby {required}`"
+            ),
+            None if spec.is_mirrored() => {
+                self.resolver
+                    .require(Feature::MirroredDurability, "mirrored durability")?;
+                let namespace = namespace_or_default(&spec.namespace);
+                spec.standby = self
+                    .operations
+                    .choose_standby(namespace, &spec.name, &spec.standby)
+                    .await?;
+                return Ok(());
+            }
+            None if spec.standby.is_empty() || is_unchanged => return Ok(()),
+            None => "standby: it applies only to mirrored durability".to_owned(),
+        };
+        Err(ServiceError::new(reason::BAD_SPEC, why))
+    }
+
+    /// Waits until every shard of a stream waits for its new standby.
+    pub(super) async fn await_raised(&self, stream: &StreamView) -> Result<Arc<StreamView>, ServiceError> {
+        let is_raised =
+            |now: &StreamView| now.awaits_standby() && now.shards.iter().all(|place| place.updated >= now.awaited);
+        let now = self
+            .broker
+            .view()
+            .stream_when(stream.id, RAISE_TIMEOUT, is_raised)
+            .await;
+        now.filter(|now| is_raised(now)).ok_or_else(|| {
+            let message = format!(
+                "the change is committed, but acks wait for {} only once its mirror has caught up; `mainstem stream info` \
+                 shows the current level",
+                stream.spec.standby
+            );
+            ServiceError::new(reason::NOT_SETTLED, message)
+        })
+    }
+}
