@@ -144,10 +144,12 @@ impl Operations {
         let meta = self.meta_report(&picture, &names);
         relevant.push(&meta);
         let mut problems = self.problems(&gathered, &relevant, &names);
-        problems.extend(replication::problems(&gathered, &streams));
-        if query.stream.is_none() {
-            problems.extend(replication::policy_problems(&gathered));
-        }
+        problems.extend(replication::problems(
+            self.view(),
+            &gathered,
+            &streams,
+            query.stream.is_none(),
+        ));
         if query.stream.is_none() {
             problems.extend(crate::backups::problems(self.view(), gathered.time_us));
             problems.extend(crate::directory::problems(self.view()));

@@ -52,8 +52,7 @@ impl Operations {
         let catalog = self.meta_report(&state, &names);
         let all_groups: Vec<_> = std::iter::once(&catalog).chain(&groups).collect();
         let mut problems = self.problems(&reports, &all_groups, &names);
-        problems.extend(replication::problems(&reports, &streams));
-        problems.extend(replication::policy_problems(&reports));
+        problems.extend(replication::problems(self.view(), &reports, &streams, true));
         problems.extend(crate::backups::problems(self.view(), reports.time_us));
         problems.truncate(PROBLEMS_MAX);
 

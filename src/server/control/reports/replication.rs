@@ -1,17 +1,108 @@
-//! Derives problems of replication between streams: former writers that have not rejoined after a region failover,
-//! stalled mirrors and sources, and streams that a region policy cannot mirror.
+//! Derives problems of replication between streams and regions. Findings that one command resolves, such as all effects
+//! of a lost region, become one problem.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::NodeReports;
-use crate::view::StreamView;
-use crate::wire::internal::{CopyRole, PolicyFailureCause};
+use crate::view::{StreamView, View};
+use crate::wire::internal::{CopyRole, PolicyFailure, PolicyFailureCause};
 use crate::wire::v1;
 
-/// Returns at most one problem for each stream that has failed over to another cluster or whose mirror is stalled, and
-/// one for each stalled source.
-pub(crate) fn problems(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
+/// The kinds of findings, most urgent first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Standby,
+    Fenced,
+    StalledMirror,
+    /// A stream has failed over from the cluster, which does not mirror it.
+    Failover,
+    Lowered,
+    Other,
+}
+
+struct Finding {
+    cluster: String,
+    cause: Cause,
+    text: String,
+    next: String,
+}
+
+impl Cause {
+    fn finding(self, cluster: &str, text: String, next: String) -> Finding {
+        Finding {
+            cluster: cluster.to_owned(),
+            cause: self,
+            text,
+            next,
+        }
+    }
+}
+
+/// Returns the problems of `streams` and, if `with_policies` is set, those of the region policies.
+pub(crate) fn problems(
+    view: &View,
+    gathered: &NodeReports,
+    streams: &[Arc<StreamView>],
+    with_policies: bool,
+) -> Vec<v1::Problem> {
+    let own = view.cluster().unwrap_or_default().cluster_name;
+    let mut findings = of_streams(gathered, streams);
+    for failure in gathered.reports.values().flat_map(|report| &report.policy_failures) {
+        let is_named =
+            |stream: &Arc<StreamView>| stream.spec.name == failure.name && stream.spec.namespace == failure.namespace;
+        if with_policies || (failure.cause() == PolicyFailureCause::Standby && streams.iter().any(is_named)) {
+            findings.push(of_failure(&own, failure));
+        }
+    }
+    findings
+        .sort_by(|one, other| (&one.cluster, one.cause, &one.text).cmp(&(&other.cluster, other.cause, &other.text)));
+    findings.dedup_by(|one, other| one.text == other.text);
+
+    let mut is_up: BTreeMap<&str, bool> = BTreeMap::new();
+    for report in gathered.reports.values().flat_map(|report| &report.links) {
+        let is_down = |link: &v1::GatewayLink| matches!(link.state(), v1::LinkState::Down | v1::LinkState::Paused);
+        *is_up.entry(&report.remote).or_default() |= !report.link.as_ref().is_some_and(is_down);
+    }
+    let is_lost = |finding: &Finding| is_up.get(finding.cluster.as_str()) == Some(&false);
+    let related = findings.chunk_by(|one, next| {
+        let shares_command = (one.cause == next.cause && !matches!(one.cause, Cause::StalledMirror | Cause::Other))
+            || (one.cause, next.cause) == (Cause::Failover, Cause::Lowered);
+        one.cluster == next.cluster && (is_lost(one) || shares_command)
+    });
+    related.map(|related| combine(related, is_lost(&related[0]))).collect()
+}
+
+fn combine(related: &[Finding], is_lost: bool) -> v1::Problem {
+    let (first, count) = (&related[0], |cause| {
+        related.iter().filter(|one| one.cause == cause).count()
+    });
+    let (cluster, mut text, mut next) = (&first.cluster, first.text.clone(), first.next.clone());
+    if let more @ 1.. = count(first.cause) - 1 {
+        text += &format!(" (and {more} more like it)");
+    }
+    if let Some(lowered) = related
+        .iter()
+        .find(|one| one.cause == Cause::Lowered && one.cause != first.cause)
+    {
+        text += &format!("; {}", lowered.text);
+    }
+    if is_lost {
+        text = format!("cluster {cluster} is unreachable: {text}");
+        if count(Cause::StalledMirror) > 0 {
+            next += &format!("; if {cluster} is lost, run `mainstem region failover --from {cluster} --force`");
+        }
+    }
+    // `ProblemKind` is exhaustive in the released Rust client, so these problems have no kind of their own.
+    v1::Problem {
+        kind: v1::ProblemKind::Alarm.into(),
+        text,
+        next,
+        ..v1::Problem::default()
+    }
+}
+
+fn of_streams(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<Finding> {
     let mut stalled_mirrors: HashMap<&str, &str> = HashMap::new();
     let mut stalled_sources: HashMap<(&str, &str), Vec<&v1::GatheredSource>> = HashMap::new();
     for report in gathered.reports.values() {
@@ -25,79 +116,75 @@ pub(crate) fn problems(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> V
             stalled_sources.entry(stream).or_default().push(source);
         }
     }
-    let mut problems = Vec::new();
+
+    let mut findings = Vec::new();
     for stream in streams {
-        let name = &stream.spec.name;
+        let (name, standby) = (&stream.spec.name, &stream.spec.standby);
         let see_status = || format!("`mainstem mirror status {name}` and `mainstem gateway ls` show the details");
         if let Some(writer) = stream.taken_over_by() {
-            problems.push(problem(
+            findings.push(Cause::Fenced.finding(
+                writer,
                 format!("stream {name} has failed over to cluster {writer}: the local copy is out of date"),
-                format!("run `mainstem mirror rejoin {name}` to follow {writer}, or `mainstem mirror failback {name}`"),
+                format!("run `mainstem region failback --from {writer}`, or `mainstem mirror rejoin {name}` to follow {writer}"),
             ));
         } else if let Some(copy) = stream.copy.as_ref().filter(|copy| copy.role() == CopyRole::Mirror)
             && let Some(reason) = stalled_mirrors.get(stream.id.to_string().as_str())
         {
             let text = format!("mirror {name} cannot follow cluster {}: {reason}", copy.cluster);
-            problems.push(problem(text, see_status()));
+            findings.push(Cause::StalledMirror.finding(&copy.cluster, text, see_status()));
+        } else if stream.is_lowered() {
+            findings.push(Cause::Lowered.finding(
+                standby,
+                format!("the durability of stream {name} is lowered, so its acks do not wait for cluster {standby}"),
+                format!(
+                    "the level is restored when {standby} has caught up; if it has no mirror any more, run `mainstem stream \
+                     edit {name}` with `--standby` or `--durability quorum`"
+                ),
+            ));
         }
         let sources = stalled_sources.get(&(stream.spec.namespace.as_str(), name.as_str()));
         for stalled in sources.into_iter().flatten() {
             let source = stalled.source.clone().unwrap_or_default();
             let text = format!("stream {name} cannot read its source {source}: {}", stalled.problem);
-            problems.push(problem(text, see_status()));
+            findings.push(Cause::Other.finding(&source.cluster, text, see_status()));
         }
     }
-    problems
+    findings
 }
 
-/// Returns one problem for each stream that matches a region policy and cannot be mirrored.
-pub(crate) fn policy_problems(gathered: &NodeReports) -> Vec<v1::Problem> {
-    let mut problems = Vec::new();
-    for failure in gathered.reports.values().flat_map(|report| &report.policy_failures) {
-        let (cluster, reason) = (&failure.cluster, &failure.reason);
-        let stream = format!("{}/{}", failure.namespace, failure.name);
-        problems.push(if failure.cause() == PolicyFailureCause::LocalFailover {
-            let subject = if failure.name.is_empty() {
-                "streams are".to_owned()
-            } else {
-                format!("stream {stream} is")
-            };
-            problem(
+fn of_failure(own: &str, failure: &PolicyFailure) -> Finding {
+    let (cluster, reason) = (&failure.cluster, &failure.reason);
+    let stream = format!("{}/{}", failure.namespace, failure.name);
+    let unprotected = |next| {
+        Cause::Other.finding(
+            cluster,
+            format!("stream {stream} of cluster {cluster} is not protected: {reason}"),
+            next,
+        )
+    };
+    match failure.cause() {
+        PolicyFailureCause::Standby => Cause::Standby.finding(
+            cluster,
+            format!("stream {stream} rejects publishes, because its standby {cluster} is unavailable: {reason}"),
+            format!("unless {cluster} has taken over, `mainstem region lower-durability --standby {cluster}` resumes publishes"),
+        ),
+        PolicyFailureCause::LocalFailover => {
+            let subject = if failure.name.is_empty() { "streams are".to_owned() } else { format!("stream {stream} is") };
+            Cause::Failover.finding(
+                cluster,
                 format!("{subject} not protected after the failover from cluster {cluster}: {reason}"),
                 format!(
-                    "run `mainstem region status` in {cluster}; if the move is permanent, run `mainstem region adopt \
-                     --from {cluster}` here"
+                    "run `mainstem region failback --from {own}` in {cluster}; if the move is permanent, run `mainstem region \
+                     adopt --from {cluster}` here"
                 ),
             )
-        } else if failure.name.is_empty() {
-            problem(
-                format!("the region policy cannot list the streams of cluster {cluster}: {reason}"),
-                "new streams are not protected; `mainstem gateway ls` shows the state of the link".to_owned(),
-            )
-        } else {
-            let next = if failure.cause() == PolicyFailureCause::RemoteFailover {
-                "fix the cause; until then, a failback cannot move the stream".to_owned()
-            } else {
-                format!("fix the cause, or exclude the stream: `mainstem region unprotect --from {cluster} {stream}`")
-            };
-            problem(
-                format!("stream {stream} of cluster {cluster} is not protected: {reason}"),
-                next,
-            )
-        });
-    }
-    problems
-}
-
-/// Builds a problem of kind `Alarm` that names no node. Replication problems have no kind of their own because
-/// `ProblemKind` is exhaustive in the released Rust client, and so cannot gain a variant.
-fn problem(text: String, next: String) -> v1::Problem {
-    v1::Problem {
-        kind: v1::ProblemKind::Alarm.into(),
-        text,
-        next,
-        node_id: None,
-        group_id: None,
-        overdue_backup: None,
+        }
+        PolicyFailureCause::Policy | PolicyFailureCause::RemoteFailover if failure.name.is_empty() => Cause::Other.finding(
+            cluster,
+            format!("the region policy cannot list the streams of cluster {cluster}: {reason}"),
+            "new streams are not protected; `mainstem gateway ls` shows the state of the link".to_owned(),
+        ),
+        PolicyFailureCause::RemoteFailover => unprotected("fix the cause; until then, a failback cannot move the stream".to_owned()),
+        PolicyFailureCause::Policy => unprotected(format!("fix the cause, or exclude the stream: `mainstem region unprotect --from {cluster} {stream}`")),
     }
 }
