@@ -112,6 +112,8 @@ pub(super) struct ConsistencyArg {
 enum Consistency {
     /// Includes every message acknowledged before the read began; needs the leader
     Linearizable,
+    /// Like `linearizable`, but fails instead of reading from a mirror
+    Writer,
     /// Includes the messages that one replica has applied; may be stale
     Local,
 }
@@ -120,6 +122,7 @@ impl ConsistencyArg {
     pub(super) fn get(self) -> proto::Consistency {
         match self.consistency {
             Consistency::Linearizable => proto::Consistency::Linearizable,
+            Consistency::Writer => proto::Consistency::Writer,
             Consistency::Local => proto::Consistency::Local,
         }
     }
@@ -137,8 +140,12 @@ pub(super) fn freshness_note(fresh: &proto::Freshness) -> String {
         (0, n) => format!(", {} entries not applied yet", show_count(n)),
         (bytes, _) => format!("; about {} of newer messages are missing", show_size(bytes)),
     };
+    let mirror = match fresh.written_in.as_str() {
+        "" => String::new(),
+        writer => format!("; this is a mirror, and {writer} may have newer messages"),
+    };
     format!(
-        "shard {} on node #{}: up to sequence {}, {contact}{behind}",
+        "shard {} on node #{}: up to sequence {}, {contact}{behind}{mirror}",
         fresh.shard,
         fresh.node_id,
         fresh.tail.saturating_sub(1)

@@ -45,6 +45,8 @@ pub struct EntryDetails {
     pub entry: Entry,
     /// The TTL of this revision, measured from [`Entry::time_us`].
     pub ttl: Option<Duration>,
+    /// Whether the writer may have a newer revision, because a mirror has served the read or the read was local.
+    pub stale: bool,
 }
 
 /// A key-value store backed by a dedicated stream.
@@ -195,7 +197,15 @@ impl Bucket {
     /// Returns a retained revision of a key, or the last revision if `revision` is `None`. The result may be a delete
     /// marker.
     pub async fn details(&self, key: &str, revision: Option<u64>) -> Result<Option<EntryDetails>, ClientError> {
-        let mut found = self.last(key).await?;
+        self.name().check_key(key).map_err(invalid("BAD_REQUEST"))?;
+        let by = By::LastBySubject(message!(proto::GetLastBySubject {
+            subject: self.subject(key)
+        }));
+        let (mut found, stale) = match self.client.get(&self.stream, by).await {
+            Ok((last, freshness)) => (Some(last), freshness.is_some()),
+            Err(error) if error.reason == "NO_MESSAGE" => return Ok(None),
+            Err(error) => return Err(self.explain(error)),
+        };
         if let (Some(revision), Some(last)) = (revision, &found)
             && last.sequence != revision
         {
@@ -211,6 +221,7 @@ impl Bucket {
             EntryDetails {
                 entry: self.entry(message),
                 ttl: ttl_us.map(Duration::from_micros),
+                stale,
             }
         }))
     }

@@ -45,6 +45,8 @@ struct GetArgs {
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
+    consistency: crate::subscribe::ConsistencyArg,
+    #[command(flatten)]
     format: FormatArg,
 }
 
@@ -273,6 +275,7 @@ impl GetArgs {
                 "--raw prints the value's bytes, so it cannot be combined with JSON",
             ));
         }
+        let client = client.clone().with_consistency(self.consistency.get());
         let found = client.bucket(bucket).details(key, self.revision).await;
         let found = found.map_err(|error| failure(bucket, error))?;
         let Some(details) = found.filter(|details| details.entry.value.is_some()) else {
@@ -283,9 +286,15 @@ impl GetArgs {
             }
             return Err(failure);
         };
+        if details.stale {
+            output::warning("the value may be stale; `--consistency writer` returns the current value or fails");
+        }
         if is_json {
             let ttl_us = details.ttl.map(micros);
             let mut object = entry_json(&details.entry);
+            if details.stale {
+                object["stale"] = true.into();
+            }
             object["ttl_us"] = json!(ttl_us);
             object["expires_us"] = json!(ttl_us.map(|ttl| details.entry.time_us.saturating_add(ttl)));
             return output::json(&object);

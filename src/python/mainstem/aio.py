@@ -261,9 +261,13 @@ class Client(Live):
             stream, read_pb2.GetRequest(sequence=read_pb2.GetBySequence(shard=shard, sequence=sequence))
         )
 
-    async def get_last(self, stream: str, subject: str) -> StoredMessage | None:
-        """Returns the last message on this subject or filter, or None. All matches must map to the same shard."""
-        request = read_pb2.GetRequest(last_by_subject=read_pb2.GetLastBySubject(subject=subject))
+    async def get_last(self, stream: str, subject: str, *, from_writer: bool = False) -> StoredMessage | None:
+        """Returns the last message on this subject or filter, or None. All matches must map to the same shard.
+
+        With `from_writer`, raises an error instead of reading from a mirror, which can lag.
+        """
+        by = read_pb2.GetLastBySubject(subject=subject)
+        request = read_pb2.GetRequest(last_by_subject=by, consistency="CONSISTENCY_WRITER" if from_writer else None)
         try:
             return await self._get(stream, request)
         except MessageNotFound:
@@ -281,7 +285,7 @@ class Client(Live):
                 self._connection.follow(stream, response.leader)
             for subject, result in zip(left, response.results, strict=False):
                 if result.HasField("message"):
-                    found[subject] = StoredMessage.from_proto(result.message)
+                    found[subject] = StoredMessage.from_proto(result.message, response.stale)
                 elif result.missing.reason != "NO_MESSAGE":
                     missing = result.missing
                     raise error_of(missing.message, missing.reason, "cannot_work", missing.code)
@@ -320,7 +324,7 @@ class Client(Live):
         response = await self._connection.call(rpc.GET, request, stream=stream)
         if response.HasField("leader"):
             self._connection.follow(stream, response.leader)
-        return StoredMessage.from_proto(response.message)
+        return StoredMessage.from_proto(response.message, response.stale)
 
     # ---- streams
 

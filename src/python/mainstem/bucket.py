@@ -7,7 +7,7 @@ import contextlib
 import re
 import time
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Literal, TypedDict
 
@@ -140,6 +140,8 @@ class Entry:
     revision: int
     """Increases with each change of the key. 0: a watch inferred the deletion after its marker had expired."""
     time_us: int
+    stale: bool = field(default=False, compare=False, repr=False)
+    """Whether a mirror has answered the get, so that the writer may have a newer revision."""
 
     @property
     def time(self) -> datetime:
@@ -176,11 +178,13 @@ class Bucket:
     def _entry(self, message: StoredMessage) -> Entry:
         is_marker = _OPERATION in message.headers or _MARKER_REASON in message.headers
         key = message.subject.removeprefix(self._prefix)
-        return Entry(key, None if is_marker else message.payload, message.sequence, message.append_time_us)
+        return Entry(
+            key, None if is_marker else message.payload, message.sequence, message.append_time_us, message.stale
+        )
 
-    async def last_entry(self, key: str) -> Entry | None:
+    async def last_entry(self, key: str, *, from_writer: bool = False) -> Entry | None:
         """Returns the latest revision of a key, which may be a deletion."""
-        message = await self._client.get_last(self.stream, self._subject(key))
+        message = await self._client.get_last(self.stream, self._subject(key), from_writer=from_writer)
         return None if message is None else self._entry(message)
 
     async def _last_entry_since(self, key: str, actual: int | None) -> Entry | None:
@@ -210,9 +214,9 @@ class Bucket:
             stream = (await self._connection.linked(stream.written_in).call(rpc.GET_STREAM, describe)).stream
         return stream.spec.limits.max_age_us
 
-    async def get(self, key: str) -> Entry | None:
-        """Returns the current value of a key, or None."""
-        entry = await self.last_entry(key)
+    async def get(self, key: str, *, from_writer: bool = False) -> Entry | None:
+        """Returns the current value of a key, or None. With `from_writer`, fails instead of reading from a mirror."""
+        entry = await self.last_entry(key, from_writer=from_writer)
         return None if entry is None or entry.value is None else entry
 
     async def put(self, key: str, value: Bytes, *, ttl: Span | None = None) -> int:

@@ -305,13 +305,15 @@ class Message:
 class StoredMessage(Message):
     """A stored message and its position."""
 
-    __slots__ = ("append_time_us", "sequence", "shard")
+    __slots__ = ("append_time_us", "sequence", "shard", "stale")
 
     shard: int
     """Index of the shard in the stream, from 0."""
     sequence: int
     """The position in the shard, starting at 1."""
     append_time_us: int
+    stale: bool
+    """Whether a mirror has answered the get, so that the writer may have a newer message."""
 
     @property
     def append_time(self) -> datetime:
@@ -322,7 +324,7 @@ class StoredMessage(Message):
         return ("shard", "sequence", *super()._fields(), "append_time_us")
 
     @classmethod
-    def from_proto(cls, stored: types.StoredMessage) -> Self:
+    def from_proto(cls, stored: types.StoredMessage, stale: bool = False) -> Self:
         message = stored.message
         found = cls.trusted(
             message.subject,
@@ -333,12 +335,14 @@ class StoredMessage(Message):
             message.event_time_us if message.HasField("event_time_us") else None,
         )
         found.place(stored.shard, stored.sequence, stored.append_time_us)
+        found.stale = stale
         return found
 
     def place(self, shard: int, sequence: int, append_time_us: int) -> None:
         self.shard = shard
         self.sequence = sequence
         self.append_time_us = append_time_us
+        self.stale = False
 
 
 @dataclass(frozen=True)

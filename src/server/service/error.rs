@@ -21,6 +21,8 @@ pub struct ServiceError {
     pub retry_after_s: u32,
     /// The linked cluster that the client should use instead.
     pub cluster: Option<Box<str>>,
+    /// The error describes a mirror, which can lag behind the writer.
+    pub is_stale: bool,
 }
 
 impl ServiceError {
@@ -33,7 +35,16 @@ impl ServiceError {
             retry_after_s: 0,
             actual: None,
             cluster: None,
+            is_stale: false,
         }
+    }
+
+    /// Marks the error of a read that a mirror has served.
+    pub(crate) fn with_stale(mut self, is_stale: bool) -> Self {
+        if is_stale {
+            self.message += " (according to a mirror, which can lag)";
+        }
+        Self { is_stale, ..self }
     }
 
     /// Marks the request as partly applied, so that the client knows that a retry may repeat that part.

@@ -17,6 +17,7 @@ use crate::control::Control;
 use crate::control::operations::Operations;
 use crate::control::view::{ListedStream, StreamView};
 use crate::wire::internal::CopyRole;
+use crate::wire::v1;
 
 /// Maximum number of times that a request looks up its stream again after a concurrent change.
 const VIEW_RETRIES_MAX: u32 = 3;
@@ -173,11 +174,13 @@ impl StreamResolver {
         &self,
         namespace: &str,
         name: &str,
-        consistency: Consistency,
+        consistency: v1::Consistency,
     ) -> Result<Arc<StreamView>, ServiceError> {
         let stream = self.stream(namespace, name).await?;
-        if consistency == Consistency::Linearizable {
-            self.check_current(&stream)?;
+        match consistency {
+            v1::Consistency::Unspecified | v1::Consistency::Linearizable => self.check_current(&stream)?,
+            v1::Consistency::Writer => self.check_writes(&stream)?,
+            v1::Consistency::Local => {}
         }
         Ok(stream)
     }

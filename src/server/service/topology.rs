@@ -90,7 +90,13 @@ impl Topology {
     /// Returns the freshness of the replica that serves a read with local consistency.
     pub fn freshness(&self, access: &ShardAccess) -> Option<v1::Freshness> {
         let (node, fresh) = self.broker.replicas().freshness(access)?;
+        let stream = self.broker.view().stream_of(access.place.shard);
         Some(v1::Freshness {
+            written_in: stream
+                .as_ref()
+                .and_then(|stream| stream.lags_behind())
+                .unwrap_or_default()
+                .to_owned(),
             shard: access.place.index,
             node_id: node.get(),
             tail: access.positions().tail.get(),

@@ -71,10 +71,12 @@ class GetKeyRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., key: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, str]] = ...) -> None: ...
 
 class GetKeyResponse(_message.Message):
-    __slots__ = ("entry",)
+    __slots__ = ("entry", "stale")
     ENTRY_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     entry: KeyEntry
-    def __init__(self, entry: _Optional[_Union[KeyEntry, _Mapping]] = ...) -> None: ...
+    stale: bool
+    def __init__(self, entry: _Optional[_Union[KeyEntry, _Mapping]] = ..., stale: bool = ...) -> None: ...
 
 class PutKeyRequest(_message.Message):
     __slots__ = ("namespace", "bucket", "key", "value", "if_revision", "if_exists", "ttl_us", "request_id")

@@ -119,16 +119,18 @@ class GetBy(_message.Message):
     def __init__(self, sequence: _Optional[_Union[GetBySequence, _Mapping]] = ..., last_by_subject: _Optional[_Union[GetLastBySubject, _Mapping]] = ..., first_at_time: _Optional[_Union[GetFirstAtTime, _Mapping]] = ..., next_by_subject: _Optional[_Union[GetNextBySubject, _Mapping]] = ...) -> None: ...
 
 class GetManyResponse(_message.Message):
-    __slots__ = ("results", "stream_id", "epoch", "leader")
+    __slots__ = ("results", "stream_id", "epoch", "leader", "stale")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[GetResult]
     stream_id: str
     epoch: int
     leader: _types_pb2.ShardLeader
-    def __init__(self, results: _Optional[_Iterable[_Union[GetResult, _Mapping]]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ...) -> None: ...
+    stale: bool
+    def __init__(self, results: _Optional[_Iterable[_Union[GetResult, _Mapping]]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ..., stale: bool = ...) -> None: ...
 
 class GetResult(_message.Message):
     __slots__ = ("message", "missing")
@@ -149,18 +151,20 @@ class GetMissing(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., message: _Optional[str] = ..., code: _Optional[int] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("message", "stream_id", "epoch", "leader", "freshness")
+    __slots__ = ("message", "stream_id", "epoch", "leader", "freshness", "stale")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     message: _types_pb2.StoredMessage
     stream_id: str
     epoch: int
     leader: _types_pb2.ShardLeader
     freshness: _types_pb2.Freshness
-    def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ..., freshness: _Optional[_Union[_types_pb2.Freshness, _Mapping]] = ...) -> None: ...
+    stale: bool
+    def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ..., freshness: _Optional[_Union[_types_pb2.Freshness, _Mapping]] = ..., stale: bool = ...) -> None: ...
 
 class StartPosition(_message.Message):
     __slots__ = ("beginning", "new", "sequence", "time_us", "last", "cursor")

@@ -37,6 +37,7 @@ class Consistency(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CONSISTENCY_UNSPECIFIED: _ClassVar[Consistency]
     CONSISTENCY_LINEARIZABLE: _ClassVar[Consistency]
     CONSISTENCY_LOCAL: _ClassVar[Consistency]
+    CONSISTENCY_WRITER: _ClassVar[Consistency]
 DISCARD_POLICY_UNSPECIFIED: DiscardPolicy
 DISCARD_POLICY_OLD: DiscardPolicy
 DISCARD_POLICY_NEW: DiscardPolicy
@@ -54,6 +55,7 @@ STREAM_STATE_REMOVED: StreamState
 CONSISTENCY_UNSPECIFIED: Consistency
 CONSISTENCY_LINEARIZABLE: Consistency
 CONSISTENCY_LOCAL: Consistency
+CONSISTENCY_WRITER: Consistency
 
 class Partitioning(_message.Message):
     __slots__ = ("subject", "subject_tokens", "key")
@@ -346,20 +348,22 @@ class ShardLeader(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Freshness(_message.Message):
-    __slots__ = ("shard", "node_id", "tail", "heard_ago_us", "unapplied_entries", "missing_bytes")
+    __slots__ = ("shard", "node_id", "tail", "heard_ago_us", "unapplied_entries", "missing_bytes", "written_in")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     TAIL_FIELD_NUMBER: _ClassVar[int]
     HEARD_AGO_US_FIELD_NUMBER: _ClassVar[int]
     UNAPPLIED_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_IN_FIELD_NUMBER: _ClassVar[int]
     shard: int
     node_id: int
     tail: int
     heard_ago_us: int
     unapplied_entries: int
     missing_bytes: int
-    def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., tail: _Optional[int] = ..., heard_ago_us: _Optional[int] = ..., unapplied_entries: _Optional[int] = ..., missing_bytes: _Optional[int] = ...) -> None: ...
+    written_in: str
+    def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., tail: _Optional[int] = ..., heard_ago_us: _Optional[int] = ..., unapplied_entries: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., written_in: _Optional[str] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("name", "value")

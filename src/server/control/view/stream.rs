@@ -169,6 +169,12 @@ impl StreamView {
         self.copy.as_ref().filter(|copy| !accepts_publishes(Some(copy)))
     }
 
+    /// Returns the cluster that may have messages which this copy lacks.
+    pub fn lags_behind(&self) -> Option<&str> {
+        let copy = self.copy.as_ref()?;
+        matches!(copy.role(), pb::CopyRole::Mirror | pb::CopyRole::Fenced).then_some(&copy.cluster)
+    }
+
     /// Returns the cluster in which the stream was written before it failed over to this cluster.
     pub fn moved_from(&self) -> Option<&str> {
         let copy = self.copy.as_ref()?;

@@ -116,9 +116,12 @@ async fn get_key(call: Call) -> Result<Response, ApiError> {
         error.actual = Some(revision);
         return Err(with_precondition_status(error.into()));
     }
-    let etag = [(ETAG, current.to_string())];
+    let etag = (
+        [(ETAG, current.to_string())],
+        response.stale.then_some([("mainstem-stale", "true")]),
+    );
     if call.header("if-none-match")?.is_some_and(matches) {
-        return Ok((StatusCode::NOT_MODIFIED, etag).into_response());
+        return Ok((StatusCode::NOT_MODIFIED, etag, ()).into_response());
     }
     // The console shares this origin, so a browser must never render a stored value.
     Ok((etag, [(CONTENT_TYPE, "application/octet-stream")], value).into_response())

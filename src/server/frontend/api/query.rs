@@ -106,7 +106,8 @@ impl Query {
     }
 
     pub fn consistency(&self) -> Result<v1::Consistency, ApiError> {
-        let level = self.parse("consistency", "linearizable or local", |text| match text {
+        let level = self.parse("consistency", "linearizable, writer or local", |text| match text {
+            "writer" => Some(v1::Consistency::Writer),
             "linearizable" => Some(v1::Consistency::Linearizable),
             "local" => Some(v1::Consistency::Local),
             _ => None,

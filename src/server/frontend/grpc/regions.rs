@@ -221,10 +221,10 @@ pub(super) fn named<'a>(namespace: &'a str, stream: &'a str, usage: Usage<'a>) -
 }
 
 pub(super) fn read(consistency: v1::Consistency, linearizable: Usage<'_>) -> Usage<'_> {
-    if consistency == v1::Consistency::Local {
-        Usage::AnyCopy
-    } else {
-        linearizable
+    match consistency {
+        v1::Consistency::Unspecified | v1::Consistency::Linearizable => linearizable,
+        v1::Consistency::Local => Usage::AnyCopy,
+        v1::Consistency::Writer => Usage::Write,
     }
 }
 

@@ -72,7 +72,10 @@ fn direct_response<'a>(stream: &StreamView, stored: &'a v1::StoredMessage) -> (H
         .with("Nats-Subject", subject_of(stored))
         .with_number("Nats-Sequence", stored.sequence)
         .with("Nats-Time-Stamp", format_time(stored.append_time_us));
-    (headers, payload)
+    match stream.lags_behind() {
+        Some(_) => (headers.with("Mainstem-Stale", "true"), payload),
+        None => (headers, payload),
+    }
 }
 
 fn subject_of(stored: &v1::StoredMessage) -> &str {
@@ -134,7 +137,11 @@ impl Account<'_> {
                 fields[name] = json!(STANDARD.encode(bytes));
             }
         }
-        Ok(json!({ "message": fields }))
+        let mut response = json!({ "message": fields });
+        if stream.lags_behind().is_some() {
+            response["stale"] = true.into();
+        }
+        Ok(response)
     }
 
     /// Handles `DIRECT.GET`. `subject` is the rest of the request's subject, which may be empty.

@@ -49,6 +49,9 @@ impl ServiceError {
         if self.retry_after_s > 0 {
             metadata.insert("retry_after_s".to_owned(), self.retry_after_s.to_string());
         }
+        if self.is_stale {
+            metadata.insert("stale".to_owned(), "true".to_owned());
+        }
         if let Some(actual) = self.actual {
             metadata.insert("actual".to_owned(), actual.to_string());
         }

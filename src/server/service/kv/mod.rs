@@ -105,12 +105,19 @@ impl KeyValueHandler {
         request: v1::GetKeyRequest,
     ) -> Result<(v1::GetKeyResponse, BucketGeneration, BytePermit), ServiceError> {
         let key = Key::new(request.namespace, request.bucket, request.key)?;
+        let is_mirror = || {
+            let stream = self.publish.broker.stream(&key.bucket.namespace, &key.bucket.stream);
+            stream.is_ok_and(|stream| stream.lags_behind().is_some())
+        };
+        let was_mirror = is_mirror();
         let (last, generation) = self.last_and_generation(context, &key, request.consistency).await?;
+        let stale = was_mirror || is_mirror();
         let Some(last) = last.filter(|last| last.entry.value.is_some()) else {
-            return Err(ServiceError::new(reason::KEY_NOT_FOUND, format!("{key} has no value")));
+            return Err(ServiceError::new(reason::KEY_NOT_FOUND, format!("{key} has no value")).with_stale(stale));
         };
         let response = v1::GetKeyResponse {
             entry: Some(to_proto(last.entry)),
+            stale,
         };
         Ok((response, generation, last.memory))
     }

@@ -93,7 +93,7 @@ impl ReadHandler {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
             .resolver
-            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         let (access, wanted) = self.resolve_selector(&stream, request.by.as_ref().ok_or_else(no_selector)?)?;
         let found = self
@@ -101,7 +101,9 @@ impl ReadHandler {
             .point_reads()
             .get(&stream, &access, wanted, consistency)
             .await;
-        let found = found.map_err(|error| self.broker.replicas().record_damage(access.place.shard, error))?;
+        let stale = stream.lags_behind().is_some();
+        let found = found.map_err(|error| self.broker.replicas().record_damage(access.place.shard, error));
+        let found = found.map_err(|error| ServiceError::from(error).with_stale(stale))?;
         let found = match request.by {
             Some(By::Sequence(_)) => authorize(context, &stream, found)?,
             Some(_) | None => found,
@@ -116,7 +118,12 @@ impl ReadHandler {
             } else {
                 self.topology.other_leader_of(&access.place)
             },
-            freshness: if local { self.topology.freshness(&access) } else { None },
+            stale,
+            freshness: if local || stale {
+                self.topology.freshness(&access)
+            } else {
+                None
+            },
         })
     }
 
@@ -177,7 +184,7 @@ impl ReadHandler {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
             .resolver
-            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         // Group the selectors by shard, with their positions in the response.
         let mut shards = BTreeMap::new();
@@ -242,6 +249,7 @@ impl ReadHandler {
         results.truncate(results.iter().take_while(|result| result.result.is_some()).count());
         Ok(v1::GetManyResponse {
             results,
+            stale: stream.lags_behind().is_some(),
             stream_id: stream.id.to_string(),
             epoch: stream.epoch.get(),
             leader: if consistency == Consistency::Local {

@@ -137,7 +137,7 @@ impl ReadHandler {
         let consistency = consistency_of(request.consistency)?;
         let stream = self
             .resolver
-            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         let mut accesses = broker.shards_of(&stream, &request.shards)?;
         let bytes_max = match request.max_bytes {
@@ -300,11 +300,13 @@ fn read_permission<'a>(
 /// Parses the consistency of a request. The default is linearizable.
 pub fn consistency_of(requested: i32) -> Result<Consistency, ServiceError> {
     match v1::Consistency::try_from(requested) {
-        Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable) => Ok(Consistency::Linearizable),
+        Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable | v1::Consistency::Writer) => {
+            Ok(Consistency::Linearizable)
+        }
         Ok(v1::Consistency::Local) => Ok(Consistency::Local),
         Err(_) => Err(ServiceError::new(
             reason::BAD_REQUEST,
-            format!("unknown consistency {requested}: expected linearizable (1) or local (2)"),
+            format!("unknown consistency {requested}: expected linearizable (1), local (2) or writer (3)"),
         )),
     }
 }

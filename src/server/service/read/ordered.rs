@@ -116,7 +116,7 @@ impl ReadHandler {
             .ensure_accepting(&context, read_permission(&spec.namespace, &spec.stream, &spec.filters)?)?;
         let stream = self
             .resolver
-            .stream_to_read(&spec.namespace, &spec.stream, Consistency::Linearizable)
+            .stream_to_read(&spec.namespace, &spec.stream, v1::Consistency::Linearizable)
             .await?;
         require_one_shard(&stream)?;
         let mut shards = self.broker.shards_of(&stream, &[])?;

@@ -50,7 +50,7 @@ impl ReadHandler {
         let consistency = Consistency::Linearizable;
         let stream = self
             .resolver
-            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         crate::require_one_shard(&stream)?;
         let mut shards = self.broker.shards_of(&stream, &[])?;
@@ -110,12 +110,12 @@ impl ReadHandler {
     ) -> Result<v1::ListSubjectsResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
         let filters = match filters_of(&request.filters)? {
-            Some(_) => request.filters,
+            Some(_) => request.filters.clone(),
             None => Vec::new(),
         };
         let stream = self
             .resolver
-            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         let mut shards = self.broker.shards_of(&stream, &[])?;
         self.broker.replicas().all_ready(&mut shards, consistency).await?;

@@ -42,7 +42,7 @@ pub(super) async fn open(
     let (stream, accesses, starts) = loop {
         let stream = handler
             .resolver
-            .stream_to_read(&open.namespace, &open.stream, consistency)
+            .stream_to_read(&open.namespace, &open.stream, open.consistency())
             .await?;
         let mut accesses = handler
             .broker
