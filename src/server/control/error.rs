@@ -13,7 +13,7 @@ pub enum AdminError {
     NotFound { namespace: String, name: String },
     #[error(
         "cluster {cluster:?} writes stream {name:?} and controls its settings; only replicas, placement and \
-         dedicated groups can be changed here"
+         dedicated groups can be changed here. Select the writer with `--cluster {cluster}`"
     )]
     IsMirror { name: String, cluster: String },
     #[error("{0}")]

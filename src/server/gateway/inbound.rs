@@ -44,6 +44,8 @@ pub(super) fn operation_of(path: &str) -> LinkOperation {
         ("ConsumerService", "CreateConsumer" | "UpdateConsumer" | "DeleteConsumer" | "ListDeadLetters") => {
             return LinkOperation::DeclareConsumer;
         }
+        ("ConsumerService", "ResetConsumer" | "ReleaseConsumer" | "SettleDeadLetters")
+        | ("StreamService", "UpdateStream" | "DeleteStream" | "UndeleteStream") => return LinkOperation::Manage,
         // The frontend checks the right again when it has decoded the request.
         ("StreamService", "PurgeStream") => return LinkOperation::PurgeKey,
         _ => RemoteRight::Admin,
@@ -88,7 +90,9 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     };
     let uses_messages = match operation {
         LinkOperation::Needs(right) => matches!(right, RemoteRight::Publish | RemoteRight::Read),
-        LinkOperation::DeclareConsumer | LinkOperation::PurgeKey | LinkOperation::Session => true,
+        LinkOperation::Manage | LinkOperation::DeclareConsumer | LinkOperation::PurgeKey | LinkOperation::Session => {
+            true
+        }
     };
     if uses_messages && !gateway.startup_check_done.load(Ordering::Acquire) {
         let why = "this node has just started and is checking whether its streams have failed over";

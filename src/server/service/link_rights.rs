@@ -17,6 +17,8 @@ pub enum LinkOperation {
     DeclareConsumer,
     /// Deletes the history of one key, or the chunks of one object, as a published rollup would.
     PurgeKey,
+    /// Changes one stream or its consumers.
+    Manage,
     /// Opens a session whose requests are checked individually.
     Session,
 }
@@ -28,7 +30,7 @@ impl LinkOperation {
         if is_bucket && validate_subject(filter).is_ok() {
             Self::PurgeKey
         } else {
-            Self::Needs(RemoteRight::Admin)
+            Self::Manage
         }
     }
 
@@ -49,6 +51,13 @@ impl LinkOperation {
         let has = |right: RemoteRight| remote.rights.contains(&right.into());
         let right = match self {
             Self::Needs(right) => right,
+            // A cluster that can become the writer already controls the stream. Sharing users extends that to their grants.
+            Self::Manage | Self::DeclareConsumer | Self::PurgeKey
+                if has(RemoteRight::TakeOver) && record.sharing(caller).users =>
+            {
+                return Ok(());
+            }
+            Self::Manage => RemoteRight::Admin,
             Self::DeclareConsumer | Self::PurgeKey if has(RemoteRight::Admin) || !record.sharing(caller).names => {
                 RemoteRight::Admin
             }

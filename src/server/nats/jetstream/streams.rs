@@ -23,7 +23,6 @@ use crate::service::{LinkOperation, Permission, ServiceError, StreamView, Subjec
 use crate::wire::v1::purge_stream_request::Upto;
 use crate::wire::{spec, v1};
 
-const LINK_ADMIN: LinkOperation = LinkOperation::Needs(v1::RemoteRight::Admin);
 /// Maximum number of subjects that a stream info lists.
 const SUBJECTS_MAX: usize = 100_000;
 /// Counting subjects needs a scan, so larger streams omit `num_subjects`.
@@ -140,13 +139,15 @@ impl Account<'_> {
     /// Checks a creation or an update. Applications repeat these requests at startup, so a client of another cluster needs
     /// no right to change the stream if it already has the requested settings. The stream's info is returned then.
     async fn admit_declaration(&self, name: &str, body: &[u8]) -> ApiResult<Option<Value>> {
-        if self.access.link.is_some()
-            && let Ok(current) = self.stream(name).await
-            && self.has_config(&current, parse_config(name, body)?)?
-        {
-            return self.stream_info(name, &[]).await.map(Some);
+        if self.access.link.is_some() {
+            match self.stream(name).await {
+                Ok(current) if self.has_config(&current, parse_config(name, body)?)? => {
+                    return self.stream_info(name, &[]).await.map(Some);
+                }
+                Ok(_) => self.check_link(LinkOperation::Manage)?,
+                Err(_) => self.check_link(v1::RemoteRight::Admin.into())?,
+            }
         }
-        self.check_link(LINK_ADMIN)?;
         self.admit_change(name)?;
         Ok(None)
     }
@@ -227,7 +228,7 @@ impl Account<'_> {
     }
 
     pub(super) async fn delete_stream(&self, name: &str) -> ApiResult {
-        self.check_link(LINK_ADMIN)?;
+        self.check_link(LinkOperation::Manage)?;
         let request = v1::DeleteStreamRequest {
             namespace: self.namespace(),
             name: name.to_owned(),

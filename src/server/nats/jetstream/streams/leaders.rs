@@ -28,7 +28,7 @@ struct StepDownRequest {
 
 impl Account<'_> {
     async fn step_down(&self, target: Target, body: &[u8]) -> ApiResult {
-        self.check_link(super::LINK_ADMIN)?;
+        self.check_link(crate::service::LinkOperation::Needs(v1::RemoteRight::Admin))?;
         let StepDownRequest { placement, unknown } = parse(body)?;
         reject_unknown(&unknown, ApiError::bad_request)?;
         reject_unknown(&placement.unknown, |text| {
