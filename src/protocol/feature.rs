@@ -151,6 +151,7 @@ features! {
     NakReasons = 5, "A dead letter has the reason of its last nak.";
     StrictOrder = 5, "`consumer create --strict-order`";
     MirroredDurability = 5, "`--durability mirrored`";
+    SharedRevocations = 5, "A revoked key is also revoked in the clusters that share users.";
 }
 
 #[cfg(test)]

@@ -42,6 +42,17 @@ enum CopyError {
 struct Copied {
     version: String,
     revision: u64,
+    revoked_keys: Vec<String>,
+}
+
+fn on_behalf_of(cluster: &str) -> Origin {
+    Origin {
+        request_id: String::new(),
+        actor: Some(pb::Actor {
+            user: format!("{cluster}/"),
+            ..pb::Actor::default()
+        }),
+    }
 }
 
 fn fill_page(response: &mut pb::ShareUsersResponse, users: impl Iterator<Item = v1::User>) {
@@ -132,6 +143,7 @@ impl Gateway {
         response.shared = true;
         match (request.list(), link) {
             (pb::UserList::Own, Some(_)) => {
+                response.revoked_keys = access.revoked_keys().to_vec();
                 let own = access.users_after(after).filter(|user| !user.name().contains('/'));
                 fill_page(&mut response, own.map(|user| access.without_roles(user.record.clone())));
             }
@@ -192,6 +204,7 @@ impl Gateway {
     async fn follow_users(&self, cluster: &str) {
         let (mut copied, mut is_failing) = (Copied::default(), false);
         while self.clusters_to_copy().contains(cluster) {
+            self.repeat_revocations(cluster, &copied.revoked_keys).await;
             let mut link_up = self.links.watch_up();
             let Err(error) = self.copy_users(cluster, &mut copied).await else {
                 is_failing = false;
@@ -211,6 +224,43 @@ impl Gateway {
             }
             let _ = timeout(RETRY_DELAY, link_up.changed()).await;
         }
+        self.unrevoked.lock().remove(cluster);
+    }
+
+    /// Revokes the keys that a linked cluster has revoked, if that cluster may take over. The catalog rejects the removal of
+    /// the last administrator's key, which health then reports.
+    async fn repeat_revocations(&self, cluster: &str, ids: &[String]) {
+        let (view, mut failures) = (self.local.control.view(), Vec::new());
+        let is_trusted = view
+            .access()
+            .sharing_link(cluster)
+            .is_some_and(|link| link.has(v1::RemoteRight::TakeOver));
+        for id in if is_trusted { ids } else { &[] } {
+            let Some(name) = view.access().key_holder(id).map(str::to_owned) else {
+                continue;
+            };
+            let update = v1::UpdateUserRequest {
+                name,
+                remove_credentials: vec![id.clone()],
+                ..Default::default()
+            };
+            if let Err(error) = self
+                .local
+                .control
+                .access()
+                .commit(on_behalf_of(cluster), Op::UpdateUser(update))
+                .await
+            {
+                failures.push(pb::PolicyFailure {
+                    cluster: cluster.to_owned(),
+                    name: id.clone(),
+                    reason: error.to_string(),
+                    cause: pb::PolicyFailureCause::RevokedKey.into(),
+                    ..Default::default()
+                });
+            }
+        }
+        self.unrevoked.lock().insert(cluster.to_owned(), failures);
     }
 
     /// Waits briefly for a change to a linked cluster's users, and commits the differences page by page.
@@ -249,7 +299,11 @@ impl Gateway {
             }
             if page.next_page_token <= request.page_token {
                 let revision = command.base_revision;
-                *copied = Copied { version, revision };
+                *copied = Copied {
+                    version,
+                    revision,
+                    revoked_keys: page.revoked_keys,
+                };
                 return Ok(());
             }
             request.page_token = page.next_page_token;
@@ -259,13 +313,7 @@ impl Gateway {
 
     /// Commits a command, and turns it into an empty command that can follow it.
     async fn commit_copies(&self, command: &mut pb::CarryUsers) -> Result<(), CopyError> {
-        let origin = Origin {
-            request_id: String::new(),
-            actor: Some(pb::Actor {
-                user: format!("{}/", command.cluster),
-                ..pb::Actor::default()
-            }),
-        };
+        let origin = on_behalf_of(&command.cluster);
         let change = self
             .local
             .control

@@ -93,6 +93,8 @@ pub struct Gateway {
     /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
     failovers: Failovers,
+    /// The keys that each linked cluster has revoked, but that this cluster cannot remove.
+    unrevoked: parking_lot::Mutex<std::collections::BTreeMap<String, Vec<pb::PolicyFailure>>>,
     /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.
     startup_check_done: AtomicBool,
 }
@@ -126,6 +128,7 @@ impl Gateway {
             links,
             draining,
             failovers: Failovers::default(),
+            unrevoked: Default::default(),
             startup_check_done: AtomicBool::new(false),
         })
     }
@@ -234,7 +237,8 @@ impl Links for Gateway {
     }
 
     fn policy_failures(&self) -> Vec<pb::PolicyFailure> {
-        [self.policies.failures(), self.standby_outages()].concat()
+        let unrevoked = self.unrevoked.lock().values().flatten().cloned().collect();
+        [self.policies.failures(), self.standby_outages(), unrevoked].concat()
     }
 
     fn describe<'a>(

@@ -168,7 +168,13 @@ fn of_failure(own: &str, failure: &PolicyFailure) -> Finding {
             format!("stream {stream} rejects publishes, because its standby {cluster} is unavailable: {reason}"),
             format!("unless {cluster} has taken over, `mainstem region lower-durability --standby {cluster}` resumes publishes"),
         ),
-        PolicyFailureCause::LocalFailover => {
+        // No cluster is named, so that an outage of the link does not hide the finding.
+PolicyFailureCause::RevokedKey => Cause::Other.finding(
+"",
+format!("key {} was revoked in cluster {cluster}, but still works here: {reason}", failure.name),
+"the key is revoked as soon as this cluster has another key of an administrator".to_owned(),
+),
+PolicyFailureCause::LocalFailover => {
             let subject = if failure.name.is_empty() { "streams are".to_owned() } else { format!("stream {stream} is") };
             Cause::Failover.finding(
                 cluster,

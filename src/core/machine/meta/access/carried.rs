@@ -145,6 +145,17 @@ impl AccessView {
             .or_else(|| self.carried_login(id, |held| held.id == id))
     }
 
+    /// Returns the local or carried user who has the API key or nkey with this ID.
+    pub fn key_holder(&self, id: &str) -> Option<&str> {
+        let (user, held) = self.any_credential(id)?;
+        (certificate_name(held).is_none() && !is_password_id(id)).then(|| user.name())
+    }
+
+    /// Returns the IDs of the latest keys that were revoked in this cluster.
+    pub fn revoked_keys(&self) -> &[String] {
+        &self.record.revoked_keys
+    }
+
     /// Like [`certificate`](Self::certificate), but falls back to carried users.
     pub fn any_certificate(&self, name: &str) -> Option<Login<'_>> {
         self.certificate(name)

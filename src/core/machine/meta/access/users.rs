@@ -20,6 +20,8 @@ use crate::wire::v1::{self, AccessMode, credential::Kind};
 
 /// The number of recovery keys that the catalog remembers.
 const RECOVERY_KEYS_MAX: usize = 256;
+/// The number of revoked keys that the catalog remembers for linked clusters.
+const REVOKED_KEYS_MAX: usize = 1_024;
 
 /// Returns the first 8 bytes of a key's hash.
 fn fingerprint(key: &v1::Credential) -> u64 {
@@ -226,6 +228,15 @@ impl AccessRules {
         Ok(Commit::Access(pb::AccessChange::default()))
     }
 
+    fn record_revocations(&mut self, ids: Vec<String>) {
+        for id in ids {
+            let revoked = &mut Arc::make_mut(&mut self.view).record.revoked_keys;
+            revoked.retain(|other| *other != id);
+            revoked.drain(..revoked.len().saturating_sub(REVOKED_KEYS_MAX - 1));
+            revoked.push(id);
+        }
+    }
+
     fn has_recovered_with(&self, key: &v1::Credential) -> bool {
         self.view.record.recovery_keys.contains(&fingerprint(key))
     }
@@ -370,12 +381,21 @@ impl MetaMachine {
         time_us: u64,
         update: &v1::UpdateUserRequest,
     ) -> Applied {
-        if self.access.view().carried(&update.name).is_none() {
-            return self.access.update_local_user(sink, time_us, update);
-        }
-        let updated = self.access.update_carried_user(sink, time_us, update)?;
-        self.commit(sink, updated);
-        Ok(self.access.revoke_carried(update))
+        let mut revoked = update.remove_credentials.clone();
+        revoked.retain(|id| {
+            self.cluster.has(mainstem_protocol::feature::Feature::SharedRevocations)
+                && self.access.view().key_holder(id).is_some()
+                && update.add_credentials.iter().all(|added| credential_id(added) != *id)
+        });
+        let commit = if self.access.view().carried(&update.name).is_none() {
+            self.access.update_local_user(sink, time_us, update)?
+        } else {
+            let updated = self.access.update_carried_user(sink, time_us, update)?;
+            self.commit(sink, updated);
+            self.access.revoke_carried(update)
+        };
+        self.access.record_revocations(revoked);
+        Ok(commit)
     }
 
     /// Gives `key` to the administrator `admin`, unless it was used for an earlier recovery. A node that keeps
