@@ -186,26 +186,32 @@ impl Client {
 
     /// Returns the users with the hashes of their keys, the roles and the namespace quotas. Needs the role `admin`.
     pub async fn export_access(&self) -> Result<v1::AccessBackup, ClientError> {
-        let mut users = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = message!(v1::ExportUsersRequest { page_token });
-            let call = async |c| backup(c).export_users(self.request(request.clone())).await;
-            let mut page = self.connection.call(Idempotency::Safe, call).await?;
-            users.append(&mut page.users);
-            if page.next_page_token.is_empty() {
-                break;
-            }
-            page_token = page.next_page_token;
-        }
+        let (users, mut carried_users) = (self.export_users(false).await?, self.export_users(true).await?);
+        // An earlier release lists its local users again.
+        carried_users.retain(|user| user.name.contains('/') && !user.credentials.is_empty());
         let mut roles = self.list_roles().await?;
         roles.retain(|role| !role.built_in);
         let quotas = self.namespace_quotas().await?.into_iter();
         Ok(message!(v1::AccessBackup {
             users,
+            carried_users,
             roles,
             quotas: quotas.filter_map(|usage| usage.quota).collect(),
         }))
+    }
+
+    async fn export_users(&self, carried: bool) -> Result<Vec<v1::User>, ClientError> {
+        let (mut users, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request = message!(v1::ExportUsersRequest { page_token, carried });
+            let call = async |c| backup(c).export_users(self.request(request.clone())).await;
+            let mut page = self.connection.call(Idempotency::Safe, call).await?;
+            users.append(&mut page.users);
+            if page.next_page_token.is_empty() {
+                return Ok(users);
+            }
+            page_token = page.next_page_token;
+        }
     }
 
     /// Creates the roles, users and quotas that this cluster does not have. Existing ones are never changed.

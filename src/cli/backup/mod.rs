@@ -6,6 +6,7 @@ mod prune;
 mod restore;
 mod run;
 mod selection;
+mod users;
 mod verify;
 
 use clap::{Args, Subcommand};

@@ -1,6 +1,5 @@
 //! `mainstem backup run`.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -11,7 +10,7 @@ use mainstem_backup::{
 use super::list::stream_table;
 use super::{print_event, rate, until_signal};
 use crate::client::Client;
-use crate::client::model::access::{NamePattern, split_user_name};
+use crate::client::model::access::NamePattern;
 use crate::client::proto::BackupRecord;
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
@@ -183,9 +182,6 @@ impl RunArgs {
                 Vec::from_iter(others).join(", ")
             ));
         }
-        if self.users {
-            warn_of_carried_users(client).await;
-        }
         backup.patterns.clone_from(&self.stream);
         backup.recent_run = recorded.map(|r| r.run);
         backup.users = self.users;
@@ -238,32 +234,5 @@ impl RunArgs {
             show_size(summary.new_bytes),
         ))?;
         Ok(store)
-    }
-}
-
-/// Warns that a backup omits the users that are carried from other clusters. A failed check never stops a run.
-async fn warn_of_carried_users(client: &Client) {
-    let users = match client.list_users().await {
-        Ok(users) => users,
-        // The run itself reports the missing role.
-        Err(error) if error.is_access_denied() => return,
-        Err(error) => {
-            output::warning(format_args!(
-                "cannot check for carried users, which a backup omits: {error}"
-            ));
-            return;
-        }
-    };
-    // A user of another cluster has credentials here only if a policy carries it.
-    let homes: BTreeSet<_> = users
-        .iter()
-        .filter(|user| !user.credentials.is_empty())
-        .filter_map(|user| split_user_name(&user.name).0)
-        .collect();
-    for home in homes {
-        output::warning(format_args!(
-            "this run omits the users that are carried from {home}; run `mainstem backup run --users` in {home}, or keep \
-             its last backup if {home} is lost"
-        ));
     }
 }

@@ -91,10 +91,12 @@ class ExportedShard(_message.Message):
     def __init__(self, floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., continuation: _Optional[bytes] = ..., consumers: _Optional[int] = ..., overtaken: _Optional[int] = ...) -> None: ...
 
 class ExportUsersRequest(_message.Message):
-    __slots__ = ("page_token",)
+    __slots__ = ("page_token", "carried")
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CARRIED_FIELD_NUMBER: _ClassVar[int]
     page_token: str
-    def __init__(self, page_token: _Optional[str] = ...) -> None: ...
+    carried: bool
+    def __init__(self, page_token: _Optional[str] = ..., carried: bool = ...) -> None: ...
 
 class ExportUsersResponse(_message.Message):
     __slots__ = ("users", "next_page_token")
@@ -105,14 +107,16 @@ class ExportUsersResponse(_message.Message):
     def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class AccessBackup(_message.Message):
-    __slots__ = ("users", "roles", "quotas")
+    __slots__ = ("users", "roles", "quotas", "carried_users")
     USERS_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
+    CARRIED_USERS_FIELD_NUMBER: _ClassVar[int]
     users: _containers.RepeatedCompositeFieldContainer[_access_pb2.User]
     roles: _containers.RepeatedCompositeFieldContainer[_access_pb2.Role]
     quotas: _containers.RepeatedCompositeFieldContainer[_access_pb2.NamespaceQuota]
-    def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[_access_pb2.Role, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_access_pb2.NamespaceQuota, _Mapping]]] = ...) -> None: ...
+    carried_users: _containers.RepeatedCompositeFieldContainer[_access_pb2.User]
+    def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[_access_pb2.Role, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_access_pb2.NamespaceQuota, _Mapping]]] = ..., carried_users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ...) -> None: ...
 
 class BeginRestoreRequest(_message.Message):
     __slots__ = ("spec", "restore_key", "keep_settings")

@@ -2,7 +2,7 @@
 
 mod page;
 mod report;
-mod shared;
+pub(super) mod shared;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -42,7 +42,7 @@ fn known_users(access: &AccessView, cluster: &str) -> Vec<v1::User> {
 }
 
 /// Removes the rights that no linked cluster may give: roles, `operate`, and access to the system namespace.
-fn restorable(mut user: v1::User, now_us: u64) -> v1::User {
+pub(crate) fn restorable(mut user: v1::User, now_us: u64) -> v1::User {
     user.roles.clear();
     user.credentials
         .retain(|held| held.expires_us.is_none_or(|at| at > now_us));

@@ -90,12 +90,21 @@ impl BackupHandler {
         self.control.catch_up().await?;
         let access = self.control.view().access();
         let (mut response, mut bytes) = (v1::ExportUsersResponse::default(), 0);
-        for user in access.users_after(&request.page_token) {
+        let users: Box<dyn Iterator<Item = v1::User>> = if request.carried {
+            let all = access
+                .effective_users_after(&request.page_token)
+                .filter(|user| user.name.contains('/'));
+            Box::new(
+                all.map(|user| super::access::shared::restorable(access.without_roles(user), self.admission.now_us())),
+            )
+        } else {
+            Box::new(access.users_after(&request.page_token).map(|user| user.record.clone()))
+        };
+        for user in users {
             if bytes >= USER_PAGE_BYTES {
                 response.next_page_token = response.users.last().map(|last| last.name.clone()).unwrap_or_default();
                 break;
             }
-            let user = v1::User::clone(&user.record);
             bytes += user.encoded_len();
             response.users.push(user);
         }
