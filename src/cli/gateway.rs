@@ -12,8 +12,10 @@ use super::scheduled::now_us;
 use super::units::{show_age_us, show_latency_us};
 use crate::client::Client;
 use crate::client::proto::{
-    GatewayLink, LinkPolicy, LinkState, ListRemotesResponse, RefusedCaller, Remote, RemoteRight, RemoteStatus, Sharing,
+    Action, GatewayLink, Grant, LinkPolicy, LinkState, ListRemotesResponse, RefusedCaller, Remote, RemoteRight,
+    RemoteStatus, Sharing,
 };
+use crate::region::retire::confirm_lockouts;
 
 /// Maximum time that `add`, `pause` and `resume` wait for the link to change state.
 const LINK_STATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,6 +95,9 @@ enum GatewayCommand {
         /// Accept a new cluster id, after the other cluster was rebuilt
         #[arg(long)]
         renew: bool,
+        /// Do not ask for confirmation when users would be locked out
+        #[arg(long, short)]
+        yes: bool,
         #[command(flatten)]
         format: FormatArg,
     },
@@ -156,6 +161,17 @@ fn representative_link(status: &RemoteStatus) -> Option<&GatewayLink> {
         LinkState::Paused | LinkState::NotCalled | LinkState::Unspecified => 3,
     };
     status.links.iter().min_by_key(rank)
+}
+
+/// Returns whether a link lets its carried users perform an action on streams.
+fn allows(remote: &Remote, action: Action) -> bool {
+    remote.rights().any(|right| match action {
+        Action::Publish => right == RemoteRight::Publish,
+        Action::Read | Action::Consume | Action::Observe => matches!(right, RemoteRight::Read | RemoteRight::Mirror),
+        Action::Manage | Action::Operate | Action::Unspecified => {
+            matches!(right, RemoteRight::TakeOver | RemoteRight::Admin)
+        }
+    })
 }
 
 fn remote_of(status: &RemoteStatus) -> Remote {
@@ -387,6 +403,7 @@ impl GatewayArgs {
                 allow,
                 share,
                 renew,
+                yes,
                 format,
             } => {
                 let mut remote = match find(&client, &name).await {
@@ -400,8 +417,15 @@ impl GatewayArgs {
                 if let Some(url) = url {
                     remote.addresses = url;
                 }
-                if let Some(allow) = allow {
-                    remote.rights = allow.into_iter().filter_map(Right::to_proto).map(i32::from).collect();
+                let rights = allow.map(|allow| allow.into_iter().filter_map(Right::to_proto).map(i32::from).collect());
+                let before = rights.map_or_else(Vec::new, |rights| std::mem::replace(&mut remote.rights, rights));
+                let ends_sharing = share.as_ref().is_some_and(|share| !share.contains(&Share::Users));
+                if (ends_sharing || before.iter().any(|right| !remote.rights.contains(right)))
+                    && shared(&link_policies(&client).await?, &name).contains(&"users")
+                {
+                    let is_lost =
+                        |grant: &Grant| ends_sharing || grant.actions().any(|action| !allows(&remote, action));
+                    confirm_lockouts(&client, &name, is_lost, &format!("Narrow the link to {name}?"), yes).await?;
                 }
                 client.set_remote(remote, renew).await?;
                 if let Some(share) = share {
@@ -412,7 +436,7 @@ impl GatewayArgs {
             }
             GatewayCommand::Rm { name, yes } => {
                 find(&client, &name).await?;
-                crate::region::retire::confirm_lockouts(&client, &name, yes).await?;
+                confirm_lockouts(&client, &name, |_| true, &format!("Remove the link to {name}?"), yes).await?;
                 client.remove_remote(&name).await?;
                 output::status(format!("removed the link to {name}"));
                 Ok(())

@@ -58,6 +58,9 @@ enum RegionCommand {
         /// Remove the whole policy
         #[arg(long)]
         all: bool,
+        /// Do not ask for confirmation when users would be locked out
+        #[arg(long, short)]
+        yes: bool,
         #[command(flatten)]
         format: FormatArg,
     },
@@ -290,6 +293,7 @@ impl RegionArgs {
                 patterns,
                 from,
                 all,
+                yes,
                 format,
             } => {
                 let request = UnprotectRegionRequest {
@@ -298,6 +302,10 @@ impl RegionArgs {
                     all,
                     ..UnprotectRegionRequest::default()
                 };
+                let is_lost =
+                    |grant: &_| all || request.patterns.iter().any(|pattern| retire::overlaps(grant, pattern));
+                retire::confirm_lockouts(&client, &from, is_lost, &format!("Narrow the policy for {from}?"), yes)
+                    .await?;
                 let policy = client.unprotect_region(request).await?;
                 return match format.format {
                     Format::Json => output::json(&policy.as_ref().map(status::policy_json)),

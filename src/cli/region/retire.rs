@@ -1,6 +1,9 @@
 //! Keeps the applications of a retired region working.
 
+use mainstem_protocol::kv::BucketName;
+
 use crate::client::Client;
+use crate::client::proto::Grant;
 use crate::confirm::{can_ask, confirm};
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -22,13 +25,31 @@ pub(super) async fn adopt_users(client: &Client, from: &str) -> Result<(), Failu
     ))
 }
 
-/// Names the users that depend on the link to `cluster`, and asks for confirmation in a terminal.
-pub(crate) async fn confirm_lockouts(client: &Client, cluster: &str, yes: bool) -> Result<(), Failure> {
+/// Returns whether a grant and a policy's pattern `NAMESPACE/STREAM` can match the same stream or bucket.
+pub(super) fn overlaps(grant: &Grant, pattern: &str) -> bool {
+    let covers =
+        |one: &str, other: &str| one == other || one.strip_suffix('*').is_some_and(|prefix| other.starts_with(prefix));
+    let meet = |one: &str, other: &str| covers(one, other) || covers(other, one);
+    pattern.split_once('/').is_some_and(|(namespace, stream)| {
+        meet(&grant.namespace, namespace)
+            && (meet(&grant.stream, stream) || meet(&grant.stream, &BucketName::new(stream).stream()))
+    })
+}
+
+/// Names the users carried from `cluster` that a change takes a grant from, and asks for confirmation in a terminal.
+pub(crate) async fn confirm_lockouts(
+    client: &Client,
+    cluster: &str,
+    is_lost: impl Fn(&Grant) -> bool,
+    question: &str,
+    yes: bool,
+) -> Result<(), Failure> {
     let prefix = format!("{cluster}/");
     let users = match client.list_users().await {
         Ok(mut users) => {
             // A user of another cluster has credentials here only while it is carried.
             users.retain(|user| user.name.starts_with(&prefix) && !user.credentials.is_empty());
+            users.retain(|user| user.grants.iter().any(&is_lost));
             Vec::from_iter(users.into_iter().map(|user| user.name)).join(", ")
         }
         // Only an administrator can list users.
@@ -40,5 +61,5 @@ pub(crate) async fn confirm_lockouts(client: &Client, cluster: &str, yes: bool) 
     output::warning(format!(
         "this locks out {users}; to keep their keys, first run `mainstem region adopt --from {cluster} --users`"
     ));
-    confirm(yes || !can_ask(), &format!("Remove the link to {cluster}?"))
+    confirm(yes || !can_ask(), question)
 }
