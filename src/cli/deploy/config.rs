@@ -85,12 +85,35 @@ impl Config {
             .collect()
     }
 
+    /// Returns the commands that add the links which `previous` lacks to a running cluster.
+    pub fn link_commands(&self, previous: &Self) -> Vec<String> {
+        let mut commands = Vec::new();
+        for (other, link) in self
+            .links()
+            .into_iter()
+            .filter(|(other, _)| !previous.links().contains_key(other))
+        {
+            let (options, patterns) = link.split_once(" protect=").unwrap_or((link, ""));
+            let options = Vec::from_iter(options.split(' ').map(|option| match option.split_once('=') {
+                Some((flag, value)) => format!("--{flag} {value}"),
+                None => format!("--url {}", crate::output::shell_word(option)),
+            }));
+            commands.push(format!("gateway add {other} {}", options.join(" ")));
+            if !patterns.is_empty() {
+                let patterns = Vec::from_iter(patterns.split(',').map(crate::output::shell_word));
+                commands.push(format!("region protect --from {other} {}", patterns.join(" ")));
+            }
+        }
+        commands
+    }
+
     /// Returns a copy without the settings that have no effect on a running member of a cluster.
     pub fn without_bootstrap(&self) -> Self {
         let mut config = self.clone();
         for key in ["bootstrap", "join", "admin_key_file", "default_replicas"] {
             config.0.entry("cluster".to_owned()).or_default().remove(key);
         }
+        config.0.entry("gateway".to_owned()).or_default().remove("remotes");
         config
     }
 
@@ -170,12 +193,13 @@ impl Config {
         let others = deployment.regions.iter().filter(|other| other.name != region.name);
         let mut links: Vec<_> = others.map(|other| link(region, other)).collect();
         links.sort();
+        // A single region listens too, so that adding a second one needs no restart.
+        config.set("gateway", "listen", address.bound(Listener::Gateway));
+        config.set("gateway", "advertise", address.advertised(Listener::Gateway));
+        config.set("gateway", "cert", file(NODE_CERTIFICATE_FILE));
+        config.set("gateway", "key", file(NODE_KEY_FILE));
+        config.set("gateway", "ca", file(CERTIFICATE_FILE));
         if !links.is_empty() {
-            config.set("gateway", "listen", address.bound(Listener::Gateway));
-            config.set("gateway", "advertise", address.advertised(Listener::Gateway));
-            config.set("gateway", "cert", file(NODE_CERTIFICATE_FILE));
-            config.set("gateway", "key", file(NODE_KEY_FILE));
-            config.set("gateway", "ca", file(CERTIFICATE_FILE));
             config.set("gateway", "remotes", links);
         }
         config

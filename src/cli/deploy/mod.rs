@@ -183,16 +183,16 @@ impl Generator {
         Ok(update)
     }
 
-    /// Returns the names of the saved contexts. A failure is only a warning, because the nodes' files are complete.
-    fn save_contexts(&self, ca: &Path) -> Vec<String> {
-        let mut names = Vec::new();
+    /// Returns the name of each region's saved context. A failure is only a warning, because the nodes' files are complete.
+    fn save_contexts(&self, ca: &Path) -> BTreeMap<&str, String> {
+        let mut names = BTreeMap::new();
         for region in &self.deployment.regions {
             let servers = region
                 .nodes
                 .iter()
                 .map(|node| node.address.advertised(Listener::Client));
             match context::save_generated(&region.name, servers.collect(), ca, &self.admin_keys[&region.name]) {
-                Ok(name) => names.push(name),
+                Ok(name) => drop(names.insert(region.name.as_str(), name)),
                 Err(error) => output::warning(format!("no context was saved for {}: {}", region.name, error.message)),
             }
         }
@@ -229,7 +229,7 @@ impl Generator {
         )
     }
 
-    fn report(&self, updates: &[Update<'_>], contexts: &[String]) -> Result<(), Failure> {
+    fn report(&self, updates: &[Update<'_>], contexts: &BTreeMap<&str, String>) -> Result<(), Failure> {
         let path = |file: PathBuf| output::shell_word(&self.directory.path.join(file).to_string_lossy());
         for update in updates {
             output::line(format!(
@@ -252,8 +252,25 @@ impl Generator {
                 )
             })?;
         }
+        for region in &self.deployment.regions {
+            let commands = region
+                .nodes
+                .iter()
+                .find_map(|node| Some(self.current[&node.name].link_commands(self.previous.get(&node.name)?)));
+            let Some(commands) = commands.filter(|commands| !commands.is_empty()) else {
+                continue;
+            };
+            output::line(format!(
+                "\nWhen the new nodes are running, link {} to them:",
+                region.name
+            ))?;
+            let context = contexts.get(region.name.as_str()).unwrap_or(&region.name);
+            for command in commands {
+                output::line(format!("  mainstem --context {context} {command}"))?;
+            }
+        }
         output::line("\nTo check the result:")?;
-        for name in contexts {
+        for name in contexts.values() {
             output::line(format!(
                 "  mainstem --context {name} cluster health --exit-when-healthy"
             ))?;
