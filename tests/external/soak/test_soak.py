@@ -10,6 +10,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from mainstem import Client
 
 SECONDS = 60 * float(os.environ.get("MINUTES") or 120)
@@ -26,6 +28,12 @@ TOLERANCES = {
     "state_mib": 8,
     "disk_mib": 64,
 }
+
+
+@pytest.fixture(autouse=True)
+def small_block_cache(monkeypatch):
+    """This load takes hours to fill the default cache, which would look like a leak."""
+    monkeypatch.setenv("MAINSTEM_STORAGE_BLOCK_CACHE", "8MiB")
 
 
 def allocated_mib(directory):
