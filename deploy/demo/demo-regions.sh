@@ -114,7 +114,8 @@ good 'two closed clusters of three nodes, with TLS for clients, peers and links'
 chapter '2  Start an application with one key'
 for stream in orders jobs; do show eu stream create "$stream" >/dev/null; done
 for worker in grpc nats; do show eu consumer create jobs "$worker" --ack-wait 5s >/dev/null; done
-show eu user create shop --publish orders,jobs --consume jobs --key-out "$dir/shop.key"
+show eu stream create payments --durability mirrored >/dev/null
+show eu user create shop --publish orders,jobs,payments --consume jobs --key-out "$dir/shop.key"
 application=(--server "$grpc_servers" --tls-ca "$dir/shop/ca.pem" --key-file "$dir/shop.key" --connect-for 30s)
 wait_for 'us to accept the key' eval 'in_region us user whoami --key-file "$dir/shop.key" >"$dir/whoami.log" 2>&1'
 "$mainstem" consume jobs grpc --follow --ack "${application[@]}" >"$dir/grpc.txt" 2>"$dir/grpc.log" &
@@ -136,7 +137,17 @@ good 'both workers followed the planned failover and the failback'
 
 chapter '4  Region eu is lost'
 wait_for 'the mirror' has us jobs "$jobs_added"
-# Stop the mirrors first, so that the loss always leaves the same messages behind.
+# `load STREAM`: publishes numbered messages to eu until that region is lost, and records the acks.
+load() {
+    local number=0
+    while echo "load-$((++number))"; do sleep 0.002; done |
+        in_region eu pub "$1" --file - --quiet --retry-for 0s --acks "$dir/$1.acks" >/dev/null 2>&1
+}
+last_ack() { grep -oE '"last[a-z_]*": *[0-9]+' "$dir/payments.acks" 2>/dev/null | tail -1 | grep -oE '[0-9]+' || echo 0; }
+load payments &
+loader=$!
+wait_for 'the load' eval '(($(last_ack) >= 500))'
+# Cut the link first, so that the loss always leaves the same orders behind.
 in_region us gateway pause eu >/dev/null 2>&1
 sleep 1
 publish orders only-in-eu 1 19
@@ -145,9 +156,14 @@ for name in eu1 eu2 eu3; do
     wait "${pid[$name]}" 2>/dev/null || true
     unset "pid[$name]"
 done
+wait "$loader" || true
 in_region us gateway resume eu >/dev/null 2>&1 || true
-say 'killed all nodes of eu; 19 orders were not mirrored yet'
+say 'cut off and killed all nodes of eu under load; 19 orders were not mirrored yet'
 show us region failover --from eu --force --yes
+paid=$(last_ack)
+in_region us sub payments --from beginning --raw >"$dir/payments.txt" 2>/dev/null
+cmp -s <(head -n "$paid" "$dir/payments.txt") <(seq -f 'load-%.0f' "$paid") || fail 'an acknowledged payment is missing'
+good "us has all $paid payments that eu acknowledged, because that stream has mirrored durability"
 publish orders outage 1 1000
 add_jobs
 good 'the publisher and both workers continued in us, with the same key'

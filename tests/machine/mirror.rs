@@ -590,3 +590,18 @@ fn purged_message_can_be_republished_after_promotion() {
         }
     }
 }
+
+#[test]
+fn standby_keeps_a_value_until_it_has_the_replacement() {
+    let (mut origin, mut standby) = (Copy::new(config(false, Some(2))), Copy::new(config(true, Some(2))));
+    origin.publish(1, vec![item(&[None], None)]);
+    standby.mirror(&origin.part(Sequence::FIRST, 1));
+    for _ in 0..3 {
+        origin.publish(1, vec![item(&[None], None)]);
+    }
+    for (floor, confirmed) in [(1, 2), (3, 5)] {
+        standby.mirror(&pb::Mirror { complete_at: 5, ..origin.part(standby.machine.tail(), 1) });
+        assert_eq!(standby.machine.floor().get(), floor);
+        assert_eq!(standby.machine.confirmations().complete_tail.get(), confirmed);
+    }
+}

@@ -123,11 +123,7 @@ impl DataPlane {
             stream_revision: self.stream().revision,
             relayed: false,
             deadline: None,
-            reply: ReplyTo {
-                tag,
-                submitted: Instant::now(),
-                channel,
-            },
+            reply: ReplyTo::new(tag, Instant::now(), &channel),
         }
     }
 

@@ -7,16 +7,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
 use mainstem::client::{Publisher, Start};
+use mainstem::client::current::{self, StreamConfig};
+use mainstem::client::wire::v1::Durability;
 use tokio_util::sync::CancellationToken;
 
 use crate::compare::{Rounds, RunResult};
 use crate::lab::{Lab, MAINSTEM, millis};
 use crate::load::{PublishLoad, System};
-use crate::mainstem::{Mainstem, STREAM};
+use crate::mainstem::{Mainstem, STREAM, one_at_a_time};
 use crate::nats::regions::NatsRegions;
 use crate::nats::unavailable_reason;
 use crate::payload::Payloads;
-use crate::regions::{MESSAGE_BYTES, NODES, Regions, rows_of, until};
+use crate::regions::{MESSAGE_BYTES, NODES, Regions, measured_round_trip, rows_of, until};
 use crate::report::{Baseline, Goal, Row};
 use crate::variant::Variant;
 
@@ -105,6 +107,36 @@ async fn catch_up_and_follow(lab: &Lab, messages: u64) -> Result<RunResult> {
         RunResult::new(messages as f64 / begin.elapsed().as_secs_f64()).with_cpu(vec![before, cpu()], messages)?;
     regions.us.read(&Payloads::new(MESSAGE_BYTES, 0), messages).await?;
     Ok(result.with_metric("following", while_publishing(lab, &regions, messages).await?))
+}
+
+/// Measures the latency and the throughput of mirrored durability, beside an asynchronous mirror.
+pub async fn durability(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let lab = &lab.with_rounds_max(3);
+    let mut rounds = Rounds::default();
+    for (system, level) in [(MAINSTEM, Durability::Mirrored), ("asynchronous", Durability::QuorumSynced)] {
+        rounds.add(system, move |_| publish_with(lab, level));
+    }
+    let outcome = rounds.run(lab, "msg/s").await?;
+    let mut rows = rows_of(lab, name, lab.rounds);
+    rows.push(name, "ms", &outcome.metric(MAINSTEM, "beyond"), None, Some(Goal::ValueBelow(6.0)), None);
+    let against = Baseline { name: "asynchronous", rounds: &outcome.values("asynchronous") };
+    rows.push(&format!("{name}/pipelined"), "msg/s", &outcome.values(MAINSTEM), Some(against), Some(Goal::RatioAtLeast(0.7)), None);
+    Ok(rows.done())
+}
+
+async fn publish_with(lab: &Lab, level: Durability) -> Result<RunResult> {
+    let regions = Regions::start(lab).await?;
+    regions.create().await?;
+    regions.mirror().await?;
+    let client = &regions.eu.client().await?;
+    // New clusters take a moment to activate their version.
+    until("the level is in force", || async move {
+        Ok(current::Client::from(client.clone()).edit_stream(StreamConfig::new(STREAM).durability(level)).await.is_ok())
+    }).await?;
+    let times = one_at_a_time(client, &PublishLoad::new(lab, MESSAGE_BYTES, 1), || ()).await?;
+    let beyond = times.value_at_quantile(0.5) as f64 / 1e3 - millis(measured_round_trip(&regions.gate).await?);
+    let rate = while_publishing(lab, &regions, regions.eu.stored(STREAM).await?.messages).await?;
+    Ok(RunResult::new(rate).with_metric("beyond", beyond))
 }
 
 /// Returns the mirror's messages per second while its origin is under full load. `before` is the number of messages

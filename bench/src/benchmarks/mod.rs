@@ -382,6 +382,12 @@ pub const ALL: &[Benchmark] = &[
         measure: |lab, name| Box::pin(mirror::lag(lab, name)),
     },
     Benchmark {
+        name: "mirror-ack",
+        about: "mirrored durability. Target: the round trip plus 6 ms, and 0.7 x the rate of an asynchronous mirror",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(mirror::durability(lab, name)),
+    },
+    Benchmark {
         name: "mirror-cut",
         about: "the link between regions is cut for a minute under load. Target: catch up within 20 s",
         timeout: TIMEOUT,

@@ -153,7 +153,7 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "GetProtection" | "RecordFailover" | "EndFailover" | "SetLinkSharing" | "ListLinkPolicies" => {
             ("operate", Vec::new())
         }
-        "GetRegionStatus" | "UnprotectRegion" => ("operate", Vec::new()),
+        "GetRegionStatus" | "UnprotectRegion" | "LowerDurability" => ("operate", Vec::new()),
         "GetSettings" | "SetSettings" => ("operate", Vec::new()),
         // This needs `operate`, and `manage` on all streams.
         "ProtectRegion" => ("", Vec::new()),

@@ -76,6 +76,10 @@ dimensions! {
         SharedNames = "shared-names",
         Protected = "protected",
     }
+    durability: Durability {
+        Quorum = "quorum",
+        Mirrored = "mirrored",
+    }
     feature: Feature {
         Plain = "plain",
         LongSubjects = "long-subjects",
@@ -105,7 +109,7 @@ dimensions! {
 impl Case {
     fn is_supported(&self) -> bool {
         let no_link = self.link != Link::Separate && !self.has_two_regions();
-        let no_policy = self.link != Link::Protected && matches!(self.event, Event::Failover | Event::RegionLoss);
+        let no_policy = self.link != Link::Protected && (self.is_mirrored() || matches!(self.event, Event::Failover | Event::RegionLoss));
         let no_quorum = self.entry == Entry::Standalone && matches!(self.event, Event::FrozenNode | Event::HungDisk);
         let no_login =
             self.feature == Feature::Password && (self.protocol != Protocol::Nats || self.security == Security::Open);
@@ -115,7 +119,9 @@ impl Case {
         !no_link && !no_policy && !no_quorum && !no_login && !no_space
     }
 
-    pub fn has_two_regions(self) -> bool {
+    pub fn is_mirrored(self) -> bool { self.durability == Durability::Mirrored }
+
+pub fn has_two_regions(self) -> bool { self.is_mirrored() ||
         self.entry == Entry::OtherRegion || self.changes_writer()
     }
 

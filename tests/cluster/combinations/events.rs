@@ -260,15 +260,21 @@ async fn force_promotion(w: &mut Workload) {
     us.run(&format!("mirror promote {stream} --force --yes")).await;
 
     w.app = App::new(w.case, w.deployment.home.route(0));
-    w.publish_lasting().await;
-    let slow = SlowWorker::start(w).await;
+    let slow = if w.case.is_mirrored() {
+let published = timeout(REJECTION_WAIT, w.try_publish()).await;
+assert!(!matches!(published, Ok(Ok(()))), "the former writer acknowledged a message");
+None
+} else {
+w.publish_lasting().await;
+Some(SlowWorker::start(w).await)
+};
     // Any ack can be lost.
     w.model.restore(&vec![0; mirrored.len()], mirrored);
     use_other_region(w);
     w.read().await;
     w.publish_lasting().await;
     w.deployment.home.run("gateway resume eu").await;
-    slow.send_stale_ack(w).await;
+if let Some(slow) = slow { slow.send_stale_ack(w).await; }
     w.round().await;
 
     let eu = w.deployment.other.as_ref().unwrap();
@@ -291,7 +297,11 @@ async fn fail_over(w: &mut Workload) {
 
 /// Kills the home region, forces a failover, and fails back. The application keeps its key.
 async fn lose_region(w: &mut Workload) {
-    let mirrored = drain_and_mirror(w).await;
+let mut mirrored = drain_and_mirror(w).await;
+if w.case.is_mirrored() {
+w.publish().await;
+mirrored.clone_from(&w.model.tails);
+}
     for node in 0..w.deployment.home.cluster.nodes.len() {
         w.deployment.home.cluster.kill(node).await;
     }

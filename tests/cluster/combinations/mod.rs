@@ -57,30 +57,30 @@ async fn every_pair_of_choices() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_of_a_busy_bucket() {
-    run("bucket,one-shard,unlimited,nats,open,standalone,long-subjects,restore").await;
+    run("quorum,bucket,one-shard,unlimited,nats,open,standalone,long-subjects,restore").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_over_a_damaged_batch() {
-    run("limits,one-shard,nearly-full,session,open,standalone,atomic-batches,damaged-disk").await;
+    run("quorum,limits,one-shard,nearly-full,session,open,standalone,atomic-batches,damaged-disk").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_ack_in_a_reset_work_queue() {
-    run("work-queue,sharded,nearly-full,unary,open,standalone,edits,reset").await;
+    run("quorum,work-queue,sharded,nearly-full,unary,open,standalone,edits,reset").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_leader_with_tls() {
-    run("counters,one-shard,unlimited,session,closed-tls,leader,advisories,frozen-node").await;
+    run("quorum,counters,one-shard,unlimited,session,closed-tls,leader,advisories,frozen-node").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_http_ack_in_a_recreated_stream() {
-    run("interest,sharded,unlimited,http,closed-tls,standalone,long-subjects,recreation").await;
+    run("quorum,interest,sharded,unlimited,http,closed-tls,standalone,long-subjects,recreation").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn purge_during_decoded_sessions() {
-    run("bucket,sharded,unlimited,stubs,open,standalone,plain,purge").await;
+    run("quorum,bucket,sharded,unlimited,stubs,open,standalone,plain,purge").await;
 }

@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 import http.client
 import json
-import subprocess
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -16,44 +14,10 @@ import pytest
 from nats.js import JetStreamContext
 from nats.js.errors import APIError, NotFoundError
 
-from servers import ANY_PORT, Server, cli, program, until
-from support import TIMEOUT, listener, run
+from regions import admin, http_call, key_of, link, mirrored, region, says
+from servers import Server, cli, until
+from support import TIMEOUT, run
 
-RIGHTS = "read,publish,mirror,take-over,messages"
-
-
-def admin(server: Server, line: str) -> None:
-    """Repeats a command until it succeeds."""
-    command = [program(), "-s", server.address, "--key-file", str(server.folder / "admin.key"), *line.split()]
-    until(lambda: subprocess.run(command, check=False, timeout=60).returncode == 0)
-
-
-@pytest.fixture
-def regions(tmp_path: Path) -> Iterator[tuple[Server, Server]]:
-    """Two closed regions that share names and users over TLS. `us` protects the streams of `eu`."""
-    subprocess.check_output([program(), "certs", "--clusters", "eu,us", "--out", str(tmp_path)])
-    with contextlib.ExitStack() as servers:
-
-        def start(name: str) -> Server:
-            flags = f"--cluster-name {name} --gateway-listen {ANY_PORT} --gateway-ca {tmp_path}/ca.pem"
-            flags += f" --gateway-cert {tmp_path}/{name}.pem --gateway-key {tmp_path}/{name}-key.pem"
-            server = servers.enter_context(listener(tmp_path / name, *flags.split()))
-            cli(server.address, "user", "create", "admin", "--role", "admin", "--key-out", f"{server.folder}/admin.key")
-            admin(server, "access close --yes")
-            return server
-
-        eu, us = start("eu"), start("us")
-        admin(eu, f"gateway add us --url {us.gateway} --allow {RIGHTS} --share names,users")
-        admin(us, f"gateway add eu --url {eu.gateway} --allow {RIGHTS} --share names,users")
-        admin(eu, "stream create orders")
-        admin(eu, "kv create state --history 20")
-        grants = "--publish orders --consume orders --publish KV_state --read KV_state"
-        admin(eu, f"user create guest --read KV_state --key-out {tmp_path}/guest.key")
-        admin(eu, f"user create shop {grants} --key-out {tmp_path}/shop.key")
-        admin(us, "region protect --from eu */*")
-        info = [program(), "-s", us.address, "--key-file", f"{tmp_path}/shop.key", "stream", "info", "orders"]
-        until(lambda: subprocess.run(info, check=False, timeout=60).returncode == 0)
-        yield eu, us
 
 
 class Application:
@@ -142,10 +106,6 @@ async def test_consumer_is_usable_while_its_mirror_is_created(regions: tuple[Ser
             admin(eu, f"consumer info {stream} worker")
 
 
-def mirrored(server: Server, stream: str) -> str:
-    return cli(server.address, "--key-file", f"{server.folder}/admin.key", "sub", stream, "--raw")
-
-
 def test_planned_failover_rejects_no_http_write_permanently(regions: tuple[Server, Server], tmp_path: Path) -> None:
     eu, us = regions
     headers = {"Authorization": "Bearer " + (tmp_path / "shop.key").read_text().strip()}
@@ -166,12 +126,6 @@ def test_planned_failover_rejects_no_http_write_permanently(regions: tuple[Serve
         calls = [("POST", "/v1/pub/orders"), ("PUT", "/v1/kv/state/k")]
         for task in [switched, *(pool.submit(write, server, *call) for server in regions for call in calls)]:
             task.result()
-
-
-def says(server: Server, line: str, key: Path | None = None) -> str:
-    command = [program(), "-s", server.address, "--key-file", str(key or server.folder / "admin.key"), *line.split()]
-    done = subprocess.run(command, input="", capture_output=True, text=True, check=False, timeout=60)
-    return done.stdout + done.stderr
 
 
 def test_removal_at_a_mirror_says_so(regions: tuple[Server, Server]) -> None:
@@ -200,3 +154,55 @@ def test_lost_region_is_retired(regions: tuple[Server, Server], tmp_path: Path, 
     assert mirrored(us, "orders").strip() == "retired"
     assert "BAD_CREDENTIAL" in says(us, "user whoami", tmp_path / "guest.key")
     assert "may not" in says(us, "user ls", eu.folder / "admin.key")
+
+
+def test_lost_region_is_one_problem_and_its_gets_are_stale(regions):
+    eu, us = regions
+    admin(eu, "kv put state k old")
+    until(lambda: "old" in mirrored(us, "KV_state"))
+    assert "stale" not in http_call(eu, "GET", "/v1/kv/state/k")
+    eu.kill()
+    until(lambda: "may be stale" in says(us, "kv get state k"))
+    for key in ("k", "missing"):
+        assert "stale" in http_call(us, "GET", f"/v1/kv/state/{key}")
+    assert "CLUSTER_UNREACHABLE" in http_call(us, "GET", "/v1/kv/state/k?consistency=writer")
+    until(lambda: "region failover --from eu --force" in says(us, "cluster health"))
+    assert len(json.loads(says(us, "cluster health --json").split("\nerror")[0])["problems"]) == 1
+
+
+def test_stream_is_managed_from_either_region(regions, tmp_path):
+    eu, us = regions
+    owner = tmp_path / "owner.key"
+    admin(eu, f"user create owner --manage orders --key-out {owner}")
+    admin(eu, "pub orders x")
+    until(lambda: "eu/owner" in says(us, "user whoami", owner))
+    assert "may not" in says(us, "stream purge orders --yes --cluster eu", tmp_path / "shop.key")
+    says(us, "stream purge orders --yes --cluster eu", owner)
+    assert mirrored(eu, "orders") == ""
+
+
+def test_revocation_reaches_every_region(regions, tmp_path):
+    eu, us = regions
+    key = tmp_path / "shop.key"
+    with region(tmp_path, "ap") as ap:
+        link(eu, ap)
+        admin(ap, "region protect --from eu */*")
+        until(lambda: "eu/shop" in says(ap, "user whoami", key))
+        admin(us, "key revoke --yes " + key.read_text().split("_")[1])
+        until(lambda: all("BAD_CREDENTIAL" in says(one, "user whoami", key) for one in (eu, us, ap)))
+    admin(us, "key revoke --yes " + key_of(eu).split("_")[1])
+    until(lambda: "was revoked in cluster us, but still works here" in says(eu, "cluster health"))
+
+
+def test_backup_has_carried_users(regions, tmp_path):
+    _, us = regions
+    admin(us, f"backup run all --users --to {tmp_path}/vault")
+    with region(tmp_path, "ap") as ap:
+        assert "even if they were revoked" in says(ap, f"backup restore --users --adopt-users --from {tmp_path}/vault")
+        assert "eu-shop" in says(ap, "user whoami", tmp_path / "shop.key")
+
+
+def test_narrower_policy_or_link_names_the_locked_out_users(regions):
+    _, us = regions
+    assert "locks out eu/admin, eu/shop" in says(us, "region unprotect --from eu orders")
+    assert "locks out eu/admin, eu/guest, eu/shop" in says(us, "gateway add eu --share names")

@@ -75,7 +75,7 @@ fn later_runs_keep_secrets_and_list_the_changes() {
     home.deploy(
         format!("{EU}{US}"),
         0,
-        &["eu1: copy mainstem.toml; restart", "us1: copy all"],
+        &["eu1: copy mainstem.toml; no restart", "--context eu gateway add us --url", "us1: copy all"],
     );
     assert_ne!(home.read("shop/nodes/us1/token"), home.read("shop/nodes/eu1/token"));
     let larger = format!("{EU}{US}").replace("'eu1'", "'eu0', 'eu1'");

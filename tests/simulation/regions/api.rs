@@ -213,6 +213,7 @@ impl Api {
         GatewayServiceClient.promote_mirror: PromoteMirrorRequest -> PromoteMirrorResponse;
         GatewayServiceClient.rejoin_mirror: RejoinMirrorRequest -> RejoinMirrorResponse;
         RegionServiceClient.protect_region: ProtectRegionRequest -> ProtectRegionResponse;
+        RegionServiceClient.lower_durability: LowerDurabilityRequest -> LowerDurabilityResponse;
         ClusterServiceClient.get_report: GetReportRequest -> GetReportResponse;
         LinkPolicyServiceClient.set_link_sharing: SetLinkSharingRequest -> SetLinkSharingResponse;
         LinkPolicyServiceClient.record_failover: RecordFailoverRequest -> RecordFailoverResponse;

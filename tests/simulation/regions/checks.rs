@@ -175,7 +175,7 @@ pub async fn read(api: &Api, region: Region, stream: &str) -> Result<Contents, C
 }
 
 /// Compares the writer's messages, and the messages that rejoins have quarantined, with the publishers' history.
-fn check_contents(history: &History, stream: &str, stored: &Contents, quarantined: &[Contents]) -> Verdict {
+pub fn check_contents(history: &History, stream: &str, stored: &Contents, quarantined: &[Contents]) -> Verdict {
     let mut seen = BTreeSet::new();
     for (&(shard, sequence), token) in stored {
         let at = format!("m{token} of {stream} at ({shard}, {sequence})");

@@ -11,6 +11,7 @@ mod damage;
 mod faults;
 mod history;
 mod lifecycle;
+mod mirrored;
 mod names;
 mod new_consumers;
 mod node;
@@ -71,6 +72,8 @@ pub struct Scenario {
     loses_parity: bool,
     /// A planted bug: after a slow ack, the publisher resends the message in a new session.
     forgets_producer: bool,
+/// A planted bug: the acks of mirrored streams do not wait for the standby.
+skips_standby: bool,
     phases: fn(&mut World) -> crate::invariants::Verdict,
 }
 
@@ -79,10 +82,10 @@ impl Scenario {
     pub fn named(name: &str) -> Option<Self> {
         let (nodes, forced, rescue) = match name {
             "planned_promotions" => ([1, 1], false, false),
-            "forced_promotions" => ([1, 1], true, false),
+            "mirrored" | "skipped_standby" | "forced_promotions" => ([1, 1], true, false),
             "rescued_region" => ([3, 1], true, true),
             "replicated_planned" => ([1, 3], false, false),
-            "replicated_forced" => ([3, 3], true, false),
+            "replicated_mirrored" | "replicated_forced" => ([3, 3], true, false),
             "client_sessions"
             | "damaged_files"
             | "lost_parity"
@@ -107,7 +110,9 @@ impl Scenario {
             },
             loses_parity: ["lost_parity", "damaged_log_without_parity"].contains(&name),
             forgets_producer: name == "forgotten_producer",
-            phases: match name {
+            skips_standby: name == "skipped_standby",
+phases: match name {
+"mirrored" | "replicated_mirrored" | "skipped_standby" => World::run_mirrored,
                 "stalled_shutdown" => World::run_stalled_shutdown,
                 _ if nodes[1] == 0 => World::run_sessions,
                 _ => World::run,
@@ -162,7 +167,7 @@ fn all_scenarios() {
             let profile = if cfg!(debug_assertions) { "" } else { " --release" };
             println!(
                 "FAILED seed {seed}: {}; rerun with: SEED={seed} SCENARIO={scenario} LOUD=1 cargo test{profile} \
-                 --workspace --test simulation regions::",
+                 --workspace --test simulation all_scenarios",
                 violation.replace('\n', " ")
             );
             failed.lock().push(seed);
@@ -196,4 +201,20 @@ fn all_scenarios() {
             assert!(totals.contains_key(event), "there were no {event}");
         }
     }
+}
+
+#[test]
+fn mirrored() {
+    crate::run_seeds("mirrored", &seeds(20));
+}
+
+#[test]
+fn replicated_mirrored() {
+    crate::run_seeds("replicated_mirrored", &seeds(5));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn ack_without_standby_is_caught() {
+    crate::assert_caught("skipped_standby", Some(mirrored::NO_LOSS));
 }

@@ -122,8 +122,9 @@ pub async fn probe(api: &Api, region: Region, name: &str) -> Result<String, Call
     Ok(api.routed().publish(region, request).await?.stream_id)
 }
 
-pub async fn set_up(api: Api) -> Verdict {
-    const NAME: &str = "the regions can be set up";
+const NAME: &str = "the regions can be set up";
+
+pub async fn link(api: &Api) -> Verdict {
     let rights = [
         RemoteRight::Read,
         RemoteRight::Publish,
@@ -131,7 +132,7 @@ pub async fn set_up(api: Api) -> Verdict {
         RemoteRight::TakeOver,
     ];
     for region in Region::BOTH {
-        retry(&api, NAME, || set_link(&api, region, &rights)).await?;
+        retry(api, NAME, || set_link(api, region, &rights)).await?;
         if api.scenario.shared {
             let mut request = v1::SetLinkSharingRequest {
                 cluster: region.other().to_string(),
@@ -139,9 +140,11 @@ pub async fn set_up(api: Api) -> Verdict {
             };
             let sharing = request.sharing.get_or_insert_default();
             (sharing.names, sharing.users) = (true, true);
-            retry(&api, NAME, || api.set_link_sharing(region, request.clone())).await?;
-        }
-    }
+            retry(api, NAME, || api.set_link_sharing(region, request.clone())).await?; } }
+Ok(()) }
+
+pub async fn set_up(api: Api) -> Verdict {
+link(&api).await?;
     for stream in STREAMS {
         let request = v1::CreateStreamRequest {
             spec: Some(spec(&api, stream)),
