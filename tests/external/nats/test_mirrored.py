@@ -107,3 +107,20 @@ def test_policy_requires_the_level(regions):
     admin(us, "region failover --from eu --yes")
     assert '"mirrored":true' in http_call(us, "POST", "/v1/pub/orders")
     assert "mirrored to eu" in says(us, "stream info orders")
+
+
+@pytest.mark.parametrize("settings", ["--max-per-subject 1", "--retention interest"])
+def test_acks_wait_for_changes_of_retention(regions, settings):
+    eu, us = regions
+    admin(eu, f"stream create s --durability mirrored {settings}")
+    admin(eu, "consumer create s other --filter s.other")
+    admin(us, "consumer info s other --cluster us")
+    with Client(eu.address, key=key_of(eu)) as client:
+        client.update_stream("s", max_per_subject=0)
+        for name in ("a", "b"):
+            client.create_consumer("s", name, filters=[f"s.{name}"])
+        for _ in range(3):
+            client.publish("s.b", b"kept")
+        eu.kill()
+    admin(us, "region failover --from eu --force --yes")
+    assert says(us, "consume s b --raw" if "interest" in settings else "sub s --raw").count("kept") == 3

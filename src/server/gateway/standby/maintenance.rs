@@ -115,7 +115,7 @@ impl Gateway {
                 let mut feed = self.open_confirmations(stream, access.place.index).await?;
                 let (epochs, at) = self.local.committed_state(&access).await?;
                 let caught_up = async {
-                    while confirmed_by(feed.next().await?, &epochs, at.tail) < at.tail {}
+                    while confirmed_by(feed.next().await?, stream, &epochs, at.tail) < at.tail {}
                     Ok::<_, LinkError>(())
                 };
                 timeout(LAG_LIMIT / 2, caught_up).await?

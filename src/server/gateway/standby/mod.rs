@@ -3,6 +3,7 @@
 
 mod maintenance;
 pub(super) mod report;
+mod retention;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,10 @@ const LAG_LIMIT: Duration = Duration::from_secs(2);
 
 /// Returns the sequence below which the standby that sent `frame` has the messages of the local copy. A promotion of the
 /// standby starts a new epoch, so nothing that it stores afterwards counts.
-fn confirmed_by(frame: pb::FollowFrame, epochs: &Epochs, tail: Sequence) -> Sequence {
+fn confirmed_by(frame: pb::FollowFrame, stream: &StreamView, epochs: &Epochs, tail: Sequence) -> Sequence {
+    if frame.retention != Some(retention::settings(&stream.spec)) {
+        return Sequence::FIRST;
+    }
     let theirs = Sequence::new(frame.complete_tail).max(Sequence::FIRST);
     epochs
         .common(tail, &Epochs::of(frame.epochs), theirs)
@@ -95,19 +99,31 @@ impl Gateway {
         let (group, shard) = leader.ok_or("the shard's leader has changed")?;
         group.read_barrier().await?;
         let mut feed = self.open_confirmations(stream, place.index).await?;
+        let mut interest = retention::MissingInterest::default();
         while shard.moved_to(group.id).is_none() {
             let mut frame = feed.next().await?;
             while let Some(Ok(later)) = feed.next().now_or_never() {
                 frame = later;
             }
             let (epochs, tail) = shard.epochs();
-            let confirmed = confirmed_by(frame, &epochs, tail);
+            let limit = frame
+                .interest
+                .as_ref()
+                .map_or(tail, |theirs| interest.limit(&shard, theirs));
+            let stream = self
+                .local
+                .broker
+                .view()
+                .stream_of(place.shard)
+                .ok_or("the stream was removed")?;
+            let confirmed = confirmed_by(frame, &stream, &epochs, tail).min(limit);
             if shard.age_of(confirmed) < LAG_LIMIT {
                 shard.standby.record_success();
             } else {
-                shard
-                    .standby
-                    .record_problem("its mirror is behind; `mainstem region status` there shows why".to_owned());
+                shard.standby.record_problem(
+                    "its mirror lacks recent messages, settings or consumers; `mainstem region status` there shows why"
+                        .to_owned(),
+                );
             }
             if confirmed > shard.positions().standby.confirmed {
                 let op = pb::group_command::Op::Confirm(pb::Confirm {

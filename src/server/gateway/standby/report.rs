@@ -1,9 +1,11 @@
 //! The standby's side of mirrored durability: streams the committed tail of a mirror to the writer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, try_unfold};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::Gateway;
@@ -16,12 +18,16 @@ use crate::model::Sequence;
 use crate::service::{ServiceError, drained};
 use crate::wire::{internal as pb, v1};
 
+/// Interval at which the settings and consumers are checked while acks may be waiting for them.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 struct Reporter {
     gateway: Arc<Gateway>,
     writer: String,
     place: ShardPlace,
     reader: ShardReader,
-    reported: Option<Sequence>,
+    reported: pb::FollowFrame,
+    polls_until: Instant,
 }
 
 pub(crate) async fn follow(
@@ -39,7 +45,8 @@ pub(crate) async fn follow(
     let reporter = Reporter {
         reader: replicas.reader(&access, Sequence::FIRST, None),
         place: access.place,
-        reported: None,
+        reported: pb::FollowFrame::default(),
+        polls_until: Instant::now(),
         gateway,
         writer,
     };
@@ -51,15 +58,29 @@ pub(crate) async fn follow(
 
 impl Reporter {
     async fn next(&mut self) -> Result<pb::FollowFrame, ServiceError> {
-        let (local, mut draining) = (&self.gateway.local, self.gateway.draining.clone());
-        let heartbeat_at = local.pacer.tick_start() + HEARTBEAT_INTERVAL;
-        while self.reported == Some(self.reader.positions().standby.complete_tail) {
-            tokio::select! {
-                () = self.reader.changed() => {}
-                () = tokio::time::sleep_until(heartbeat_at) => break,
-                () = drained(&mut draining) => return Err(ServiceError::stopping()),
+        let mut draining = self.gateway.draining.clone();
+        let heartbeat_at = self.gateway.local.pacer.tick_start() + HEARTBEAT_INTERVAL;
+        loop {
+            let poll_at = Some(Instant::now() + POLL_INTERVAL).filter(|at| *at < self.polls_until.min(heartbeat_at));
+            while self.reported.complete_tail == self.reader.positions().standby.complete_tail.get() {
+                tokio::select! {
+                    () = self.reader.changed() => {}
+                    () = tokio::time::sleep_until(poll_at.unwrap_or(heartbeat_at)) => break,
+                    () = drained(&mut draining) => return Err(ServiceError::stopping()),
+                }
             }
+            let frame = self.current().await?;
+            if frame != self.reported {
+                (self.reported, self.polls_until) = (frame.clone(), Instant::now() + super::LAG_LIMIT);
+            } else if poll_at.is_some() {
+                continue;
+            }
+            return Ok(frame);
         }
+    }
+
+    async fn current(&mut self) -> Result<pb::FollowFrame, ServiceError> {
+        let local = &self.gateway.local;
         self.reader.find_replica().await?;
         let access = self.reader.access(self.place)?;
         if local.broker.replicas().may_be_stale(&access) {
@@ -79,8 +100,19 @@ impl Reporter {
             return Err(ServiceError::new(reason::MIRROR_FAILED, message));
         }
         // Read the tail first, so that the epochs cover it.
-        let tail = *self.reported.insert(access.positions().standby.complete_tail);
+        let tail = access.positions().standby.complete_tail;
+        let retention = stream.map(|stream| super::retention::settings(&stream.spec));
+        let interest = if retention
+            .as_ref()
+            .is_some_and(|spec| spec.retention() == v1::RetentionPolicy::Interest)
+        {
+            Some(local.broker.consumers().consumer_summary(&access, false).await?)
+        } else {
+            None
+        };
         Ok(pb::FollowFrame {
+            retention,
+            interest,
             complete_tail: tail.get(),
             epochs: local.broker.mirroring().epochs_of(&access).await?.stored().to_vec(),
             ..pb::FollowFrame::default()

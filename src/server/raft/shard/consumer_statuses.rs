@@ -283,6 +283,8 @@ impl ShardHandle {
             if statuses.is_followed(status) {
                 summary.consumers += 1;
                 followed.push(*id);
+                summary.ids.push(*id);
+                summary.filter_revisions.push(status.consumer.filter_revision);
             } else if let Some(shadowed) = status.shadowed {
                 summary.conflicts.push(status.name().to_owned());
                 summary.digest = summary.digest.wrapping_add(shadowed.digest);
