@@ -74,6 +74,9 @@ enum MirrorCommand {
         /// stay there, and messages whose acks were not yet mirrored are redelivered
         #[arg(long)]
         force: bool,
+        /// With --force, promote even if another cluster is the stream's standby
+        #[arg(long, requires = "force")]
+        ignore_standby: bool,
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
@@ -551,6 +554,7 @@ impl MirrorArgs {
                 stream,
                 force,
                 yes,
+                ignore_standby,
                 format,
             } => {
                 if force {
@@ -570,7 +574,11 @@ impl MirrorArgs {
                     warn_of_unchecked_consumers(&client, &mirror).await?;
                     confirm(yes, &format!("Make this cluster the writer of {stream}?"))?;
                 }
-                let mirror = client.promote_mirror(&stream, force).await?;
+                let mirror = if ignore_standby {
+                    client.promote_ignoring_standby(&stream).await?
+                } else {
+                    client.promote_mirror(&stream, force).await?
+                };
                 print(&mirror, format, || {
                     format!("{} is written here, epoch {}", mirror.name, mirror.epoch)
                 })

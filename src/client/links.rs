@@ -91,7 +91,17 @@ impl Client {
     /// Promotes a mirror, making this cluster the writer of the stream. If `force` is set, the current writer is not
     /// contacted.
     pub async fn promote_mirror(&self, name: &str, force: bool) -> Result<v1::Mirror, ClientError> {
+        self.promote(name, force, false).await
+    }
+
+    /// Forces a promotion even if another cluster is the stream's standby, which can lose mirrored messages.
+    pub async fn promote_ignoring_standby(&self, name: &str) -> Result<v1::Mirror, ClientError> {
+        self.promote(name, true, true).await
+    }
+
+    async fn promote(&self, name: &str, force: bool, ignore_standby: bool) -> Result<v1::Mirror, ClientError> {
         let request = message!(v1::PromoteMirrorRequest {
+            ignore_standby,
             namespace: self.namespace(),
             name: name.to_owned(),
             force,

@@ -85,6 +85,9 @@ enum RegionCommand {
         /// Promote without contacting the other cluster, when it is lost. Messages that were not yet mirrored stay there
         #[arg(long)]
         force: bool,
+        /// With --force, also promote the streams whose standby is another cluster
+        #[arg(long, requires = "force")]
+        ignore_standby: bool,
     },
     /// Move streams back to this cluster after a failover
     ///
@@ -286,7 +289,7 @@ impl RegionArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
         let namespace = self.connect.namespace(globals)?;
-        let (args, mode) = match self.command {
+        let (args, mode, ignore_standby) = match self.command {
             RegionCommand::Protect(args) => return protect(&client, &namespace, args).await,
             RegionCommand::LowerDurability(args) => return args.run(&client, &namespace).await,
             RegionCommand::Unprotect {
@@ -347,10 +350,15 @@ impl RegionArgs {
                 ));
                 return Ok(());
             }
-            RegionCommand::Failover { switch, force } => (switch, if force { Mode::Forced } else { Mode::Planned }),
-            RegionCommand::Failback(switch) => (switch, Mode::Failback),
+            RegionCommand::Failover {
+                switch,
+                force,
+                ignore_standby,
+            } => (switch, if force { Mode::Forced } else { Mode::Planned }, ignore_standby),
+            RegionCommand::Failback(switch) => (switch, Mode::Failback, false),
         };
         let selection = Selection {
+            ignore_standby,
             mode,
             query: GetRegionStatusRequest {
                 cluster: args.from.clone(),

@@ -41,6 +41,7 @@ pub(super) enum Step {
 /// The streams that a command moves, and how it moves them.
 pub(super) struct Selection {
     pub mode: Mode,
+    pub ignore_standby: bool,
     pub query: GetRegionStatusRequest,
 }
 
@@ -103,7 +104,10 @@ impl Selection {
         if self.mode != Mode::Forced || self.next_step(stream) == Step::Done {
             "none".to_owned()
         } else if stream.has_acknowledged {
-            format!("only if {} has lowered its durability", self.query.cluster)
+            format!(
+                "only if {} has lowered the level or changed the standby",
+                self.query.cluster
+            )
         } else {
             "possible".to_owned()
         }

@@ -170,6 +170,7 @@ async fn send(
             client.create_mirror(request).await.map(|_| None)
         }
         Action::Rejoin => client.rejoin_mirror(name).await.map(Some),
+        Action::Promote if selection.ignore_standby => client.promote_ignoring_standby(name).await.map(|_| None),
         Action::Promote => {
             let force = selection.mode == Mode::Forced;
             client.promote_mirror(name, force).await.map(|_| None)
@@ -546,7 +547,7 @@ pub(super) async fn run(
     }
     let mut locked_out = Vec::new();
     if !movable.is_empty() {
-        if !args.yes {
+        if !args.yes || (selection.mode == Mode::Forced && selected.iter().any(|stream| stream.mirrored_durability)) {
             output::status(selection.table(&selected));
         }
         output::status(selection.risk(&region, &selected));

@@ -82,6 +82,7 @@ def test_forced_failover_keeps_acks_and_locks_with_a_third_region(raised, tmp_pa
         assert "STANDBY_UNAVAILABLE" in says(eu, "pub orders second --msg-id 2")
         assert mirrored(ap, "orders").split() == ["first"]
         eu.kill()
+        assert 'only its standby "us"' in says(ap, "mirror promote orders --force --yes")
         us.start()
         assert "possible" in says(us, "region failover --from eu --force --dry-run")
         admin(us, "region failover --from eu --force --yes")

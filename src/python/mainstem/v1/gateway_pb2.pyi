@@ -187,14 +187,16 @@ class ListMirrorsResponse(_message.Message):
     def __init__(self, mirrors: _Optional[_Iterable[_Union[Mirror, _Mapping]]] = ..., silent_nodes: _Optional[_Iterable[str]] = ..., sources: _Optional[_Iterable[_Union[GatheredSource, _Mapping]]] = ...) -> None: ...
 
 class PromoteMirrorRequest(_message.Message):
-    __slots__ = ("namespace", "name", "force")
+    __slots__ = ("namespace", "name", "force", "ignore_standby")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    IGNORE_STANDBY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     force: bool
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., force: bool = ...) -> None: ...
+    ignore_standby: bool
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., force: bool = ..., ignore_standby: bool = ...) -> None: ...
 
 class PromoteMirrorResponse(_message.Message):
     __slots__ = ("mirror",)

@@ -245,6 +245,22 @@ impl MirrorHandler {
         context.require_manage(&stream, &[])?;
         let token = rand::random_range(1..=u64::MAX);
         let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
+        let standby = &stream.spec.standby;
+        if request.force
+            && !request.ignore_standby
+            && stream.spec.is_mirrored()
+            && stream.lags_behind().is_some_and(|writer| writer != standby)
+            && self
+                .broker
+                .view()
+                .cluster()
+                .is_some_and(|own| own.cluster_name != *standby)
+        {
+            return Err(cannot(&format!(
+                "only its standby {standby:?} has every acknowledged message, so fail over there. If that cluster is lost \
+                 too, add --ignore-standby"
+            )));
+        }
         let mut consumers_follow = false;
         if !request.force
             && stream.written_elsewhere().is_some()
