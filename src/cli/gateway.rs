@@ -436,6 +436,8 @@ impl GatewayArgs {
             }
             GatewayCommand::Rm { name, yes } => {
                 find(&client, &name).await?;
+                let mirrors = client.mirrors(None).await.unwrap_or_default().mirrors;
+                crate::region::durability::warn_of_standbys(mirrors.iter().filter(|mirror| mirror.cluster == name));
                 confirm_lockouts(&client, &name, |_| true, &format!("Remove the link to {name}?"), yes).await?;
                 client.remove_remote(&name).await?;
                 output::status(format!("removed the link to {name}"));

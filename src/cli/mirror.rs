@@ -615,6 +615,7 @@ impl MirrorArgs {
             }
             MirrorCommand::Detach { stream, yes, format } => {
                 let mirror = find_mirror(&client, &stream).await?;
+                crate::region::durability::warn_of_standbys([&mirror]);
                 let question = format!(
                     "Stop mirroring {stream} from {} and make it an independent stream?",
                     mirror.cluster

@@ -75,7 +75,7 @@ pub(super) fn warnings(region: &Region, previous: &Configs, current: &Configs) -
                     "if {name} is already running, its link to {other} keeps its addresses and policy; change them \
                      there with `mainstem gateway add {other}`, `region protect` or `region unprotect`"
                 ),
-                None => format!("{name} stays linked to {other} until you run `mainstem gateway rm {other}` there"),
+                None => format!("{name} stays linked to {other} until you run `mainstem gateway rm {other}` there; first move its streams and users with `region failover` and `region adopt --users`"),
             });
         }
     }

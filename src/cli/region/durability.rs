@@ -24,6 +24,19 @@ impl From<Level> for Durability {
     }
 }
 
+/// Warns that the writer's publishes will fail without these mirrors, if its acks wait for any of them.
+pub(crate) fn warn_of_standbys<'a>(mirrors: impl IntoIterator<Item = &'a crate::client::proto::Mirror>) {
+    let standbys = mirrors
+        .into_iter()
+        .filter(|mirror| mirror.shards.iter().any(|shard| shard.has_acknowledged));
+    let names = Vec::from_iter(standbys.map(|mirror| mirror.name.as_str())).join(", ");
+    if !names.is_empty() {
+        output::warning(format!(
+            "this cluster is the standby of {names}, so the writer will reject publishes"
+        ));
+    }
+}
+
 #[derive(Debug, Args)]
 pub(super) struct LowerArgs {
     /// Streams and buckets to lower [default: all that have this standby]

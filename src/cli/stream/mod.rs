@@ -145,6 +145,7 @@ pub(crate) async fn announce_mirror(client: &Client, name: &str) -> &'static str
     output::warning(format!(
         "cluster {writer} writes {name}; without its mirror, this cluster no longer protects it"
     ));
+    crate::region::durability::warn_of_standbys([mirror]);
     "the mirror of "
 }
 

@@ -125,3 +125,12 @@ def test_acks_wait_for_changes_of_retention(regions, settings):
         eu.kill()
     admin(us, "region failover --from eu --force --yes")
     assert says(us, "consume s b --raw" if "interest" in settings else "sub s --raw").count("kept") == 3
+
+
+def test_standby_is_not_removed_silently(raised):
+    eu, us = raised
+    assert "would reject publishes" in says(eu, "gateway rm us --yes")
+    for line in ("stream rm orders", "mirror detach orders"):
+        until(lambda line=line: "the writer will reject publishes" in says(us, line))
+    admin(eu, "region lower-durability --standby us --yes")
+    admin(eu, "gateway rm us --yes")

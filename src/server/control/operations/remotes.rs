@@ -136,6 +136,16 @@ impl Operations {
     }
 
     pub async fn remove_remote(&self, name: String, origin: Origin) -> Result<(), OperationError> {
+        let mut waiting = self.view().streams_with_standby();
+        waiting.retain(|stream| {
+            stream.spec.standby == name && stream.awaits_standby() && stream.written_elsewhere().is_none()
+        });
+        if let Some(first) = waiting.iter().map(|stream| &stream.spec.name).min() {
+            return Err(OperationError::Invalid(format!(
+                "{name} is the standby of streams such as {first}, which would reject publishes; first run `mainstem stream \
+                 edit` with `--standby` or `--durability quorum`, or `mainstem region lower-durability --standby {name}`"
+            )));
+        }
         let remove = pb::RemoveRemote { name };
         self.control
             .remotes()
