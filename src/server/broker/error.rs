@@ -159,7 +159,7 @@ pub enum PublishError {
     )]
     EarlierUnknown,
     /// The standby of a stream with mirrored durability does not confirm messages.
-    #[error("{why}; {}", if *may_be_stored { "the message may be stored when the standby returns" } else { "nothing was stored" })]
+    #[error("{why}; {}", if *may_be_stored { "the message may be stored when the standby returns" } else { "this attempt stored nothing" })]
     Standby { why: String, may_be_stored: bool },
     /// The shard was moved to another group.
     #[error("the shard has just been moved to {to}; nothing was stored, try again")]

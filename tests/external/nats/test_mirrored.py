@@ -34,6 +34,7 @@ async def test_nothing_is_acknowledged_or_visible_without_the_standby(raised):
         assert client.publish("orders", b"confirmed").mirrored
         assert not client.publish("logs", b"line").mirrored
     assert '"mirrored":true' in http_call(eu, "POST", "/v1/pub/orders", "confirmed")
+    assert '"mirrored":true' in http_call(eu, "PUT", "/v1/kv/state/k", "confirmed")
 
     async with await nats.connect(eu.nats, token=key_of(eu)) as connection:
         js = connection.jetstream(timeout=TIMEOUT)
@@ -46,7 +47,9 @@ async def test_nothing_is_acknowledged_or_visible_without_the_standby(raised):
                 await js.publish("orders", b"hidden")
             for call in calls:
                 assert "STANDBY_UNAVAILABLE" in await asyncio.wrap_future(call)
-    assert "nothing was stored" in says(eu, "pub orders rejected")
+        with pytest.raises(APIError, match="standby"):
+            await js.publish("orders", b"rejected")
+    assert "stored nothing" in says(eu, "pub orders rejected")
     assert mirrored(eu, "orders").split() == ["confirmed"] * 2
     assert "hidden" not in says(eu, "consume orders worker") + http_call(eu, "GET", "/v1/kv/state/k")
     admin(eu, "pub logs line")

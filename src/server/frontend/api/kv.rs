@@ -141,9 +141,13 @@ async fn put_key(call: Call, body: Body) -> Result<Response, ApiError> {
     request.request_id = call.header("idempotency-key")?.unwrap_or_default().to_owned();
     request.value = call.body(body).await?;
     let response = call.unary_with("KeyValueService/Put", &request, metadata).await;
-    let (v1::PutKeyResponse { revision, .. }, metadata) = response.map_err(with_precondition_status)?;
-    let current = ETag::from_response(&metadata, revision)?;
-    Ok(([(ETAG, current.to_string())], Json(json!({ "revision": revision }))).into_response())
+    let (response, metadata): (v1::PutKeyResponse, _) = response.map_err(with_precondition_status)?;
+    let current = ETag::from_response(&metadata, response.revision)?;
+    let mut json = json!({ "revision": response.revision });
+    if response.durability() == v1::Durability::Mirrored {
+        json["mirrored"] = true.into();
+    }
+    Ok(([(ETAG, current.to_string())], Json(json)).into_response())
 }
 
 async fn delete_key(call: Call) -> Result<Response, ApiError> {

@@ -103,7 +103,9 @@ impl ApiError {
                 format!("wrong last sequence: {}", error.actual.unwrap_or(0)),
             ),
             reason::SUBJECT_FULL => Self::new(503, 10077, "maximum messages per subject exceeded"),
-            reason::STREAM_FULL | reason::DISK_LOW | reason::MESSAGE_IDS_FULL => Self::new(503, 10077, text),
+            reason::STANDBY_UNAVAILABLE | reason::STREAM_FULL | reason::DISK_LOW | reason::MESSAGE_IDS_FULL => {
+                Self::new(503, 10077, text)
+            }
             reason::QUOTA_EXCEEDED | reason::LIMIT_REACHED => Self::new(400, 10002, text),
             reason::PERMISSION_DENIED
             | reason::REMOTE_DENIED
