@@ -111,6 +111,10 @@ def test_policy_requires_the_level(regions):
     admin(us, "region failover --from eu --yes")
     assert '"mirrored":true' in http_call(us, "POST", "/v1/pub/orders")
     assert "mirrored to eu" in says(us, "stream info orders")
+    eu.kill()
+    admin(us, "stream create refunds --durability mirrored")
+    admin(us, "stream create orders3")
+    until(lambda: "lowered to quorum" in says(us, "stream info orders3"))
 
 
 @pytest.mark.parametrize("settings", ["--max-per-subject 1", "--retention interest"])

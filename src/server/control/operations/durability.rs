@@ -43,6 +43,10 @@ impl Operations {
                 && !held_streams(self.view(), cluster).is_empty();
             let mut policy = theirs.report.summary.iter().flat_map(|summary| &summary.policy);
             let has_mirror = current.as_ref().is_some_and(|stream| theirs.has_mirror(stream));
+            // The region that has failed over may stay away for long, and mirrors the stream when it returns.
+            if joins_failover && theirs.problem.is_some() && record.allows_takeover_by(cluster) {
+                return Ok(cluster.to_owned());
+            }
             obstacles.push(if let Some(why) = theirs.unknown_because() {
                 format!("{cluster}: {why}")
             } else if !Feature::MirroredDurability.is_active(theirs.report.feature_level) {

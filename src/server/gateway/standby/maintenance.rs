@@ -13,7 +13,7 @@ use crate::control::Origin;
 use crate::control::operations::LinkError;
 use crate::control::view::StreamView;
 use crate::local::is_shared;
-use crate::machine::meta::RequiredStandbys;
+use crate::machine::meta::{RequiredStandbys, StreamSelector};
 use crate::model::StreamId;
 use crate::wire::{internal as pb, v1};
 
@@ -64,6 +64,25 @@ impl Gateway {
                 Some(standby) => steps.push((stream, Step::Raise(standby.to_owned()))),
                 None if stream.is_lowered() => steps.push((stream, Step::Restore)),
                 None => {}
+            }
+        }
+        // The local policy for a region also covers the streams that are created here while that region has failed over.
+        let record = self.local.record();
+        for link in &record.links {
+            let policy = record
+                .region_policy(&link.cluster)
+                .and_then(|stored| stored.policy.as_ref());
+            let Some(Ok(selector)) =
+                policy.map(|policy| StreamSelector::parse(&policy.mirrored_patterns, &policy.exclusions))
+            else {
+                continue;
+            };
+            for stream in crate::control::region::held_streams(view, &link.cluster) {
+                let spec = &stream.spec;
+                if !spec.is_mirrored() && stream.rescued_revision == 0 && selector.matches(&spec.namespace, &spec.name)
+                {
+                    steps.push((stream, Step::Raise(link.cluster.clone())));
+                }
             }
         }
         for stream in view.copies() {
