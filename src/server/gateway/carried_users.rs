@@ -43,6 +43,8 @@ struct Copied {
     version: String,
     revision: u64,
     revoked_keys: Vec<String>,
+    /// The last key that this cluster had revoked before the pass.
+    last_revoked_here: Option<String>,
 }
 
 fn on_behalf_of(cluster: &str) -> Origin {
@@ -78,7 +80,13 @@ fn changes(
     let mut listed = BTreeMap::new();
     for user in &page.users {
         let name = format!("{cluster}/{}", user.name);
-        let user = v1::User { name, ..user.clone() };
+        let mut user = v1::User { name, ..user.clone() };
+        // A rebuilt cluster can have a revoked key as that of its last administrator, and would forward its requests.
+        user.disabled |= !user.credentials.is_empty()
+            && user
+                .credentials
+                .iter()
+                .all(|held| access.revoked_keys().contains(&held.id));
         // One invalid user must not hold back the revocations of others.
         match check_carried_user(&user) {
             Ok(()) => drop(listed.insert(user.name.clone(), user)),
@@ -277,7 +285,8 @@ impl Gateway {
             return self.commit_copies(&mut command).await;
         }
         let mut request = pb::ShareUsersRequest::default();
-        if copied.revision == command.base_revision {
+        let last_revoked_here = access.revoked_keys().last().cloned();
+        if copied.revision == command.base_revision && copied.last_revoked_here == last_revoked_here {
             request.version.clone_from(&copied.version);
         }
         let mut page = self.request_users(cluster, request.clone()).await?;
@@ -303,6 +312,7 @@ impl Gateway {
                     version,
                     revision,
                     revoked_keys: page.revoked_keys,
+                    last_revoked_here,
                 };
                 return Ok(());
             }

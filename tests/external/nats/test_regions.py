@@ -19,7 +19,6 @@ from servers import Server, cli, until
 from support import TIMEOUT, run
 
 
-
 class Application:
     """Publishes, pulls, subscribes and watches. It sets itself up only once."""
 
@@ -192,6 +191,8 @@ def test_revocation_reaches_every_region(regions, tmp_path):
         until(lambda: all("BAD_CREDENTIAL" in says(one, "user whoami", key) for one in (eu, us, ap)))
     admin(us, "key revoke --yes " + key_of(eu).split("_")[1])
     until(lambda: "was revoked in cluster us, but still works here" in says(eu, "cluster health"))
+    admin(eu, "user create other")
+    until(lambda: "disabled" in says(us, "user info eu/admin"))
 
 
 def test_backup_has_carried_users(regions, tmp_path):
