@@ -259,7 +259,14 @@ pub(super) fn save_generated(region: &str, servers: Vec<String>, ca: &Path, key:
     let mut contexts = names
         .iter()
         .filter_map(|name| Some((name.clone(), load_in(&home, name).ok()?)));
-    let existing = contexts.find(|(_, context)| context.description == description);
+    let existing = contexts.find(|(name, context)| {
+        context.description == description || {
+            // A rotation of the key replaces the context, including its description.
+            name == region
+                && context.servers.iter().any(|server| servers.contains(server))
+                && context.tls.as_ref().and_then(|tls| tls.ca.as_deref()) == Some(ca)
+        }
+    });
     let (name, mut context) = existing.unwrap_or_else(|| {
         let (mut name, mut number) = (region.to_owned(), 1);
         while names.contains(&name) {

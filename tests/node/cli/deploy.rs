@@ -75,7 +75,11 @@ fn later_runs_keep_secrets_and_list_the_changes() {
     home.deploy(
         format!("{EU}{US}"),
         0,
-        &["eu1: copy mainstem.toml; no restart", "--context eu gateway add us --url", "us1: copy all"],
+        &[
+            "eu1: copy mainstem.toml; no restart",
+            "--context eu gateway add us --url",
+            "us1: copy all",
+        ],
     );
     assert_ne!(home.read("shop/nodes/us1/token"), home.read("shop/nodes/eu1/token"));
     let larger = format!("{EU}{US}").replace("'eu1'", "'eu0', 'eu1'");
@@ -223,4 +227,15 @@ fn later_runs_do_not_spread_the_first_admin_key() {
     assert!(home.read("mainstem/contexts/us.toml").contains(key.trim()));
     assert!(!home.path("shop/nodes/eu1/admin.key").exists());
     home.deploy(format!("{EU}{US}"), 0, &["us1: unchanged"]);
+}
+
+#[test]
+fn replaced_context_is_still_used() {
+    let home = Workstation::new();
+    home.deploy(US, 0, &[]);
+    let path = "mainstem/contexts/us.toml";
+    let context = std::fs::read_to_string(home.path(path)).unwrap();
+    home.write(path, context.replace("of deployment", "after a rotation"));
+    home.deploy(US, 0, &[]);
+    assert!(!home.path("mainstem/contexts/us-2.toml").exists());
 }
