@@ -36,9 +36,9 @@ pub(super) struct RestoreArgs {
     /// Restore users, roles and quotas; existing ones are not changed
     #[arg(long)]
     users: bool,
-    /// Also restore the users that were carried from a cluster that is lost, as local users named CLUSTER-NAME
-    #[arg(long, requires = "users")]
-    adopt_users: bool,
+    /// Also restore the users that were carried from this lost cluster, as local users named CLUSTER-NAME
+    #[arg(long, requires = "users", value_name = "CLUSTER")]
+    adopt_users: Option<String>,
     /// Restore one stream under another name. It does not take over the original subjects
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
@@ -161,7 +161,7 @@ impl RestoreArgs {
         }
         // Quotas are restored after the streams, so that a stream that had outgrown its quota is still restored.
         for backup in &access {
-            match super::users::restore(&client, backup, self.adopt_users).await {
+            match super::users::restore(&client, backup, self.adopt_users.as_deref()).await {
                 Ok(conflicts) => {
                     for conflict in &conflicts {
                         output::warning(format_args!("skipped {conflict}: it conflicts with an existing entry"));

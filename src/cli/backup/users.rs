@@ -16,18 +16,24 @@ async fn credentials(client: &Client) -> Result<BTreeSet<String>, ClientError> {
     Ok(named.collect())
 }
 
-/// Returns the entries that were skipped. With `adopts`, the carried user `CLUSTER/NAME` becomes the user `CLUSTER-NAME`.
-pub(super) async fn restore(client: &Client, backup: &AccessBackup, adopts: bool) -> Result<Vec<String>, ClientError> {
+/// Returns the entries that were skipped. Each user carried from the cluster `lost` becomes the user `CLUSTER-NAME`.
+pub(super) async fn restore(
+    client: &Client,
+    backup: &AccessBackup,
+    lost: Option<&str>,
+) -> Result<Vec<String>, ClientError> {
     let mut backup = backup.clone();
-    if adopts {
-        for mut user in std::mem::take(&mut backup.carried_users) {
-            user.name = user.name.replace('/', "-");
-            backup.users.push(user);
-        }
-    } else if !backup.carried_users.is_empty() {
+    for mut user in backup
+        .carried_users
+        .extract_if(.., |user| user.name.split('/').next() == lost)
+    {
+        user.name = user.name.replace('/', "-");
+        backup.users.push(user);
+    }
+    if !backup.carried_users.is_empty() {
         let names = Vec::from_iter(backup.carried_users.iter().map(|user| user.name.as_str())).join(", ");
         output::status(format!(
-            "the carried users {names} return with the link to their cluster; if it is lost, add --adopt-users"
+            "the carried users {names} return with the link to their cluster; if it is lost, add --adopt-users CLUSTER"
         ));
     }
     let before = credentials(client).await?;

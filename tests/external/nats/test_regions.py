@@ -199,7 +199,9 @@ def test_backup_has_carried_users(regions, tmp_path):
     _, us = regions
     admin(us, f"backup run all --users --to {tmp_path}/vault")
     with region(tmp_path, "ap") as ap:
-        assert "even if they were revoked" in says(ap, f"backup restore --users --adopt-users --from {tmp_path}/vault")
+        assert "even if they were revoked" in says(
+            ap, f"backup restore --users --adopt-users eu --from {tmp_path}/vault"
+        )
         assert "eu-shop" in says(ap, "user whoami", tmp_path / "shop.key")
 
 
