@@ -197,13 +197,18 @@ impl Bucket {
     /// Returns a retained revision of a key, or the last revision if `revision` is `None`. The result may be a delete
     /// marker.
     pub async fn details(&self, key: &str, revision: Option<u64>) -> Result<Option<EntryDetails>, ClientError> {
+        Ok(self.lookup(key, revision).await?.0)
+    }
+
+    /// Like [`details`](Self::details), but also returns whether the result may be stale, even if the key is missing.
+    pub async fn lookup(&self, key: &str, revision: Option<u64>) -> Result<(Option<EntryDetails>, bool), ClientError> {
         self.name().check_key(key).map_err(invalid("BAD_REQUEST"))?;
         let by = By::LastBySubject(message!(proto::GetLastBySubject {
             subject: self.subject(key)
         }));
         let (mut found, stale) = match self.client.get(&self.stream, by).await {
             Ok((last, freshness)) => (Some(last), freshness.is_some()),
-            Err(error) if error.reason == "NO_MESSAGE" => return Ok(None),
+            Err(error) if error.reason == "NO_MESSAGE" => (None, error.details.metadata.contains_key("stale")),
             Err(error) => return Err(self.explain(error)),
         };
         if let (Some(revision), Some(last)) = (revision, &found)
@@ -215,7 +220,7 @@ impl Bucket {
                 Err(error) => return Err(self.explain(error)),
             };
         }
-        Ok(found.map(|message| {
+        let details = found.map(|message| {
             let header = message.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(TTL));
             let ttl_us = header.and_then(|(_, value)| span_us(std::str::from_utf8(value).ok()?));
             EntryDetails {
@@ -223,7 +228,8 @@ impl Bucket {
                 ttl: ttl_us.map(Duration::from_micros),
                 stale,
             }
-        }))
+        });
+        Ok((details, stale))
     }
 
     /// Sets the value of a key and returns the new revision.

@@ -276,8 +276,11 @@ impl GetArgs {
             ));
         }
         let client = client.clone().with_consistency(self.consistency.get());
-        let found = client.bucket(bucket).details(key, self.revision).await;
-        let found = found.map_err(|error| failure(bucket, error))?;
+        let found = client.bucket(bucket).lookup(key, self.revision).await;
+        let (found, is_stale) = found.map_err(|error| failure(bucket, error))?;
+        if is_stale {
+            output::warning("the result may be stale; `--consistency writer` returns the current value or fails");
+        }
         let Some(details) = found.filter(|details| details.entry.value.is_some()) else {
             let mut failure = no_value(&self.which);
             if let Some(revision) = self.revision {
@@ -286,9 +289,6 @@ impl GetArgs {
             }
             return Err(failure);
         };
-        if details.stale {
-            output::warning("the value may be stale; `--consistency writer` returns the current value or fails");
-        }
         if is_json {
             let ttl_us = details.ttl.map(micros);
             let mut object = entry_json(&details.entry);

@@ -163,6 +163,7 @@ def test_lost_region_is_one_problem_and_its_gets_are_stale(regions):
     eu.kill()
     until(lambda: "may be stale" in says(us, "kv get state k"))
     for key in ("k", "missing"):
+        assert "may be stale" in says(us, f"kv get state {key}")
         assert "stale" in http_call(us, "GET", f"/v1/kv/state/{key}")
     assert "CLUSTER_UNREACHABLE" in http_call(us, "GET", "/v1/kv/state/k?consistency=writer")
     until(lambda: "region failover --from eu --force" in says(us, "cluster health"))
@@ -191,7 +192,6 @@ def test_revocation_reaches_every_region(regions, tmp_path):
         until(lambda: all("BAD_CREDENTIAL" in says(one, "user whoami", key) for one in (eu, us, ap)))
     admin(us, "key revoke --yes " + key_of(eu).split("_")[1])
     until(lambda: "was revoked in cluster us, but still works here" in says(eu, "cluster health"))
-    admin(eu, "user create other")
     until(lambda: "disabled" in says(us, "user info eu/admin"))
 
 
