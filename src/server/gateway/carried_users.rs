@@ -47,7 +47,7 @@ struct Copied {
     last_revoked_here: Option<String>,
 }
 
-fn on_behalf_of(cluster: &str) -> Origin {
+pub(crate) fn on_behalf_of(cluster: &str) -> Origin {
     Origin {
         request_id: String::new(),
         actor: Some(pb::Actor {

@@ -144,7 +144,7 @@ impl Gateway {
         self.local
             .control
             .streams()
-            .set_lowered(stream, None, Origin::default())
+            .set_lowered(stream, None, crate::carried_users::on_behalf_of(&stream.spec.standby))
             .await?;
         tracing::info!(stream = %stream.spec.name, standby = stream.spec.standby, "mirrored durability is in force");
         Ok(())

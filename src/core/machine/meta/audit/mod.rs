@@ -188,7 +188,7 @@ fn helps_recovery(op: &Op) -> bool {
             | Op::RecoverAdmin(_)
             | Op::CarryUsers(_)
             | Op::Rescued(_)
-    ) || matches!(op, Op::UpdateStream(update) if update.namespace == SYSTEM_NAMESPACE)
+    ) || matches!(op, Op::UpdateStream(update) if update.namespace == SYSTEM_NAMESPACE || update.lower_until_us.is_some())
         || matches!(op, Op::RemoveStream(remove) if remove.namespace == SYSTEM_NAMESPACE)
 }
 
