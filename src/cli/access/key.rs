@@ -172,7 +172,7 @@ async fn revoke(client: &Client, id: &str, yes: bool, format: Format) -> Result<
     output::status(format!("key {id} of user {} is revoked", user.name));
     if let Some((home, _)) = user.name.split_once('/') {
         output::warning(format!(
-            "the key still works through cluster {home} and its other standbys; revoke it in each of them too"
+            "the key can still work through cluster {home} and its other standbys; check there that the revocation has arrived"
         ));
     }
     Ok(())

@@ -124,9 +124,9 @@ def test_acks_wait_for_changes_of_retention(regions, settings):
     admin(eu, "consumer create s other --filter s.other")
     admin(us, "consumer info s other --cluster us")
     with Client(eu.address, key=key_of(eu)) as client:
-        client.update_stream("s", max_per_subject=0)
         for name in ("a", "b"):
             client.create_consumer("s", name, filters=[f"s.{name}"])
+        client.update_stream("s", max_per_subject=0)
         for _ in range(3):
             client.publish("s.b", b"kept")
         eu.kill()
