@@ -34,6 +34,10 @@ pub(crate) const VOTE_DELAY: Duration = Duration::from_millis(50);
 /// [`InFlight::must_suppress_response`] could hide every response of a replica that is slightly slower than the others.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A commit index is held only if the last three requests with entries were sent within this time. In a slower group,
+/// holding it would save little, and would delay the readers on followers.
+const BUSY_WINDOW: Duration = Duration::from_millis(20);
+
 type AppendResult = Result<StreamAppendResult<Mainstem>, RPCError<Mainstem>>;
 type SendPermit = Result<OwnedSemaphorePermit, AcquireError>;
 
@@ -130,6 +134,8 @@ struct Pipeline<S> {
     quiet_since: Instant,
     /// When a response was last passed on to openraft.
     last_reported: Instant,
+    /// When the last requests with entries were sent, oldest first.
+    entries_sent_at: [Instant; 3],
 }
 
 /// Sends `first` followed by `input`, and yields the responses in order. The stream ends after the input, a rejection
@@ -159,6 +165,7 @@ where
         in_flight_bytes: 0,
         quiet_since: Instant::now(),
         last_reported: Instant::now(),
+        entries_sent_at: [Instant::now(); 3],
     };
     // Boxed, because the state is moved several times for each response.
     futures_util::stream::unfold(Some(Box::new(state)), |state| async move { state?.next().await })
@@ -285,6 +292,7 @@ where
         request.entries.is_empty()
             && self.sent == Some(request.prev_log_id)
             && !self.stream.commit_hold.is_zero()
+            && (request.leader_commit < request.prev_log_id || self.entries_sent_at[0].elapsed() < BUSY_WINDOW)
             && self.last_reported.elapsed() < REPORT_INTERVAL
     }
 
@@ -295,6 +303,10 @@ where
         }
         if self.idle() {
             self.quiet_since = Instant::now();
+        }
+        if !request.entries.is_empty() {
+            self.entries_sent_at[0] = Instant::now();
+            self.entries_sent_at.rotate_left(1);
         }
         let (append, bytes) = convert::append_to_pb(self.stream.id, self.stream.open.take(), &request);
         self.sent = Some(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));

@@ -273,3 +273,13 @@ async fn catalog_commits_are_not_held() {
     sender.respond(1);
     assert_eq!(sender.end().await, [1, 1].map(|index| Some(id(index))));
 }
+
+#[tokio::test(start_paused = true)]
+async fn quiet_group_sends_its_commit_at_once() {
+    let mut sender = Sender::new(GROUP).await;
+    tokio::time::advance(super::BUSY_WINDOW).await;
+    sender.respond(1);
+    sender.send(request(1, 1, 1));
+    run_pending_tasks().await;
+    assert_eq!(sender.sent_now(), 1);
+}
