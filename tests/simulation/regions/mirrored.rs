@@ -24,8 +24,10 @@ impl World {
         let api = self.api.clone();
         self.complete("setup", set_up(api.clone()))?;
         let (target, region) = watch::channel(Region::Eu);
-        let publishers = [ORDERS, ORDERS, BUCKET, BUCKET].map(|stream| self.clients.spawn(publish(api.clone(), stream, region.clone())));
+        let publishers = [ORDERS, ORDERS, BUCKET, BUCKET]
+            .map(|stream| self.clients.spawn(publish(api.clone(), stream, region.clone())));
         self.clients.spawn(observe(api.clone(), region));
+        self.clients_deadline = Some(crate::env::host::now());
         for writer in Region::BOTH {
             let standby = writer.other();
             self.inject_faults(std::time::Duration::from_secs(2))?;
@@ -73,13 +75,20 @@ async fn set_up(api: Api) -> Verdict {
     persist(&api, || api.protect_region(Region::Us, policy.clone())).await;
     for stream in STREAMS {
         let mut request = v1::CreateStreamRequest::default();
-        request.spec.insert(operator::spec(&api, stream)).set_durability(v1::Durability::Mirrored);
+        request
+            .spec
+            .insert(operator::spec(&api, stream))
+            .set_durability(v1::Durability::Mirrored);
         persist(&api, || api.create_stream(Region::Eu, request.clone())).await;
     }
     persist(&api, || operator::create_consumer(&api, Region::Eu, ORDERS)).await;
     eventually(|| is_standby(&api, Region::Us)).await?;
     if api.scenario.skips_standby {
-        let request = v1::LowerDurabilityRequest { standby: Region::Us.to_string(), hold_us: 1 << 40, ..Default::default() };
+        let request = v1::LowerDurabilityRequest {
+            standby: Region::Us.to_string(),
+            hold_us: 1 << 40,
+            ..Default::default()
+        };
         api.lower_durability(Region::Eu, request).await?;
     }
     Ok(())
@@ -115,10 +124,20 @@ async fn observe(api: Api, region: watch::Receiver<Region>) {
         };
         if let Some(stream) = STREAMS.get(api.random(3) as usize) {
             let contents = checks::read(&api, region, stream).await.unwrap_or_default();
-            contents.into_iter().for_each(|(position, token)| record((token, position)));
+            contents
+                .into_iter()
+                .for_each(|(position, token)| record((token, position)));
         } else {
-            let deliveries = api.consume(region, request.clone()).await.unwrap_or_default().deliveries;
-            deliveries.iter().flat_map(|delivery| &delivery.message).map(identify).for_each(record);
+            let deliveries = api
+                .consume(region, request.clone())
+                .await
+                .unwrap_or_default()
+                .deliveries;
+            deliveries
+                .iter()
+                .flat_map(|delivery| &delivery.message)
+                .map(identify)
+                .for_each(record);
         }
         api.pause(400).await;
     }
@@ -127,7 +146,11 @@ async fn observe(api: Api, region: watch::Receiver<Region>) {
 /// Promotes the mirrors, and checks them before a new value can hide a lost one.
 async fn take_over(api: Api, region: Region) -> Verdict {
     for stream in STREAMS {
-        let request = v1::PromoteMirrorRequest { name: stream.to_owned(), force: true, ..Default::default() };
+        let request = v1::PromoteMirrorRequest {
+            name: stream.to_owned(),
+            force: true,
+            ..Default::default()
+        };
         persist(&api, || api.promote_mirror(region, request.clone())).await;
         api.count("forced promotions");
     }
@@ -146,7 +169,10 @@ async fn check(api: &Api, region: Region) -> Verdict {
 
 async fn rejoin(api: Api, region: Region) -> Verdict {
     for stream in STREAMS {
-        let request = v1::RejoinMirrorRequest { name: stream.to_owned(), ..Default::default() };
+        let request = v1::RejoinMirrorRequest {
+            name: stream.to_owned(),
+            ..Default::default()
+        };
         while persist(&api, || operator::copy_of(&api, region, stream)).await.role() != v1::MirrorRole::Mirror {
             match api.rejoin_mirror(region, request.clone()).await {
                 Ok(response) if !response.aside.is_empty() => return Err(violation(NO_MERGE, response.aside)),
@@ -161,9 +187,13 @@ async fn rejoin(api: Api, region: Region) -> Verdict {
 /// Checks that a region reports mirrors that have every acknowledged message, and no other copies.
 async fn is_standby(api: &Api, region: Region) -> Verdict {
     let copies = api.list_mirrors(region, Default::default()).await?.mirrors;
-    let is_ready = |copy: &v1::Mirror| !copy.shards.is_empty() && copy.shards.iter().all(|shard| shard.has_acknowledged);
+    let is_ready =
+        |copy: &v1::Mirror| !copy.shards.is_empty() && copy.shards.iter().all(|shard| shard.has_acknowledged);
     if copies.len() == STREAMS.len() && copies.iter().all(is_ready) {
         return Ok(());
     }
-    Err(violation(CONVERGENCE, format!("{region} is not the standby: {copies:?}")))
+    Err(violation(
+        CONVERGENCE,
+        format!("{region} is not the standby: {copies:?}"),
+    ))
 }

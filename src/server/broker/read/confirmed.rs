@@ -9,6 +9,7 @@ use super::Replicas;
 use crate::error::ReadError;
 use crate::model::{Sequence, ShardId};
 use crate::raft::Positions;
+use crate::wire::internal::CopyRole;
 use crate::{ShardAccess, ShardSource};
 
 /// Time that a request waits for the standby. It is below the default timeout of NATS clients.
@@ -37,8 +38,14 @@ impl Replicas {
                     ShardSource::Remote(remote) => remote.watch(),
                 };
                 let until = deadline.min(Instant::now() + SWITCH_INTERVAL);
-                if let Ok(Ok(at)) = timeout_at(until, positions.wait_for(&is_met)).await {
-                    return Ok(*at);
+                if let Ok(Ok(at)) = timeout_at(until, async { positions.wait_for(&is_met).await.map(|at| *at) }).await {
+                    // Setting a diverged copy aside ends the wait too, although its last messages will never be confirmed.
+                    let role = || Some(replicas.view.stream_of(shard)?.copy.as_ref()?.role());
+                    if at.standby.required_from.is_none() && matches!(role(), Some(CopyRole::Fenced | CopyRole::Aside))
+                    {
+                        return Err(ReadError::Unconfirmed);
+                    }
+                    return Ok(at);
                 }
                 if until == deadline {
                     return Err(ReadError::Unconfirmed);

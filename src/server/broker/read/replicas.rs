@@ -52,7 +52,7 @@ impl From<ReadError> for LocalReadError {
 pub struct Replicas {
     pub(super) this: Weak<Self>,
     node: NodeId,
-    view: Arc<View>,
+    pub(super) view: Arc<View>,
     pub(super) groups: Arc<Groups>,
     router: Arc<Router>,
     alarms: Alarms,
