@@ -163,7 +163,7 @@ impl MirrorHandler {
         let streams = if request.name.is_empty() {
             let copies = self.broker.view().copies().into_iter();
             let mut copies: Vec<_> = copies.filter(|stream| stream.spec.namespace == namespace).collect();
-            copies.retain(|stream| is_visible(context, stream));
+            copies.retain(|stream| stream.state != v1::StreamState::Removed && is_visible(context, stream));
             copies.sort_by_key(|stream| stream.spec.name.clone());
             copies
         } else {
