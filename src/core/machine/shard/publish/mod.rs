@@ -647,13 +647,10 @@ impl ShardMachine {
                 Some(_) | None => return Err(ViewError(format!("shard {}: no batch at {first}", self.store.shard()))),
             },
         };
-        let duplicates = positions
-            .into_iter()
-            .map(|position| Duplicate {
-                position,
-                original: None,
-            })
-            .collect();
+        let duplicates = Vec::from_iter(positions.into_iter().map(|position| Duplicate {
+            position,
+            original: None,
+        }));
         Ok(match count {
             0 => ItemOutcome::AllDuplicates(DuplicateItem {
                 mirrored: self.config.mirrored,
