@@ -85,7 +85,7 @@ impl Config {
             .collect()
     }
 
-    /// Returns the commands that add the links which `previous` lacks to a running cluster.
+    /// Returns the commands that add the links which `previous` is missing to a running cluster.
     pub fn link_commands(&self, previous: &Self) -> Vec<String> {
         let mut commands = Vec::new();
         for (other, link) in self

@@ -261,7 +261,7 @@ impl Feed {
         (self.candidate.as_ref() == Some(&stream.spec.standby)).then_some(stream)
     }
 
-    /// Raises `complete_at` if a chunk lacks messages that later ones may have replaced. Otherwise the standby could
+    /// Raises `complete_at` if a chunk is missing messages that later ones may have replaced. Otherwise the standby could
     /// confirm a put although it has neither that value nor a newer one.
     async fn track_replacements(&mut self, part: &mut ShardChunk) {
         if part.at.standby.required_from.is_none()

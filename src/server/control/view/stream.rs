@@ -169,7 +169,7 @@ impl StreamView {
         self.copy.as_ref().filter(|copy| !accepts_publishes(Some(copy)))
     }
 
-    /// Returns the cluster that may have messages which this copy lacks.
+    /// Returns the cluster that may have messages which this copy is missing.
     pub fn lags_behind(&self) -> Option<&str> {
         let copy = self.copy.as_ref()?;
         matches!(copy.role(), pb::CopyRole::Mirror | pb::CopyRole::Fenced).then_some(&copy.cluster)

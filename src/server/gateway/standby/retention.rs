@@ -19,7 +19,7 @@ pub(super) fn settings(spec: &v1::StreamSpec) -> v1::StreamSpec {
     }
 }
 
-/// The consumers of an interest stream whose current filters the standby lacks.
+/// The consumers of an interest stream whose current filters the standby is missing.
 #[derive(Default)]
 pub(super) struct MissingInterest {
     /// The first sequence that can have been stored for each of them, by consumer ID.

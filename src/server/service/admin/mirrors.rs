@@ -501,7 +501,7 @@ impl MirrorHandler {
         Ok(response)
     }
 
-    /// Returns true if no shard has acknowledged or delivered a message that the other cluster lacks. `compared` has each
+    /// Returns true if no shard has acknowledged or delivered a message that the other cluster is missing. `compared` has each
     /// shard's tail and the end of the common messages.
     async fn is_acknowledged_only_below(
         &self,

@@ -131,7 +131,7 @@ impl MirrorApplier<'_> {
     }
 
     /// Moves the tail past messages that the origin has trimmed. That deletes the older messages, unless the command
-    /// lacks some of their replacements.
+    /// is missing some of their replacements.
     fn skip_to(
         &mut self,
         view: &dyn ShardView,
