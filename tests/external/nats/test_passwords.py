@@ -11,14 +11,12 @@ from pathlib import Path
 import pytest
 
 import test_core
-import test_regions
+from regions import admin
 from servers import Server, cli, until
 from support import TIMEOUT, listener, run
 from test_core import Closed
-from test_regions import admin
 
 closed = test_core.closed
-regions = test_regions.regions
 
 # The hash of "secret", from libxcrypt.
 HASH = "$2a$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW"

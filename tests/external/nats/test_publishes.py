@@ -14,7 +14,6 @@ from nats.aio.msg import Msg
 
 from servers import Server, cli, until
 from support import TIMEOUT, listener, run
-from test_regions import regions as regions
 
 
 @pytest.fixture(scope="module")
