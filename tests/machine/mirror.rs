@@ -600,7 +600,10 @@ fn standby_keeps_a_value_until_it_has_the_replacement() {
         origin.publish(1, vec![item(&[None], None)]);
     }
     for (floor, confirmed) in [(1, 2), (3, 5)] {
-        standby.mirror(&pb::Mirror { complete_at: 5, ..origin.part(standby.machine.tail(), 1) });
+        standby.mirror(&pb::Mirror {
+            complete_at: 5,
+            ..origin.part(standby.machine.tail(), 1)
+        });
         assert_eq!(standby.machine.floor().get(), floor);
         assert_eq!(standby.machine.confirmations().complete_tail.get(), confirmed);
     }

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-use mainstem::client::{Publisher, Start};
 use mainstem::client::current::{self, StreamConfig};
 use mainstem::client::wire::v1::Durability;
+use mainstem::client::{Publisher, Start};
 use tokio_util::sync::CancellationToken;
 
 use crate::compare::{Rounds, RunResult};
@@ -113,14 +113,34 @@ async fn catch_up_and_follow(lab: &Lab, messages: u64) -> Result<RunResult> {
 pub async fn durability(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let lab = &lab.with_rounds_max(3);
     let mut rounds = Rounds::default();
-    for (system, level) in [(MAINSTEM, Durability::Mirrored), ("asynchronous", Durability::QuorumSynced)] {
+    for (system, level) in [
+        (MAINSTEM, Durability::Mirrored),
+        ("asynchronous", Durability::QuorumSynced),
+    ] {
         rounds.add(system, move |_| publish_with(lab, level));
     }
     let outcome = rounds.run(lab, "msg/s").await?;
     let mut rows = rows_of(lab, name, lab.rounds);
-    rows.push(name, "ms", &outcome.metric(MAINSTEM, "beyond"), None, Some(Goal::ValueBelow(6.0)), None);
-    let against = Baseline { name: "asynchronous", rounds: &outcome.values("asynchronous") };
-    rows.push(&format!("{name}/pipelined"), "msg/s", &outcome.values(MAINSTEM), Some(against), Some(Goal::RatioAtLeast(0.7)), None);
+    rows.push(
+        name,
+        "ms",
+        &outcome.metric(MAINSTEM, "beyond"),
+        None,
+        Some(Goal::ValueBelow(6.0)),
+        None,
+    );
+    let against = Baseline {
+        name: "asynchronous",
+        rounds: &outcome.values("asynchronous"),
+    };
+    rows.push(
+        &format!("{name}/pipelined"),
+        "msg/s",
+        &outcome.values(MAINSTEM),
+        Some(against),
+        Some(Goal::RatioAtLeast(0.7)),
+        None,
+    );
     Ok(rows.done())
 }
 
@@ -131,8 +151,12 @@ async fn publish_with(lab: &Lab, level: Durability) -> Result<RunResult> {
     let client = &regions.eu.client().await?;
     // New clusters take a moment to activate their version.
     until("the level is in force", || async move {
-        Ok(current::Client::from(client.clone()).edit_stream(StreamConfig::new(STREAM).durability(level)).await.is_ok())
-    }).await?;
+        Ok(current::Client::from(client.clone())
+            .edit_stream(StreamConfig::new(STREAM).durability(level))
+            .await
+            .is_ok())
+    })
+    .await?;
     let times = one_at_a_time(client, &PublishLoad::new(lab, MESSAGE_BYTES, 1), || ()).await?;
     let beyond = times.value_at_quantile(0.5) as f64 / 1e3 - millis(measured_round_trip(&regions.gate).await?);
     let rate = while_publishing(lab, &regions, regions.eu.stored(STREAM).await?.messages).await?;

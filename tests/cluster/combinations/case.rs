@@ -109,7 +109,8 @@ dimensions! {
 impl Case {
     fn is_supported(&self) -> bool {
         let no_link = self.link != Link::Separate && !self.has_two_regions();
-        let no_policy = self.link != Link::Protected && (self.is_mirrored() || matches!(self.event, Event::Failover | Event::RegionLoss));
+        let no_policy = self.link != Link::Protected
+            && (self.is_mirrored() || matches!(self.event, Event::Failover | Event::RegionLoss));
         let no_quorum = self.entry == Entry::Standalone && matches!(self.event, Event::FrozenNode | Event::HungDisk);
         let no_login =
             self.feature == Feature::Password && (self.protocol != Protocol::Nats || self.security == Security::Open);
@@ -119,10 +120,12 @@ impl Case {
         !no_link && !no_policy && !no_quorum && !no_login && !no_space
     }
 
-    pub fn is_mirrored(self) -> bool { self.durability == Durability::Mirrored }
+    pub fn is_mirrored(self) -> bool {
+        self.durability == Durability::Mirrored
+    }
 
-pub fn has_two_regions(self) -> bool { self.is_mirrored() ||
-        self.entry == Entry::OtherRegion || self.changes_writer()
+    pub fn has_two_regions(self) -> bool {
+        self.is_mirrored() || self.entry == Entry::OtherRegion || self.changes_writer()
     }
 
     pub fn changes_writer(self) -> bool {

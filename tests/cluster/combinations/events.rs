@@ -261,20 +261,25 @@ async fn force_promotion(w: &mut Workload) {
 
     w.app = App::new(w.case, w.deployment.home.route(0));
     let slow = if w.case.is_mirrored() {
-let published = timeout(REJECTION_WAIT, w.try_publish()).await;
-assert!(!matches!(published, Ok(Ok(()))), "the former writer acknowledged a message");
-None
-} else {
-w.publish_lasting().await;
-Some(SlowWorker::start(w).await)
-};
+        let published = timeout(REJECTION_WAIT, w.try_publish()).await;
+        assert!(
+            !matches!(published, Ok(Ok(()))),
+            "the former writer acknowledged a message"
+        );
+        None
+    } else {
+        w.publish_lasting().await;
+        Some(SlowWorker::start(w).await)
+    };
     // Any ack can be lost.
     w.model.restore(&vec![0; mirrored.len()], mirrored);
     use_other_region(w);
     w.read().await;
     w.publish_lasting().await;
     w.deployment.home.run("gateway resume eu").await;
-if let Some(slow) = slow { slow.send_stale_ack(w).await; }
+    if let Some(slow) = slow {
+        slow.send_stale_ack(w).await;
+    }
     w.round().await;
 
     let eu = w.deployment.other.as_ref().unwrap();
@@ -297,11 +302,11 @@ async fn fail_over(w: &mut Workload) {
 
 /// Kills the home region, forces a failover, and fails back. The application keeps its key.
 async fn lose_region(w: &mut Workload) {
-let mut mirrored = drain_and_mirror(w).await;
-if w.case.is_mirrored() {
-w.publish().await;
-mirrored.clone_from(&w.model.tails);
-}
+    let mut mirrored = drain_and_mirror(w).await;
+    if w.case.is_mirrored() {
+        w.publish().await;
+        mirrored.clone_from(&w.model.tails);
+    }
     for node in 0..w.deployment.home.cluster.nodes.len() {
         w.deployment.home.cluster.kill(node).await;
     }

@@ -106,8 +106,12 @@ impl Workload {
             Kind::Ttl => "stream create s --allow-ttl",
             Kind::Counters => "stream create s --counters --max-per-subject 1",
         };
-        let level = if case.is_mirrored() { " --durability mirrored" } else { "" };
-self.declare(stream, &format!("{command}{level} --shards {}", case.shard_count()))
+        let level = if case.is_mirrored() {
+            " --durability mirrored"
+        } else {
+            ""
+        };
+        self.declare(stream, &format!("{command}{level} --shards {}", case.shard_count()))
             .await;
         let admin = self.deployment.home.admin.clone();
         let consumer = ConsumerConfig::new(CONSUMER).ack_wait(ACK_WAIT).build();

@@ -72,8 +72,8 @@ pub struct Scenario {
     loses_parity: bool,
     /// A planted bug: after a slow ack, the publisher resends the message in a new session.
     forgets_producer: bool,
-/// A planted bug: the acks of mirrored streams do not wait for the standby.
-skips_standby: bool,
+    /// A planted bug: the acks of mirrored streams do not wait for the standby.
+    skips_standby: bool,
     phases: fn(&mut World) -> crate::invariants::Verdict,
 }
 
@@ -111,8 +111,8 @@ impl Scenario {
             loses_parity: ["lost_parity", "damaged_log_without_parity"].contains(&name),
             forgets_producer: name == "forgotten_producer",
             skips_standby: name == "skipped_standby",
-phases: match name {
-"mirrored" | "replicated_mirrored" | "skipped_standby" => World::run_mirrored,
+            phases: match name {
+                "mirrored" | "replicated_mirrored" | "skipped_standby" => World::run_mirrored,
                 "stalled_shutdown" => World::run_stalled_shutdown,
                 _ if nodes[1] == 0 => World::run_sessions,
                 _ => World::run,

@@ -140,11 +140,14 @@ pub async fn link(api: &Api) -> Verdict {
             };
             let sharing = request.sharing.get_or_insert_default();
             (sharing.names, sharing.users) = (true, true);
-            retry(api, NAME, || api.set_link_sharing(region, request.clone())).await?; } }
-Ok(()) }
+            retry(api, NAME, || api.set_link_sharing(region, request.clone())).await?;
+        }
+    }
+    Ok(())
+}
 
 pub async fn set_up(api: Api) -> Verdict {
-link(&api).await?;
+    link(&api).await?;
     for stream in STREAMS {
         let request = v1::CreateStreamRequest {
             spec: Some(spec(&api, stream)),
