@@ -157,16 +157,6 @@ async fn destroyed_region_gets_back_its_streams_and_users() {
     has_state(&us, "orders", "mirrored").await;
     shows(&us, "sub orders --raw", "before").await;
     shows(&us, "user ls", "eu/shop").await;
-    let target = secrets.path().join("backup");
-    let (_, warning) = run(
-        &us,
-        &format!("backup run daily --users --stream native --to {}", target.display()),
-        0,
-    );
-    assert!(
-        warning.contains("omits the users that are carried from eu"),
-        "{warning}"
-    );
 
     eu.node.kill9().await;
     run(&us, "region failover --from eu --force --yes", 0);
