@@ -444,7 +444,9 @@ mod tests {
         for option in STREAM.iter().filter(|option| option.is_editable) {
             let Some(flag) = option.flag else { continue };
             let parse = |value| Line::try_parse_from(["edit", "s", &format!("--{flag}{value}")]).ok();
-            let line = ["", "=5s", "=5", "=new", "=zone=a"].into_iter().find_map(parse);
+            let line = ["", "=5s", "=5", "=new", "=zone=a", "=mirrored"]
+                .into_iter()
+                .find_map(parse);
             let mut edit = line.expect(flag).args.change().unwrap();
             edit.spec.metadata = edit.metadata.set;
             let set = STREAM.iter().filter(|option| option.value(&edit.spec).is_set());

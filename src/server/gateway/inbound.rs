@@ -195,7 +195,7 @@ mod tests {
             ("/mainstem.v1.PublishService/PublishSession", RemoteRight::Publish),
             ("/mainstem.v1.ReadService/Fetch", RemoteRight::Read),
             ("/mainstem.v1.StreamService/GetStream", RemoteRight::Read),
-            ("/mainstem.v1.StreamService/DeleteStream", RemoteRight::Admin),
+            ("/mainstem.v1.StreamService/CreateStream", RemoteRight::Admin),
             ("/mainstem.v1.ClusterService/RemoveNode", RemoteRight::Admin),
             ("/mainstem.v1.GatewayService/SetRemote", RemoteRight::Admin),
             ("/mainstem.v1.AccessService/WhoAmI", RemoteRight::Read),
@@ -207,5 +207,9 @@ mod tests {
         ] {
             assert_eq!(operation_of(path), LinkOperation::Needs(right), "{path}");
         }
+        assert_eq!(
+            operation_of("/mainstem.v1.StreamService/DeleteStream"),
+            LinkOperation::Manage
+        );
     }
 }

@@ -112,7 +112,10 @@ mod tests {
         let mut added = STREAM.iter().filter(|option| option.is_added());
         assert!(!added.any(|option| UPDATABLE.contains(&option.path)));
         let listed = editable_paths(&["name"], &table());
-        assert!(listed.starts_with("name, limits.max_bytes, deny_purge"), "{listed}");
+        assert!(
+            listed.starts_with("name, ") && PATHS.iter().all(|path| listed.contains(path)),
+            "{listed}"
+        );
     }
 
     #[test]
