@@ -132,6 +132,8 @@ def test_acks_wait_for_changes_of_retention(regions, settings):
         eu.kill()
     admin(us, "region failover --from eu --force --yes")
     assert says(us, "consume s b --raw" if "interest" in settings else "sub s --raw").count("kept") == 3
+    # The deletions of an outdated limit can come after the read.
+    assert '"max_per_subject": 0' in says(us, "stream info s --json")
 
 
 def test_standby_is_not_removed_silently(raised):
