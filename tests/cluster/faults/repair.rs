@@ -74,7 +74,7 @@ async fn filled_cluster(in_payload_files: bool) -> Cluster {
     futures_util::future::join_all(cluster.nodes.iter().map(Node::wait_for_log_purge)).await;
     stop(&mut cluster.nodes).await;
     cluster.start_all().await;
-    cluster.wait().healthy().await;
+    cluster.wait().settled().await;
     cluster
 }
 
