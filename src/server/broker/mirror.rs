@@ -291,6 +291,11 @@ impl Mirroring {
         while self.router.waits_for_disk(group.id) {
             tokio::time::sleep(super::router::DISK_POLL_INTERVAL).await;
         }
+        let stream = self.router.view.stream_of(crate::model::ShardId::new(mirror.shard_id));
+        if stream.is_some_and(|stream| stream.spec.is_mirrored()) {
+            // Any replica may be the one that confirms these messages.
+            group.release_commit(None);
+        }
         let op = pb::group_command::Op::Mirror(mirror);
         let pending = group.submit(self.router.view.feature_level(), op).await?;
         Ok(PendingMirror(group.id, pending))

@@ -56,7 +56,7 @@ use crate::base::tasks::Tasks;
 use crate::control::view::View;
 use crate::machine::GroupOutcome;
 use crate::machine::shard::ConsumerConflict;
-use crate::model::{GroupId, ShardId, micros};
+use crate::model::{GroupId, NodeId, ShardId, micros};
 use crate::raft::transport::{CallFailure, PeerMethod};
 use crate::raft::{Applied, Group, Groups, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
@@ -484,8 +484,9 @@ impl Consumers {
 }
 
 /// Serves a consumer request forwarded by another node.
-pub(super) async fn serve(consumers: Arc<Consumers>, payload: Bytes) -> CallResult {
+pub(super) async fn serve(consumers: Arc<Consumers>, from: NodeId, payload: Bytes) -> CallResult {
     let call = pb::RelayConsumer::decode(payload).map_err(malformed)?;
+    let group = GroupId::new(call.group_id);
     let response = consumers
         .serve_consumer_request(call)
         .await
@@ -494,6 +495,12 @@ pub(super) async fn serve(consumers: Arc<Consumers>, payload: Bytes) -> CallResu
             RetryClass::MayHaveHappened => rejected(failure.message),
             RetryClass::DidNotHappen | RetryClass::CannotWork => failure,
         })?;
+    // The caller reads the claimed messages from its own replica.
+    if matches!(&response, ConsumerResponse::Consumed(consumed) if !consumed.claimed.is_empty())
+        && let Some(group) = consumers.router.groups.get(group)
+    {
+        group.release_commit(Some(from));
+    }
     encoded(&pb::RelayConsumerAnswer { result: Some(response) })
 }
 

@@ -428,6 +428,12 @@ impl Worker {
         self.metrics
             .record_entry(items.len(), items.iter().map(|i| i.batch.len()).sum());
         self.clock.settled().await;
+        if here
+            .as_ref()
+            .is_some_and(|shared| shared.positions().standby.required_from.is_some())
+        {
+            replica.release_commit(None);
+        }
         let remembered = here.as_ref().map_or(0, |shared| shared.positions().duplicate_window_us);
         let command = pb::GroupCommand {
             feature_level: self.router.view.feature_level(),

@@ -130,7 +130,7 @@ impl Relay {
 }
 
 impl PeerService for Relay {
-    fn call(&self, _from: NodeId, method: PeerMethod, payload: Bytes) -> BoxFuture<'static, CallResult> {
+    fn call(&self, from: NodeId, method: PeerMethod, payload: Bytes) -> BoxFuture<'static, CallResult> {
         let Some(broker) = self.broker.upgrade() else {
             return std::future::ready(Err(rejected("the node is stopping"))).boxed();
         };
@@ -154,7 +154,7 @@ impl PeerService for Relay {
         } else if method == PeerMethod::Purge {
             purge::serve(broker.purger.clone(), payload).boxed()
         } else if method == PeerMethod::Consumer {
-            consume::serve(broker.consumers.clone(), payload).boxed()
+            consume::serve(broker.consumers.clone(), from, payload).boxed()
         } else {
             std::future::ready(Err(malformed("the method belongs to another service"))).boxed()
         }

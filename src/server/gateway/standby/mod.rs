@@ -126,6 +126,8 @@ impl Gateway {
                 );
             }
             if confirmed > shard.positions().standby.confirmed {
+                // Any node may hold acks.
+                group.release_commit(None);
                 let op = pb::group_command::Op::Confirm(pb::Confirm {
                     shard_id: place.shard.get(),
                     tail: confirmed.get(),

@@ -27,11 +27,11 @@ use super::log::purge::{LogRetention, PeerProgress, PurgeHold};
 use super::log::{GroupLog, TAIL_BYTES_MAX};
 use super::registry::GroupsOptions;
 use super::state_machine::GroupStateMachine;
-use super::transport::{BarrierCounter, PeerNetwork, Peers};
+use super::transport::{AppendControl, PeerNetwork, Peers};
 use super::types::{Applied, Mainstem, RaftInstant};
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
-use crate::model::{GroupId, LogIndex, ReplicaId, Term};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use crate::wire::internal as pb;
 use crate::{Containment, Footprint};
 use digests::LatestDigests;
@@ -193,7 +193,7 @@ pub struct Group {
     digests: Arc<LatestDigests>,
     /// Lets concurrent reads share one round of heartbeats.
     reads: Arc<Rounds<Result<LogIndex, BarrierError>>>,
-    barriers: BarrierCounter,
+    appends: AppendControl,
     keep: LogRetention,
     bypass: bypass::Bypass,
     peers: Option<Peers>,
@@ -279,14 +279,11 @@ impl Group {
             .map_err(|e| stopped(e.to_string()))?;
         let (hold, stop, ended) = (machine.hold(), machine.stop_token(), machine.stopped_token());
         let checked = machine.digests();
-        let barriers = BarrierCounter::default();
-        let network = PeerNetwork::new(
-            options.peers.clone(),
-            id,
-            hold.clone(),
-            barriers.clone(),
-            containment.gate.clone(),
-        );
+        let appends = AppendControl {
+            gate: containment.gate.clone(),
+            ..AppendControl::default()
+        };
+        let network = PeerNetwork::new(options.peers.clone(), id, hold.clone(), appends.clone());
         let raft = Raft::new(replica.get(), Arc::new(config), network, log.clone(), machine)
             .await
             .map_err(|e| stopped(e.to_string()))?;
@@ -308,7 +305,7 @@ impl Group {
             hold,
             digests: checked,
             reads: Arc::default(),
-            barriers,
+            appends,
             keep: options.retention,
             bypass,
             peers: options.peers.clone(),
@@ -432,6 +429,11 @@ impl Group {
         self.staging.flush();
     }
 
+    /// Sends the held or next commit index to `node`, or to all followers, without waiting for further entries.
+    pub fn release_commit(&self, node: Option<NodeId>) {
+        self.appends.commits.release(node);
+    }
+
     async fn submit_as(
         &self,
         feature_level: u32,
@@ -474,7 +476,7 @@ impl Group {
     }
 
     async fn confirm_leadership(&self) -> Result<LogIndex, BarrierError> {
-        self.barriers.increment();
+        self.appends.barriers.increment();
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(LogIndex::new(read.log_id().index)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(BarrierError::NotLeader {

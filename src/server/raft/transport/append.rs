@@ -4,7 +4,7 @@
 //! responses also drives the sending, so a stream needs no task of its own. A request that only advances the commit
 //! index is held briefly, so that the next entries can carry the commit index instead.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,8 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
-use tokio::sync::{AcquireError, OwnedSemaphorePermit};
+use parking_lot::Mutex;
+use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
 use super::convert;
@@ -21,7 +22,7 @@ use super::error::SessionError;
 use super::gate::EntryGate;
 use super::session::AppendStream;
 use crate::base::clock::since_boot_us;
-use crate::model::ReplicaId;
+use crate::model::{NodeId, ReplicaId};
 use crate::types::{LogId, Mainstem};
 use crate::wire::internal as pb;
 
@@ -33,10 +34,6 @@ pub(crate) const VOTE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum interval between append responses that are passed on to openraft. Without this limit,
 /// [`InFlight::must_suppress_response`] could hide every response of a replica that is slightly slower than the others.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
-
-/// A commit index is held only if the last three requests with entries were sent within this time. In a slower group,
-/// holding it would save little, and would delay the readers on followers.
-const BUSY_WINDOW: Duration = Duration::from_millis(20);
 
 type AppendResult = Result<StreamAppendResult<Mainstem>, RPCError<Mainstem>>;
 type SendPermit = Result<OwnedSemaphorePermit, AcquireError>;
@@ -58,6 +55,32 @@ impl BarrierCounter {
     fn get(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
+}
+
+/// Ends the hold on a group's commit index, for nodes that wait for it.
+#[derive(Debug, Default)]
+pub(crate) struct CommitRelease(Mutex<BTreeMap<NodeId, Arc<Notify>>>);
+
+impl CommitRelease {
+    /// Releases the current or next held request to `node`, or to every node.
+    pub fn release(&self, node: Option<NodeId>) {
+        for (_, released) in self
+            .0
+            .lock()
+            .iter()
+            .filter(|(to, _)| node.is_none_or(|node| node == **to))
+        {
+            released.notify_one();
+        }
+    }
+}
+
+/// The state that all append streams of a replica share with its [`Group`](crate::Group).
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AppendControl {
+    pub barriers: BarrierCounter,
+    pub gate: Arc<EntryGate>,
+    pub commits: Arc<CommitRelease>,
 }
 
 /// An append request that is awaiting its response. Its size counts against the limit on in-flight bytes to the peer.
@@ -120,6 +143,7 @@ struct Pipeline<S> {
     barriers: BarrierCounter,
     gate: Arc<EntryGate>,
     to: ReplicaId,
+    released: Arc<Notify>,
     /// Sent before any request from `input`.
     first: Option<AppendEntriesRequest<Mainstem>>,
     input: S,
@@ -134,26 +158,25 @@ struct Pipeline<S> {
     quiet_since: Instant,
     /// When a response was last passed on to openraft.
     last_reported: Instant,
-    /// When the last requests with entries were sent, oldest first.
-    entries_sent_at: [Instant; 3],
 }
 
 /// Sends `first` followed by `input`, and yields the responses in order. The stream ends after the input, a rejection
 /// or an error.
 pub(super) fn append<S>(
     stream: AppendStream,
-    barriers: BarrierCounter,
-    (gate, to): (Arc<EntryGate>, ReplicaId),
+    control: &AppendControl,
+    to: ReplicaId,
     first: AppendEntriesRequest<Mainstem>,
     input: S,
-) -> impl Stream<Item = AppendResult> + Send
+) -> impl Stream<Item = AppendResult> + Send + use<S>
 where
     S: Stream<Item = AppendEntriesRequest<Mainstem>> + Send + Unpin + 'static,
 {
     let state = Pipeline {
+        released: control.commits.0.lock().entry(stream.session.node).or_default().clone(),
         stream,
-        barriers,
-        gate,
+        barriers: control.barriers.clone(),
+        gate: control.gate.clone(),
         to,
         first: Some(first),
         input,
@@ -165,7 +188,6 @@ where
         in_flight_bytes: 0,
         quiet_since: Instant::now(),
         last_reported: Instant::now(),
-        entries_sent_at: [Instant::now(); 3],
     };
     // Boxed, because the state is moved several times for each response.
     futures_util::stream::unfold(Some(Box::new(state)), |state| async move { state?.next().await })
@@ -257,7 +279,7 @@ where
                         return Some((Err(unreachable(reason)), None));
                     }
                 }
-                () = due(self.held.as_ref()), if has_capacity => {
+                () = due(self.held.as_ref(), &self.released), if has_capacity => {
                     if let Some(HeldRequest { request, .. }) = self.held.take()
                         && let Err(reason) = self.submit(request)
                     {
@@ -292,7 +314,6 @@ where
         request.entries.is_empty()
             && self.sent == Some(request.prev_log_id)
             && !self.stream.commit_hold.is_zero()
-            && (request.leader_commit < request.prev_log_id || self.entries_sent_at[0].elapsed() < BUSY_WINDOW)
             && self.last_reported.elapsed() < REPORT_INTERVAL
     }
 
@@ -303,10 +324,6 @@ where
         }
         if self.idle() {
             self.quiet_since = Instant::now();
-        }
-        if !request.entries.is_empty() {
-            self.entries_sent_at[0] = Instant::now();
-            self.entries_sent_at.rotate_left(1);
         }
         let (append, bytes) = convert::append_to_pb(self.stream.id, self.stream.open.take(), &request);
         self.sent = Some(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
@@ -340,8 +357,12 @@ where
 }
 
 /// Completes when the held request is due to be sent.
-async fn due(held: Option<&HeldRequest>) {
+async fn due(held: Option<&HeldRequest>, released: &Notify) {
     match held {
+        // A request with an earlier commit index must not consume the release.
+        Some(held) if held.request.leader_commit >= held.request.prev_log_id => {
+            let _ = tokio::time::timeout_at(held.until, released.notified()).await;
+        }
         Some(held) => tokio::time::sleep_until(held.until).await,
         None => std::future::pending().await,
     }

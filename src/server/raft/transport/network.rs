@@ -17,10 +17,9 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot};
 use rand::Rng as _;
 
-use super::append::{BarrierCounter, append, unreachable};
+use super::append::{AppendControl, append, unreachable};
 use super::convert;
 use super::error::SessionError;
-use super::gate::EntryGate;
 use super::peers::Peers;
 use super::session::Session;
 use crate::base::Backoff;
@@ -47,24 +46,16 @@ pub(crate) struct PeerNetwork {
     peers: Option<Peers>,
     group: GroupId,
     hold: Arc<PurgeHold>,
-    barriers: BarrierCounter,
-    gate: Arc<EntryGate>,
+    control: AppendControl,
 }
 
 impl PeerNetwork {
-    pub fn new(
-        peers: Option<Peers>,
-        group: GroupId,
-        hold: Arc<PurgeHold>,
-        barriers: BarrierCounter,
-        gate: Arc<EntryGate>,
-    ) -> Self {
+    pub fn new(peers: Option<Peers>, group: GroupId, hold: Arc<PurgeHold>, control: AppendControl) -> Self {
         Self {
             peers,
             group,
             hold,
-            barriers,
-            gate,
+            control,
         }
     }
 
@@ -75,8 +66,7 @@ impl PeerNetwork {
             to: ReplicaId::new(target),
             heartbeats,
             hold: self.hold.clone(),
-            barriers: self.barriers.clone(),
-            gate: self.gate.clone(),
+            control: self.control.clone(),
         }
     }
 }
@@ -104,8 +94,7 @@ pub(crate) struct PeerConnection {
     /// Whether this connection carries only heartbeats. Each heartbeat is one empty append request that is sent with
     /// priority.
     heartbeats: bool,
-    barriers: BarrierCounter,
-    gate: Arc<EntryGate>,
+    control: AppendControl,
 }
 
 impl PeerConnection {
@@ -279,7 +268,7 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                     response => response,
                 };
                 Some(match opened {
-                    Ok(stream) => append(stream, self.barriers.clone(), (self.gate.clone(), to), first, input)
+                    Ok(stream) => append(stream, &self.control, to, first, input)
                         .map(abort_if_stalled)
                         .left_stream(),
                     Err(e) => futures_util::stream::iter([Err(e)]).right_stream(),

@@ -40,7 +40,7 @@ struct Sender {
     frames: Frames,
     responses: tokio::task::JoinHandle<Vec<Option<LogId>>>,
     stream: u64,
-    barriers: BarrierCounter,
+    control: AppendControl,
 }
 
 impl Sender {
@@ -62,9 +62,8 @@ impl Sender {
             Some((request, requests))
         });
         let id = stream.id;
-        let barriers = BarrierCounter::default();
-        let gate = (Default::default(), crate::model::ReplicaId::new(2));
-        let responses = append(stream, barriers.clone(), gate, request(0, 1, 0), requests.boxed());
+        let control = AppendControl::default();
+        let responses = append(stream, &control, ReplicaId::new(2), request(0, 1, 0), requests.boxed());
         let responses = responses.map(|response| response.unwrap().unwrap()).collect();
         let mut sender = Self {
             input: Some(input),
@@ -72,7 +71,7 @@ impl Sender {
             frames,
             responses: tokio::spawn(responses),
             stream: id,
-            barriers,
+            control,
         };
         assert_eq!(sender.sent().await, (1, 0));
         sender
@@ -220,7 +219,7 @@ async fn stale_response_does_not_confirm_later_request() {
 #[tokio::test(start_paused = true)]
 async fn response_does_not_confirm_a_read_that_began_after_its_request() {
     let mut sender = Sender::new(GROUP).await;
-    sender.barriers.increment();
+    sender.control.barriers.increment();
     sender.send(request(1, 1, 0));
     run_pending_tasks().await;
     sender.respond(1);
@@ -275,11 +274,13 @@ async fn catalog_commits_are_not_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quiet_group_sends_its_commit_at_once() {
+async fn commit_is_released_only_to_the_waiting_node() {
     let mut sender = Sender::new(GROUP).await;
-    tokio::time::advance(super::BUSY_WINDOW).await;
     sender.respond(1);
     sender.send(request(1, 1, 1));
-    run_pending_tasks().await;
-    assert_eq!(sender.sent_now(), 1);
+    for (node, sent) in [(3, 0), (2, 1)] {
+        sender.control.commits.release(Some(NodeId::new(node)));
+        run_pending_tasks().await;
+        assert_eq!(sender.sent_now(), sent);
+    }
 }
