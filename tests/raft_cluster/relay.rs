@@ -571,7 +571,7 @@ async fn purge_of_removed_stream_reports_removal() {
     shutdown(cluster, planes).await;
 }
 
-// With one thread, all workers queue their requests before the forwarder runs.
+// With one thread, all shards queue their batches before the publish loop runs.
 #[tokio::test]
 async fn shards_share_a_forwarded_call_and_keep_their_outcomes() {
     let mut cluster = TestCluster::new(2, Settings::default()).await;

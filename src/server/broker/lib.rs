@@ -132,17 +132,17 @@ impl Broker {
         let metrics = Arc::<BrokerMetrics>::default();
         let router = Arc::new(Router::new(groups.clone(), view.clone(), peers.clone()));
         let replicas = Replicas::new(node, router.clone(), alarms.clone(), tasks.clone());
+        let rounds = Arc::new(publish::rounds::Rounds::new(
+            &router, &replicas, &clock, &metrics, &tasks,
+        ));
         let broker = Arc::new(Self {
             publishes: Publishes {
                 router: router.clone(),
                 replicas: replicas.clone(),
                 store,
-                clock: clock.clone(),
                 alarms,
-                tasks: tasks.clone(),
                 memory: publish_memory,
-                metrics: metrics.clone(),
-                ingests: Arc::default(),
+                ingests: publish::ingest::Ingests::start(rounds),
             },
             lookups: replicas.lookups(),
             point_reads: PointReads::new(replicas.clone()),

@@ -12,6 +12,8 @@ use crate::machine::{AckTimes, ItemOutcome};
 
 /// Metric handles of the broker.
 pub struct BrokerMetrics {
+    pub(crate) queued_batches: metrics::Gauge,
+    pub(crate) queue_overflows: Counter,
     stored: Counter,
     duplicate: Counter,
     /// Rejections by reason. The set of reasons is fixed, and each counter is created on first use.
@@ -31,6 +33,8 @@ impl Default for BrokerMetrics {
     fn default() -> Self {
         let outcome = |outcome| counter!(names::BROKER_PUBLISHES_TOTAL, "outcome" => outcome, "reason" => "none");
         Self {
+            queued_batches: metrics::gauge!(names::BASE_MAILBOX_DEPTH_ITEMS, "mailbox" => "ingest"),
+            queue_overflows: counter!(names::BASE_MAILBOX_REFUSALS_TOTAL, "mailbox" => "ingest"),
             stored: outcome("stored"),
             duplicate: outcome("duplicate"),
             rejected: Mutex::default(),

@@ -14,7 +14,6 @@ use crate::base::RetryClass;
 use crate::control::view::View;
 use crate::machine::placement::voters_of;
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId};
-use crate::publish::forwarder::Forwarders;
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::raft::{BarrierError, Group, Groups};
 use crate::wire::internal as pb;
@@ -63,7 +62,6 @@ pub(super) struct Router {
     pub groups: Arc<Groups>,
     pub view: Arc<View>,
     pub peers: Option<Peers>,
-    pub forwarders: Forwarders,
     /// Leader hints: the last reported leader of each group that has no local replica.
     hints: Mutex<HashMap<GroupId, NodeId>>,
     round_robin: AtomicUsize,
@@ -83,7 +81,6 @@ impl Router {
             groups,
             view,
             peers,
-            forwarders: Forwarders::default(),
             hints: Mutex::default(),
             round_robin: AtomicUsize::new(0),
         }

@@ -28,7 +28,7 @@ pub use bundle::Footprint;
 pub use group::in_sync::{ReplicaReport, in_sync_replicas};
 pub use group::membership::{ChangeError, Freshness, GroupReport, LeaderView, Members};
 pub use group::{BarrierError, Group, GroupStatus, Pending, ProposeError, RaftTimings, StartMode, Urgency};
-pub use linger::GroupLinger;
+
 pub use log::lag_history::LogLag;
 pub use log::purge::LogRetention;
 pub use registry::disk_stall::reads::{DiskReadError, DiskReads};

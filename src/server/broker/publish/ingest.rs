@@ -1,28 +1,26 @@
-//! The publish queue of a shard. Batches wait in a bounded mailbox until the shard's `Worker` proposes them locally or
-//! forwards them to the leader.
+//! The entrance to the publish queues of a node: the batches, the handles that submit them, and the lifetime of the queues.
 
 pub mod work;
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::Publishes;
-use super::worker::Worker;
+use super::queue::{NO_QUORUM_TIMEOUT, ShardQueue};
+use super::rounds::Rounds;
 use crate::base::budget::BytePermit;
-use crate::base::mailbox::{Receiver, SendError, Sender, Slot, mailbox};
 use crate::error::PublishError;
 use crate::machine::ItemOutcome;
 use crate::metrics::BrokerMetrics;
 use crate::model::{GroupId, Revision, ShardId};
 use crate::wire::internal as pb;
 
-/// Maximum number of batches queued per shard. Further publishes are rejected and are safe to retry.
-pub const MAILBOX_BATCHES: usize = 1_024;
+/// Minimum interval between two checks of all queues.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(25);
 /// A reserved producer sequence that marks a queued item as a query instead of a batch. A resuming producer sends this
 /// query to learn the last producer sequence that it used.
 ///
@@ -146,131 +144,137 @@ pub(crate) fn is_query(producer: Option<&pb::ProducerStamp>) -> bool {
     producer.is_some_and(|stamp| stamp.sequence == QUERY_SEQUENCE)
 }
 
-/// The error for a full mailbox.
-const FULL: PublishError = PublishError::Overloaded {
-    what: "batches waiting for the shard",
-};
-
-/// A reserved slot in a shard's mailbox. Dropping it releases the slot.
-pub struct Reservation<'a>(Slot<'a, Item>);
+/// A reserved slot in a shard's queue. Dropping it releases the slot.
+pub struct Reservation<'a>(&'a Ingest);
 
 impl Reservation<'_> {
-    /// Submits the batch. If the node is stopping, the reply channel may be dropped, in which case the outcome is
-    /// unknown.
     pub fn submit(self, item: Item) {
-        self.0.send(item);
+        self.0.0.lock().push(item);
     }
 }
 
-/// Producers that closed their sessions with no batch in flight, each with its last producer sequence. The list is
-/// added to the shard's next log entry, so that the shard can forget these producers sooner.
-#[derive(Clone, Default)]
-pub(crate) struct ClosedProducers(Arc<Mutex<Vec<pb::ProducerStamp>>>);
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().reserved -= 1;
+    }
+}
 
 /// Maximum number of closed producers that wait for the next log entry. Further producers are not reported, and the
 /// shard treats them as still open.
 const CLOSED_MAX: usize = 4_096;
 
-impl ClosedProducers {
-    pub fn take(&self) -> Vec<pb::ProducerStamp> {
-        std::mem::take(&mut self.0.lock())
-    }
-}
-
 /// The publish queues of a node.
-#[derive(Default)]
 pub(crate) struct Ingests {
-    pub running: HashMap<ShardId, Ingest>,
-    /// The closed producers that an idle worker had not yet reported when it exited.
-    pub unreported: HashMap<ShardId, ClosedProducers>,
+    rounds: Arc<Rounds>,
+    pub running: BTreeMap<ShardId, Ingest>,
+    /// The closed producers that an idle queue had not yet reported when it was removed.
+    pub unreported: BTreeMap<ShardId, Vec<pb::ProducerStamp>>,
     /// The size of `unreported` above which it is pruned.
-    pub prune_above: usize,
+    prune_above: usize,
 }
 
 impl Ingests {
-    /// Closes an idle worker's mailbox, unless a batch is queued or a caller can still submit one.
-    pub fn retire(all: &Weak<Mutex<Self>>, shard: ShardId, closed: &ClosedProducers, inbox: &Receiver<Item>) {
-        let Some(all) = all.upgrade() else { return };
-        let mut all = all.lock();
-        let is_registered = all
-            .running
-            .get(&shard)
-            .is_some_and(|ingest| Arc::ptr_eq(&ingest.closed.0, &closed.0));
-        // The worker and `running` hold one reference each. Any other belongs to a caller's `Ingest`.
-        if !is_registered || Arc::strong_count(&closed.0) > 2 {
-            return;
-        }
-        // Makes the batches of a caller that has just dropped its handle visible.
-        std::sync::atomic::fence(std::sync::atomic::Ordering::Acquire);
-        if inbox.depth() == 0 {
-            all.running.remove(&shard);
-            if !closed.0.lock().is_empty() {
-                all.unreported.insert(shard, closed.clone());
+    /// Starts the task that checks the queues. At shutdown, it waits for the entries in flight and ends the publish loops.
+    pub fn start(rounds: Arc<Rounds>) -> Arc<Mutex<Self>> {
+        let (tasks, stop, loops) = (
+            rounds.tasks.clone(),
+            rounds.tasks.token(),
+            rounds.ended.clone().drop_guard(),
+        );
+        let ingests = Arc::new(Mutex::new(Self {
+            rounds,
+            running: BTreeMap::new(),
+            unreported: BTreeMap::new(),
+            prune_above: 0,
+        }));
+        let weak = Arc::downgrade(&ingests);
+        tasks.spawn("publish queues", async move {
+            loop {
+                let is_stopping = stop.is_cancelled();
+                let Some(next) = weak.upgrade().map(|ingests| Self::check(&ingests)) else {
+                    break;
+                };
+                match (is_stopping, next) {
+                    (true, None) => break,
+                    (true, Some(_)) => tokio::time::sleep(CHECK_INTERVAL_MIN).await,
+                    (false, _) => {
+                        let delay = next.unwrap_or(NO_QUORUM_TIMEOUT).max(CHECK_INTERVAL_MIN);
+                        stop.run_until_cancelled(tokio::time::sleep(delay)).await;
+                    }
+                }
             }
+            drop(loops);
+        });
+        ingests
+    }
+
+    pub fn get(&mut self, shard: ShardId, group: GroupId) -> Ingest {
+        let create = || {
+            let closed = self.unreported.remove(&shard).unwrap_or_default();
+            Ingest(ShardQueue::new(shard, group, self.rounds.clone(), closed))
+        };
+        self.running.entry(shard).or_insert_with(create).clone()
+    }
+
+    /// Fails overdue batches and removes unused queues. Returns the time until an entry in flight needs a check.
+    fn check(this: &Mutex<Self>) -> Option<Duration> {
+        let (all, mut next) = (this.lock().running.clone(), None);
+        for (shard, ingest) in all {
+            let mut queue = ingest.0.lock();
+            next = queue.check().into_iter().chain(next).min();
+            if !std::mem::take(&mut queue.was_used) && queue.is_idle() {
+                let mut this = this.lock();
+                // Any reference besides this one and the map's belongs to a caller that can still submit a batch.
+                if Arc::strong_count(&ingest.0) == 2 {
+                    this.remove(shard, std::mem::take(&mut queue.closed));
+                }
+            }
+        }
+        next
+    }
+
+    fn remove(&mut self, shard: ShardId, closed: Vec<pb::ProducerStamp>) {
+        self.running.remove(&shard);
+        // Forget removed shards whenever the map has doubled.
+        if self.unreported.len() > self.prune_above {
+            self.unreported
+                .retain(|shard, _| self.rounds.router.view.owner_of(*shard).is_some());
+            self.prune_above = 2 * self.unreported.len();
+        }
+        if !closed.is_empty() {
+            self.unreported.insert(shard, closed);
         }
     }
 }
 
 /// Handle for submitting batches to a shard.
 #[derive(Clone)]
-pub struct Ingest {
-    closed: ClosedProducers,
-    mailbox: Sender<Item>,
-    metrics: Arc<BrokerMetrics>,
-}
+pub struct Ingest(Arc<Mutex<ShardQueue>>);
 
 impl Ingest {
-    /// Creates the mailbox and its worker. The caller must spawn the returned future.
-    pub(crate) fn new(
-        shard: ShardId,
-        group: GroupId,
-        publishes: &Publishes,
-        closed: ClosedProducers,
-    ) -> (Self, impl Future<Output = ()> + Send + use<>) {
-        let (tx, rx) = mailbox("ingest", MAILBOX_BATCHES);
-        let worker = Worker::new(shard, group, publishes, rx, closed.clone());
-        let ingest = Self {
-            closed,
-            mailbox: tx,
-            metrics: publishes.metrics.clone(),
-        };
-        // Boxed, because each wrapper of a spawned future would otherwise reserve space for a copy.
-        (
-            ingest,
-            Box::pin(worker.run(Arc::downgrade(&publishes.ingests), publishes.tasks.token())),
-        )
-    }
-
     /// Records that these producers have closed their sessions cleanly. Each stamp holds the producer sequence up to
     /// which the producer has received all responses.
     pub fn mark_closed(&self, stamps: impl IntoIterator<Item = pb::ProducerStamp>) {
-        let mut closed = self.closed.0.lock();
+        let closed = &mut self.0.lock().closed;
         let room = CLOSED_MAX.saturating_sub(closed.len());
         closed.extend(stamps.into_iter().take(room));
     }
 
-    /// Submits a batch. If the mailbox is full or closed, the batch is rejected immediately.
+    /// Submits a batch. If the queue is full or the node is stopping, the batch is rejected immediately.
     pub fn submit(&self, item: Item) {
-        match self.mailbox.try_send(item) {
-            Ok(()) => {}
-            Err(SendError::Full(item)) => reject(&self.metrics, item, FULL),
-            Err(SendError::Closed(item)) => reject(&self.metrics, item, PublishError::Stopping),
+        let mut queue = self.0.lock();
+        match queue.admit() {
+            Ok(()) => queue.push(item),
+            Err(error) => reject(&queue.rounds.metrics, item, error),
         }
     }
 
-    /// Reserves a mailbox slot, so that a later submit cannot fail. A request that spans several shards reserves all
-    /// its slots before it fills any.
+    /// Reserves a slot in the queue. A request that spans several shards reserves all its slots before it fills any.
     pub fn reserve(&self) -> Result<Reservation<'_>, PublishError> {
-        match self.mailbox.try_reserve() {
-            Ok(slot) => Ok(Reservation(slot)),
-            Err(SendError::Full(())) => Err(FULL),
-            Err(SendError::Closed(())) => Err(PublishError::Stopping),
-        }
-    }
-
-    /// Returns `true` if the worker has exited.
-    pub fn is_closed(&self) -> bool {
-        self.mailbox.is_closed()
+        let mut queue = self.0.lock();
+        queue.admit()?;
+        queue.reserved += 1;
+        Ok(Reservation(self))
     }
 }
 

@@ -1,18 +1,20 @@
-//! The publish path: validation, admission, and the per-shard workers that propose or forward batches.
+//! The publish path: validation, admission, a queue for each shard, and a publish loop for each Raft group.
 
 pub mod buckets;
 pub mod counters;
-mod forward;
-pub(super) mod forwarder;
+pub(super) mod forward;
 pub mod ingest;
 pub mod instructions;
+mod linger;
+mod propose;
+mod queue;
 pub mod restriction;
 pub(super) mod resume;
 mod rollup;
+pub(super) mod rounds;
 mod schedules;
 pub mod transform;
 pub mod validate;
-mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +24,10 @@ use parking_lot::Mutex;
 use self::ingest::{Ingest, Ingests, Item};
 use super::ShardAccess;
 use super::error::PublishError;
-use super::metrics::BrokerMetrics;
 use super::read::Replicas;
 use super::router::Router;
 use crate::base::alarms::{AlarmKind, Alarms};
 use crate::base::budget::ByteBudget;
-use crate::base::clock::Clock;
-use crate::base::tasks::Tasks;
 use crate::model::{GroupId, ShardId};
 use crate::storage::{Space, Store};
 
@@ -40,12 +39,9 @@ pub struct Publishes {
     pub(super) router: Arc<Router>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) store: Arc<Store>,
-    pub(super) clock: Clock,
     pub(super) alarms: Alarms,
-    pub(super) tasks: Tasks,
     /// Memory that batches hold from their arrival until their ack.
     pub(super) memory: ByteBudget,
-    pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) ingests: Arc<Mutex<Ingests>>,
 }
 
@@ -107,22 +103,7 @@ impl Publishes {
     }
 
     pub(super) fn ingest_of(&self, shard: ShardId, group: GroupId) -> Ingest {
-        let mut ingests = self.ingests.lock();
-        if let Some(ingest) = ingests.running.get(&shard).filter(|ingest| !ingest.is_closed()) {
-            return ingest.clone();
-        }
-        let closed = ingests.unreported.remove(&shard).unwrap_or_default();
-        let (ingest, task) = Ingest::new(shard, group, self, closed);
-        self.tasks.spawn(format!("ingest {shard}"), task);
-        // Forget removed shards whenever the map has doubled.
-        if ingests.unreported.len() > ingests.prune_above {
-            ingests
-                .unreported
-                .retain(|shard, _| self.router.view.owner_of(*shard).is_some());
-            ingests.prune_above = 2 * ingests.unreported.len();
-        }
-        ingests.running.insert(shard, ingest.clone());
-        ingest
+        self.ingests.lock().get(shard, group)
     }
 }
 
@@ -133,7 +114,7 @@ mod tests {
     use crate::wire::internal as pb;
 
     #[tokio::test]
-    async fn idle_worker_exits_once_no_caller_holds_its_queue() {
+    async fn idle_queue_is_removed_once_no_caller_holds_it() {
         let test = TestBroker::start(0).await;
         let publishes = test.broker.publishes();
         let counts = || {
@@ -148,7 +129,7 @@ mod tests {
         drop(ingest);
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(counts(), (0, 1));
-        assert!(!publishes.ingest_of(SHARD, GroupId::new(7)).is_closed());
+        publishes.ingest_of(SHARD, GroupId::new(7));
         assert_eq!(counts(), (1, 0));
         tokio::time::resume();
         test.shutdown().await;

@@ -16,7 +16,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::error::{PublishError, ReadError};
-use super::publish::forwarder::BUNDLE_CALLS_MAX;
+use super::publish::forward::BUNDLE_CALLS_MAX;
 use super::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo};
 
 use super::admin::purge;

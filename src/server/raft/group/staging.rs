@@ -19,13 +19,14 @@ use tokio::time::Instant;
 
 use super::ProposeError;
 use super::bypass::Bypass;
+use crate::Containment;
 use crate::base::metric_names as names;
 use crate::base::tasks::Tasks;
 use crate::bundle::{self, Footprint};
+use crate::linger::GroupLinger;
 use crate::model::{GroupId, LogIndex, ReplicaId, ShardId, Term};
 use crate::state_machine::GroupStateMachine;
 use crate::types::{Applied, Mainstem, Proposal};
-use crate::{Containment, GroupLinger};
 
 /// Maximum time that a deferred proposal waits for an urgent one.
 const DEFER_LIMIT: Duration = Duration::from_millis(50);
@@ -37,7 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// How soon a proposal needs a round of replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// Starts a round. In a crowded group, it first [lingers](GroupLinger).
+    /// Starts a round. In a crowded group, it first waits for the rounds in flight.
     Urgent,
     /// Joins the next round, or starts one after 50 ms.
     Deferred,

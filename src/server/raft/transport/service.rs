@@ -60,7 +60,8 @@ pub struct CallError {
 }
 
 impl CallError {
-    fn not_sent(message: impl Into<String>) -> Self {
+    /// Returns the error of a call that certainly was not executed.
+    pub fn not_sent(message: impl Into<String>) -> Self {
         Self {
             message: message.into(),
             retry: RetryClass::DidNotHappen,

@@ -180,7 +180,7 @@ impl PublishHandler {
             None => stream,
         };
         self.resolver.check_writes(&stream)?;
-        // Check for a process pause up to this point. The shard's worker detects later pauses.
+        // Check for a process pause up to this point. The shard's queue detects later pauses.
         let checked = Instant::now();
         if self.broker.clock().paused_since(received) {
             let why = "the node has just resumed from a pause and rejects requests received before it: try again";

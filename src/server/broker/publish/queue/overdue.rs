@@ -1,29 +1,51 @@
 //! Times out in-flight entries that make no progress.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use super::{InFlight, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, Worker};
+use tokio::time::Instant;
+
+use super::{InFlight, NO_QUORUM_TIMEOUT, PROGRESS_CHECK_INTERVAL, PendingBatch, RELAY_TIMEOUT, ShardQueue};
 use crate::wire::internal as pb;
 
-impl Worker {
+impl ShardQueue {
+    /// Runs the check for progress if it is due. Returns the time until the next one, or `None` if nothing is in flight.
+    pub fn check(&mut self) -> Option<Duration> {
+        if self.checked_at.elapsed() >= PROGRESS_CHECK_INTERVAL {
+            self.check_progress();
+        }
+        self.advance();
+        let due = (self.in_flight.front()?.since + NO_QUORUM_TIMEOUT).max(self.checked_at + PROGRESS_CHECK_INTERVAL);
+        Some(due.saturating_duration_since(Instant::now()))
+    }
+
     /// Checks the oldest in-flight log entry for progress.
     ///
     /// If the quorum or the connection to the leader is lost, in-flight batches fail with an unknown outcome, and
     /// queued batches are rejected. Two consecutive checks must detect the loss, because a single check can be wrong
     /// right after this process was briefly paused.
-    pub(super) fn check_progress(&mut self) {
-        let group = self.group();
-        let Some(front) = self.in_flight.front() else {
+    fn check_progress(&mut self) {
+        let Some(front) = self
+            .in_flight
+            .front()
+            .filter(|front| front.since.elapsed() >= NO_QUORUM_TIMEOUT)
+        else {
             self.failed_checks = 0;
             return;
         };
-        let lost = front.since.elapsed() >= NO_QUORUM_TIMEOUT
-            && match front.to {
-                // The local replica may have stopped, or may be stuck waiting for its disk.
-                None => self.router.without_quorum(group).is_some() || self.router.groups.serving(group).is_none(),
-                // A remote leader reports a lost quorum itself, unless its process is paused.
-                Some(node) => self.router.is_disconnected(node) || self.router.is_leader_silent(group),
-            };
+        self.checked_at = Instant::now();
+        if self.rounds.router.is_standalone() {
+            return;
+        }
+        let group = self.group();
+        let lost = match front.to {
+            // The local replica may have stopped, or may be stuck waiting for its disk.
+            None => {
+                self.rounds.router.without_quorum(group).is_some() || self.rounds.router.groups.serving(group).is_none()
+            }
+            // A remote leader reports a lost quorum itself, unless its process is paused.
+            Some(node) => self.rounds.router.is_disconnected(node) || self.rounds.router.is_leader_silent(group),
+        };
         let failed_checks = if lost { self.failed_checks + 1 } else { 0 };
         // Bound the wait even if the quorum is alive but its disks are slow.
         let is_over = |f: &InFlight| f.since.elapsed() >= RELAY_TIMEOUT;
@@ -40,14 +62,14 @@ impl Worker {
         while self.in_flight.front().is_some_and(is_over) {
             let Some(front) = self.in_flight.pop_front() else { break };
             if let Some(node) = front.to {
-                self.router.clear_leader_hint(group, node);
+                self.rounds.router.clear_leader_hint(group, node);
             }
             for mut waiting in front.batches {
                 waiting.uncertain |= front.was_sent;
                 self.reject(waiting);
             }
         }
-        while let Some(waiting) = self.next() {
+        while let Some(waiting) = self.waiting.pop_front() {
             self.reject(waiting);
         }
     }
@@ -56,9 +78,6 @@ impl Worker {
     /// queue to preserve the order.
     fn fail_overdue(&mut self) {
         let is_late = |waiting: &PendingBatch| waiting.submitted.elapsed() >= NO_QUORUM_TIMEOUT;
-        while let Ok(Some(item)) = self.inbox.try_recv() {
-            self.retries.push_back(item.into());
-        }
         let (mut late, failed): (VecDeque<_>, VecDeque<_>) =
             std::mem::take(&mut self.failed).into_iter().partition(is_late);
         self.failed = failed;
@@ -70,8 +89,8 @@ impl Worker {
             late.extend(entry.detach_replies(|_| true));
         }
         let (queued, again): (VecDeque<_>, VecDeque<_>) =
-            std::mem::take(&mut self.retries).into_iter().partition(is_late);
-        self.retries = again;
+            std::mem::take(&mut self.waiting).into_iter().partition(is_late);
+        self.waiting = again;
         for waiting in late.into_iter().chain(queued) {
             self.reject(waiting);
         }

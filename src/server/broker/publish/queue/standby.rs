@@ -6,12 +6,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::outcome::may_be_stored;
-use super::{PendingBatch, Worker};
-use crate::error::{PublishError, ReadError};
+use super::{PendingBatch, ShardQueue};
+use crate::error::PublishError;
 use crate::machine::{DuplicateItem, ItemOutcome, StoredItem};
 use crate::model::Sequence;
 use crate::publish::ingest::Outcome;
@@ -42,25 +41,17 @@ impl Condition {
 #[derive(Default)]
 pub(super) struct Unconfirmed {
     queue: VecDeque<(PendingBatch, Outcome, Option<Condition>)>,
-    /// Waits for the condition of the first outcome.
-    wait: Option<BoxFuture<'static, Result<Positions, ReadError>>>,
+    /// Whether a task waits for the condition of the first outcome.
+    is_awaited: bool,
 }
 
 impl Unconfirmed {
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
-
-    /// Returns the shard's state when the first outcome can be sent, or `None` at its deadline. Cancel safe.
-    pub async fn next(&mut self) -> Option<Positions> {
-        match &mut self.wait {
-            Some(wait) => wait.await.ok(),
-            None => std::future::pending().await,
-        }
-    }
 }
 
-impl Worker {
+impl ShardQueue {
     /// Reports the final outcome of a batch, as soon as the stream's durability allows it.
     pub(super) fn complete(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
         let condition = self.condition_of(&outcome);
@@ -74,7 +65,7 @@ impl Worker {
             permit.shrink_to(0);
         }
         self.unconfirmed.queue.push_back((waiting, outcome, condition));
-        if self.unconfirmed.wait.is_none() {
+        if !self.unconfirmed.is_awaited {
             self.await_first();
         }
     }
@@ -87,7 +78,8 @@ impl Worker {
             }
             ItemOutcome::Rejected(rejection) => {
                 let actual = rejection.actual()?;
-                self.router
+                self.rounds
+                    .router
                     .view
                     .stream_of(self.shard)?
                     .awaits_standby()
@@ -97,12 +89,17 @@ impl Worker {
     }
 
     fn await_first(&mut self) {
-        self.unconfirmed.wait = self.unconfirmed.queue.front().map(|(first, _, condition)| {
-            let (wait, condition) = (STANDBY_TIMEOUT.saturating_sub(first.submitted.elapsed()), *condition);
-            let is_met = move |at: &Positions| condition.is_none_or(|condition| condition.is_met(at));
-            self.replicas
-                .state_when(self.shard, Instant::now() + wait.max(WAIT_MIN), is_met)
-        });
+        self.unconfirmed.is_awaited = !self.unconfirmed.is_empty();
+        let Some((first, _, condition)) = self.unconfirmed.queue.front() else {
+            return;
+        };
+        let (wait, condition) = (STANDBY_TIMEOUT.saturating_sub(first.submitted.elapsed()), *condition);
+        let is_met = move |at: &Positions| condition.is_none_or(|condition| condition.is_met(at));
+        let state = self
+            .rounds
+            .replicas
+            .state_when(self.shard, Instant::now() + wait.max(WAIT_MIN), is_met);
+        self.after(state, |this, at| this.release(at.ok()));
     }
 
     /// Sends the outcomes that the state `at` allows. Without a state, fails all that have a condition.
@@ -134,7 +131,7 @@ impl Worker {
     }
 
     fn standby_error(&self, cause: &str) -> PublishError {
-        let stream = self.router.view.stream_of(self.shard);
+        let stream = self.rounds.router.view.stream_of(self.shard);
         let standby = stream.as_ref().map_or("", |stream| &stream.spec.standby);
         PublishError::Standby {
             why: format!("the stream has mirrored durability, and its standby {standby:?} is unavailable: {cause}"),

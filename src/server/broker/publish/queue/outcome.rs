@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, Worker};
+use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, ShardQueue};
 use crate::base::RetryClass;
 use crate::error::{PublishError, Reachability};
 use crate::machine::{ItemOutcome, PublishRejection};
 use crate::publish::ingest::{Outcome, send_outcome};
 use crate::raft::ProposeError;
 
-impl Worker {
+impl ShardQueue {
     /// Reports an outcome to the caller, or queues the batch for a retry.
     pub(super) fn handle_outcome(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
         // The caller has already been told that the outcome is unknown.
@@ -22,7 +22,7 @@ impl Worker {
         if outcome.is_ok() && self.failed.is_empty() {
             self.backoff.reset();
         }
-        if self.router.peers.is_none() || waiting.relayed {
+        if self.rounds.router.peers.is_none() || waiting.relayed {
             return self.complete(waiting, outcome);
         }
         if self.is_blocked(&waiting) {
@@ -65,7 +65,7 @@ impl Worker {
     /// Returns how long a batch with this outcome is retried. A batch with a producer sequence is retried for longer
     /// than a typical failover, because its producer would resend it anyway.
     fn timeout(&self, waiting: &PendingBatch, outcome: &Outcome) -> Duration {
-        if reported_reach(outcome).is_some() || self.router.without_quorum(self.group()).is_some() {
+        if reported_reach(outcome).is_some() || self.rounds.router.without_quorum(self.group()).is_some() {
             NO_QUORUM_TIMEOUT
         } else if waiting.producer().is_some() {
             RELAY_TIMEOUT
@@ -82,7 +82,7 @@ impl Worker {
     /// Rejects a batch because an earlier batch of the same producer has an unknown outcome and must be resent first.
     pub(super) fn reject_blocked(&mut self, waiting: PendingBatch) {
         let group = self.group();
-        let why = match self.router.without_quorum(group) {
+        let why = match self.rounds.router.without_quorum(group) {
             Some(reach) => PublishError::NoQuorum { group, reach },
             None => PublishError::EarlierUnknown,
         };
@@ -98,7 +98,7 @@ impl Worker {
         waiting.uncertain |= stamp.is_some_and(|stamp| self.unknown_outcomes.was_unknown(&stamp));
         waiting.uncertain &= !waiting.is_query;
         let reported = reported_reach(&outcome);
-        let unknown = || match reported.or_else(|| self.router.without_quorum(group)) {
+        let unknown = || match reported.or_else(|| self.rounds.router.without_quorum(group)) {
             Some(reach) => Err(PublishError::Unconfirmed { group, reach }),
             None => Err(ProposeError::Unknown { group }.into()),
         };
@@ -120,9 +120,11 @@ impl Worker {
             // see this node's quorum state, and would keep retrying.
             Err(PublishError::Propose(ProposeError::NotLeader { leader: None, .. })) => {
                 let waited = waiting.submitted.elapsed();
-                Err(match self.router.without_quorum(group) {
+                Err(match self.rounds.router.without_quorum(group) {
                     Some(reach) => PublishError::NoQuorum { group, reach },
-                    None if self.router.peers.is_some() && !waiting.relayed => PublishError::NoLeader { group, waited },
+                    None if self.rounds.router.peers.is_some() && !waiting.relayed => {
+                        PublishError::NoLeader { group, waited }
+                    }
                     None => ProposeError::NotLeader { group, leader: None }.into(),
                 })
             }
@@ -140,7 +142,7 @@ impl Worker {
         if let Some((reply, permit)) = waiting.reply.take() {
             let is_unknown = outcome.is_err() && waiting.uncertain;
             let is_stored = outcome.is_ok();
-            send_outcome(&self.metrics, counted, reply, permit, outcome);
+            send_outcome(&self.rounds.metrics, counted, reply, permit, outcome);
             match stamp {
                 Some(stamp) if is_stored => self.unknown_outcomes.on_outcome(&stamp),
                 Some(stamp) if is_unknown && self.unknown_outcomes.add(&stamp) => self.fail_later_batches(&stamp),
