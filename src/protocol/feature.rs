@@ -152,6 +152,7 @@ features! {
     StrictOrder = 5, "`consumer create --strict-order`";
     MirroredDurability = 5, "`--durability mirrored`";
     SharedRevocations = 5, "A revoked key is also revoked in the clusters that share users.";
+    BucketIds = 5, "A new bucket accepts more than 16,666 writes per second and shard.";
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Writes the file that `mainstem apply` reads.
 
 use clap::Args;
+use mainstem_protocol::model::limits::DUPLICATE_IDS_DEFAULT;
 use toml::Value as Toml;
 
 use super::access::action_name;
@@ -74,6 +75,10 @@ impl ExportArgs {
                 None => (format!("streams.{}", quoted_key(&name)), StreamSpec::default()),
             };
             default.shards = 1;
+            if spec.duplicate_ids_max.is_none_or(|max| max == DUPLICATE_IDS_DEFAULT) {
+                // The server gives a new bucket this limit.
+                default.duplicate_ids_max = spec.duplicate_ids_max;
+            }
             // A failover changes the standby.
             default.standby.clone_from(&spec.standby);
             default.duplicate_window_us.get_or_insert(DUPLICATE_WINDOW_DEFAULT_US);

@@ -1,4 +1,4 @@
-//! Expiry of delete markers in key-value buckets.
+//! The defaults that the server gives key-value buckets, and the expiry of their delete markers.
 //!
 //! When a delete marker expires, the history of its key is deleted too. Buckets created before cluster version 3 keep
 //! their delete markers, so that an upgrade deletes nothing. The server records in the stream's metadata whether
@@ -9,6 +9,7 @@ use mainstem_protocol::kv::BucketName;
 use crate::control::view::StreamView;
 use crate::model::batch::Headers;
 use crate::model::instruction::{EXPIRE_DELETE_MARKERS, KV_OPERATION};
+use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;
 use crate::wire::v1::StreamSpec;
 
 /// Returns `true` if `spec` describes a bucket.
@@ -30,6 +31,22 @@ pub fn set_marker_policy(spec: &mut StreamSpec, existing: Option<&StreamSpec>) {
     };
     if let Some(policy) = policy {
         spec.metadata.insert(EXPIRE_DELETE_MARKERS.to_owned(), policy);
+    }
+}
+
+/// Returns `true` if `spec` describes a bucket with the limit on message IDs that all clients send, because every
+/// release accepts it.
+pub fn has_client_id_limit(spec: &StreamSpec) -> bool {
+    is_bucket(spec) && spec.duplicate_ids_max == Some(DUPLICATE_IDS_MAX_LEVEL_2)
+}
+
+/// Copies the server's defaults from an existing bucket, so that repeating the create request succeeds.
+pub fn inherit_defaults(spec: &mut StreamSpec, existing: &StreamSpec) {
+    if needs_marker_policy(spec) {
+        set_marker_policy(spec, Some(existing));
+    }
+    if has_client_id_limit(spec) && crate::wire::spec::ids_max(existing) > DUPLICATE_IDS_MAX_LEVEL_2 {
+        spec.duplicate_ids_max = existing.duplicate_ids_max;
     }
 }
 

@@ -13,7 +13,7 @@ use super::stream_access::redact;
 use super::streams::StreamHandler;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
-use crate::broker::publish::buckets::{needs_marker_policy, set_marker_policy};
+use crate::broker::publish::buckets::inherit_defaults;
 use crate::control::directory::{Claim, declared_entry, overlap_error};
 use crate::control::view::{ListedStream, StreamView};
 use crate::wire::internal::DirectoryEntry;
@@ -316,9 +316,7 @@ impl StreamHandler {
             Err(_) => return Err(unreachable_error(&entry.name, cluster, "it is not responding")),
         };
         let current = stream.spec.clone().unwrap_or_default();
-        if needs_marker_policy(&requested) {
-            set_marker_policy(&mut requested, Some(&current));
-        }
+        inherit_defaults(&mut requested, &current);
         let compared = self.control.streams().check_remote(&requested, &current, cluster);
         compared.map_err(|error| in_cluster(error.into(), cluster))?;
         if !self.broker.view().await_listed(cluster, entry, REMOTE_TIMEOUT).await {

@@ -15,8 +15,7 @@ use crate::base::{abbreviate_list, reason};
 use crate::broker::Broker;
 use crate::broker::Consistency;
 use crate::broker::error::PublishError;
-use crate::broker::publish::buckets::needs_marker_policy;
-use crate::broker::publish::buckets::set_marker_policy;
+use crate::broker::publish::buckets::{has_client_id_limit, inherit_defaults, needs_marker_policy, set_marker_policy};
 use crate::broker::{ShardAccess, namespace_or_default};
 use crate::control::Control;
 use crate::control::PurgeUpto;
@@ -428,7 +427,7 @@ impl StreamHandler {
     /// Adds the server's defaults to the spec of a key-value bucket that is about to be created. Other specs are
     /// returned unchanged.
     pub(crate) async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, ServiceError> {
-        if !needs_marker_policy(&spec) {
+        if !needs_marker_policy(&spec) && !has_client_id_limit(&spec) {
             return Ok(spec);
         }
         let found = self
@@ -436,12 +435,17 @@ impl StreamHandler {
             .streams()
             .find(namespace_or_default(&spec.namespace), &spec.name);
         match found.await.map_err(ServiceError::from) {
-            Ok(stream) => set_marker_policy(&mut spec, Some(&stream.spec)),
+            Ok(stream) => inherit_defaults(&mut spec, &stream.spec),
             Err(error) if error.reason != reason::STREAM_NOT_FOUND => return Err(error),
-            Err(_) if Feature::MarkerExpiry.is_active(self.broker.view().feature_level()) => {
-                set_marker_policy(&mut spec, None)
+            Err(_) => {
+                let level = self.broker.view().feature_level();
+                if Feature::MarkerExpiry.is_active(level) && needs_marker_policy(&spec) {
+                    set_marker_policy(&mut spec, None);
+                }
+                if Feature::BucketIds.is_active(level) && has_client_id_limit(&spec) {
+                    spec.duplicate_ids_max = None;
+                }
             }
-            Err(_) => {}
         }
         Ok(spec)
     }
