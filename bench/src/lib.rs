@@ -6,6 +6,7 @@ mod bare_loop;
 mod benchmarks;
 mod chart;
 mod compare;
+mod etcd;
 mod http;
 mod lab;
 mod load;
@@ -54,7 +55,7 @@ struct Args {
     /// Stop Mainstem servers with SIGTERM after each run, so that an instrumented binary writes its profile.
     #[arg(long)]
     clean_exit: bool,
-    /// Run only these systems: mainstem, baseline, nats-default, nats-always, bare-loop, storage-limit.
+    /// Run only these systems: mainstem, baseline, nats-default, nats-always, etcd, bare-loop, storage-limit.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// List the benchmarks and their targets.

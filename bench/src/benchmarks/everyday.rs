@@ -79,11 +79,12 @@ pub async fn workers(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rows = rows(lab, name, streams);
     rows.condition("load", format!("{RATE} msg/s in total, and one worker per stream"));
     outcome.push_cpu(&mut rows, name, NATS);
-    rows.target(Goal::RatioAtMost(0.8), Some(Goal::RatioAtMost(0.5)));
+    rows.target(Goal::RatioAtMost(0.65), Some(Goal::RatioAtMost(0.5)));
     if let Some(why) = unavailable_reason(lab, false) {
         rows.note(why);
     }
     outcome.push_metric_of(&mut rows, &format!("{name}/{NATS}"), "delivery", "ms", [MAINSTEM, NATS]);
+    rows.target(Goal::RatioAtMost(1.3), Some(Goal::RatioAtMost(1.0)));
     outcome.push_metric(&mut rows, name, "delivery", "ms", None);
     push_costs(&outcome, &mut rows, name);
     Ok(rows.done())
@@ -109,7 +110,7 @@ pub async fn synchronous(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let outcome = compare(lab, streams, Load::Synchronous { publishers }, true).await?;
     let mut rows = rows(lab, name, streams);
     rows.condition("publishers", publishers);
-    let [target, stretch] = [1.6, 2.5].map(Goal::RatioAtLeast);
+    let [target, stretch] = [1.7, 2.5].map(Goal::RatioAtLeast);
     outcome.push(&mut rows, name, NATS, Some(target), Some(stretch));
     if let Some(why) = unavailable_reason(lab, false) {
         rows.note(why);

@@ -10,6 +10,7 @@ use mainstem::client::BucketSettings;
 use tokio::task::JoinSet;
 
 use crate::compare::{Rounds, RunResult};
+use crate::etcd::{ETCD, Etcd};
 use crate::lab::Lab;
 use crate::load::Meter;
 use crate::mainstem::Server;
@@ -58,44 +59,77 @@ async fn rate(lab: &Lab, call: Call, server_cpu: impl Fn() -> Result<Duration>) 
     RunResult::new(rate).with_cpu(cpu, calls)
 }
 
-async fn mainstem_calls(server: &Server, puts: bool) -> Result<Call> {
-    let mut buckets = Vec::new();
-    for _ in 0..CONNECTIONS {
-        buckets.push(server.client().await?.bucket(BUCKET));
-    }
-    let payloads = Payloads::new(VALUE_BYTES, 0);
-    Ok(Arc::new(move |connection, number| {
-        let (bucket, value) = (buckets[connection].clone(), payloads.nth(number % KEYS));
-        Box::pin(async move {
-            if puts {
-                bucket.put(&key(number), value).await?;
-                return Ok(());
-            }
-            let found = bucket.get(&key(number)).await?.and_then(|entry| entry.value);
-            ensure!(found == Some(value), "wrong value for {}", key(number));
-            Ok(())
-        })
-    }))
+/// A connection to one of the compared systems.
+#[derive(Clone)]
+enum Store {
+    Mainstem(mainstem::client::Bucket),
+    Nats(Arc<async_nats::jetstream::kv::Store>),
+    Etcd(crate::etcd::Connection),
 }
 
-async fn nats_calls(nats: &NatsServer, puts: bool) -> Result<Call> {
+impl Store {
+    async fn put(self, key: String, value: Bytes) -> Result<()> {
+        match self {
+            Self::Mainstem(bucket) => _ = bucket.put(&key, value).await?,
+            Self::Nats(store) => _ = store.put(key, value).await?,
+            Self::Etcd(connection) => connection.put(key, value).await?,
+        }
+        Ok(())
+    }
+
+    async fn get(self, key: String) -> Result<Option<Bytes>> {
+        Ok(match self {
+            Self::Mainstem(bucket) => bucket.get(&key).await?.and_then(|entry| entry.value),
+            Self::Nats(store) => store.get(key).await?,
+            Self::Etcd(connection) => connection.get(key).await?,
+        })
+    }
+}
+
+async fn calls<F: Future<Output = Result<Store>>>(connect: impl Fn(usize) -> F, puts: bool) -> Result<Call> {
     let mut stores = Vec::new();
-    for _ in 0..CONNECTIONS {
-        stores.push(nats.bucket(BUCKET).await?);
+    for number in 0..CONNECTIONS {
+        stores.push(connect(number).await?);
     }
     let payloads = Payloads::new(VALUE_BYTES, 0);
     Ok(Arc::new(move |connection, number| {
         let (store, value) = (stores[connection].clone(), payloads.nth(number % KEYS));
         Box::pin(async move {
             if puts {
-                store.put(key(number), value).await?;
-                return Ok(());
+                return store.put(key(number), value).await;
             }
-            let found: Option<Bytes> = store.get(key(number)).await?;
-            ensure!(found == Some(value), "wrong value for {}", key(number));
+            ensure!(
+                store.get(key(number)).await? == Some(value),
+                "wrong value for {}",
+                key(number)
+            );
             Ok(())
         })
     }))
+}
+
+async fn mainstem_calls(server: &Server, puts: bool) -> Result<Call> {
+    calls(
+        |_| async { Ok(Store::Mainstem(server.client().await?.bucket(BUCKET))) },
+        puts,
+    )
+    .await
+}
+
+async fn nats_calls(nats: &NatsServer, puts: bool) -> Result<Call> {
+    calls(
+        |_| async { Ok(Store::Nats(Arc::new(nats.bucket(BUCKET).await?))) },
+        puts,
+    )
+    .await
+}
+
+async fn etcd_calls(etcd: &Etcd, puts: bool) -> Result<Call> {
+    calls(
+        |number| async move { Ok(Store::Etcd(etcd.connect(number).await?)) },
+        puts,
+    )
+    .await
 }
 
 /// Puts every key once, so that each has a value to read.
@@ -139,6 +173,11 @@ pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         peers.push((system_name(sync_always), started));
     }
     let mut rows = Rows::new(name, lab.run, lab.conditions());
+    let mut etcd = None;
+    if let Some(version) = Etcd::version().filter(|_| lab.includes(ETCD)) {
+        rows.condition(ETCD, version);
+        fill(etcd_calls(etcd.insert(Etcd::start(lab, NODES).await?), true).await?).await?;
+    }
     rows.condition("replicas", NODES);
     rows.condition("keys", KEYS);
     rows.condition("value_bytes", format!("{VALUE_BYTES} (random)"));
@@ -159,6 +198,11 @@ pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
                 rate(lab, nats_calls(nats, puts).await?, || nats.cpu()).await
             });
         }
+        if let Some(etcd) = &etcd {
+            rounds.add(ETCD, move |_| async move {
+                rate(lab, etcd_calls(etcd, puts).await?, || etcd.cpu()).await
+            });
+        }
         let outcome = rounds.run(lab, "calls/s").await?;
         let row = format!("{name}/{what}");
         let (target, stretch) = (Goal::RatioAtLeast(target), Goal::RatioAtLeast(stretch));
@@ -171,6 +215,9 @@ pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
                 rows.note(why);
             }
             outcome.push_cpu(&mut rows, &row, system_name(sync_always));
+        }
+        if outcome.has(ETCD) {
+            outcome.push(&mut rows, &format!("{row}/{ETCD}"), ETCD, None, None);
         }
         outcome.push_baseline(&mut rows, &row);
     }

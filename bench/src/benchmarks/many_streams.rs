@@ -165,7 +165,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("replicas", NODES);
     rows.condition("streams", streams);
     rows.condition("publishes_per_stream", PUBLISHES_BEFORE_IDLE);
-    outcome.push_value(&mut rows, name, Some(Goal::ValueAtMost(0.05)));
+    outcome.push_value(&mut rows, name, Some(Goal::ValueAtMost(0.04)));
     rows.note("CPU time of all three nodes per second");
     outcome.push_metric(&mut rows, name, "memory", "MiB", Some(Goal::ValueAtMost(250.0)));
     rows.note("highest resident memory of any node");

@@ -76,9 +76,9 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "pub-one-p50",
-        about: "ack latency of sequential publishes. Target: at most 1.6 x nats-server with sync always",
+        about: "ack latency of sequential publishes. Target: at most 1.2 x nats-server with sync always",
         timeout: TIMEOUT,
-        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 1, 1.6, 1.0)),
+        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 1, 1.2, 1.0)),
     },
     Benchmark {
         name: "shards-5ms",
@@ -130,9 +130,9 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "r3-pub-one-p50",
-        about: "three nodes, ack latency of sequential publishes. Target: at most 0.9 x nats-server with sync always",
+        about: "three nodes, ack latency of sequential publishes. Target: at most 0.85 x nats-server with sync always",
         timeout: TIMEOUT,
-        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 3, 0.9, 0.7)),
+        measure: |lab, name| Box::pin(publish_latency::one_at_a_time(lab, name, 3, 0.85, 0.7)),
     },
     Benchmark {
         name: "pub-keep1",
@@ -166,7 +166,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "workers-100",
-        about: "100 streams with workers at 200 messages/s. Target: at most 0.8 x the CPU of nats-server's default",
+        about: "100 streams with workers at 200 messages/s. Target: at most 0.65 x the CPU of nats-server's default",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(everyday::workers(lab, name)),
     },
@@ -178,7 +178,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "sync-200",
-        about: "200 synchronous publishers on 100 streams. Target: 1.6 x nats-server's default",
+        about: "200 synchronous publishers on 100 streams. Target: 1.7 x nats-server's default",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(everyday::synchronous(lab, name)),
     },
@@ -340,7 +340,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "idle-10k",
-        about: "10,000 idle streams with three replicas. Target: 0.05 cores, 250 MiB per node, failover within 5 s",
+        about: "10,000 idle streams with three replicas. Target: 0.04 cores, 250 MiB per node, failover within 5 s",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(many_streams::idle(lab, name)),
     },
