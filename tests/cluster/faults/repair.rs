@@ -68,7 +68,11 @@ async fn stop(nodes: &mut [Node]) {
 
 /// Returns a cluster whose messages are no longer in any log or cache.
 async fn filled_cluster(in_payload_files: bool) -> Cluster {
-    let mut cluster = Cluster::start(3, options(in_payload_files)).await;
+    filled_cluster_with(options(in_payload_files)).await
+}
+
+async fn filled_cluster_with(options: Options) -> Cluster {
+    let mut cluster = Cluster::start(3, options).await;
     cluster.wait().settled().await;
     fill(&cluster[0], 3).await;
     futures_util::future::join_all(cluster.nodes.iter().map(Node::wait_for_log_purge)).await;

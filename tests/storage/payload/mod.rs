@@ -4,6 +4,7 @@ mod blobs;
 pub(super) mod crashes;
 mod damage;
 mod log_scrub;
+mod markers;
 mod reclaim;
 mod records;
 

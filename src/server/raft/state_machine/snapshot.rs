@@ -197,6 +197,8 @@ fn serve_request(view: &GroupView<'_>, request: ViewRequest) -> Result<(), Stora
     // A dropped receiver cancels the request.
     match request {
         ViewRequest::Pieces(to) => {
+            // Only a receiver with data compares. The group may need it for a quorum before a batch can be repaired.
+            view.mark_damage();
             if view.pieces(|piece| to.blocking_send(Some(piece)).is_ok())? {
                 let _ = to.blocking_send(None);
             }

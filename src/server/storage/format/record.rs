@@ -71,7 +71,7 @@ pub fn unframe_any<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<(Layou
     let layout = match head[0] {
         1 => Layout::Inline,
         2 => Layout::External,
-        _ if head == MARKER => return Err(corrupt(area, key, "it was in a damaged table block")),
+        _ if head == MARKER => return Err(corrupt(area, key, "it was in a damaged table block or snapshot")),
         unknown => return Err(corrupt(area, key, format!("unknown frame version {unknown}"))),
     };
     let stored = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);

@@ -15,8 +15,9 @@ use super::stage::StageError;
 use crate::damage::BatchId;
 use crate::engine;
 use crate::error::{Area, StorageError};
+use crate::fault::{self, Fault};
 use crate::format::envelope;
-use crate::format::record::{Layout, corrupt, take_u64, unframe, unframe_any};
+use crate::format::record::{Layout, MARKER, corrupt, take_u64, unframe, unframe_any};
 use crate::keys::{self, Key, KeyRange};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
 use crate::payload::PayloadReader;
@@ -43,6 +44,7 @@ pub struct GroupView<'a> {
     applied: Option<(LogIndex, Bytes)>,
     shards: ExportedShards,
     payload: PayloadReader<'a>,
+    marks_damage: std::cell::Cell<bool>,
     _pin: FloorPin<'a>,
 }
 
@@ -81,6 +83,7 @@ impl<'a> GroupView<'a> {
             applied: None,
             shards: ExportedShards::new(),
             payload,
+            marks_damage: false.into(),
             _pin: pin,
         };
         if let Some(value) = view.get(&Key::Applied(group))? {
@@ -102,6 +105,11 @@ impl<'a> GroupView<'a> {
     /// The group's shards in the view.
     pub fn shards(&self) -> &ExportedShards {
         &self.shards
+    }
+
+    /// Makes later exports send a marker in place of a corrupt batch, instead of failing.
+    pub fn mark_damage(&self) {
+        self.marks_damage.set(true);
     }
 
     /// Passes the position, size and digest of each snapshot chunk to `sink`. Stops and returns `false` if `sink`
@@ -170,7 +178,8 @@ impl<'a> GroupView<'a> {
         let inner = &*self.db.0;
         let mut resolved = Vec::new();
         let floors: FloorTable = shards.iter().map(|(shard, floors)| (*shard, *floors)).collect();
-        for (family, (mut from, mut to)) in ranges_of(self.group, shards) {
+        let mut ranges = std::collections::VecDeque::from(ranges_of(self.group, shards));
+        while let Some((family, (mut from, mut to))) = ranges.pop_front() {
             if family < range.from.family || (family == range.from.family && to[..] <= range.from.key[..]) {
                 continue;
             }
@@ -191,7 +200,7 @@ impl<'a> GroupView<'a> {
             };
             let mut options = ReadOptions::default();
             options.set_snapshot(&self.snapshot);
-            options.set_iterate_upper_bound(to);
+            options.set_iterate_upper_bound(to.clone());
             options.set_readahead_size(256 << 10);
             options.fill_cache(false);
             let mut iter = inner.db.raw_iterator_cf_opt(handle, options);
@@ -211,9 +220,9 @@ impl<'a> GroupView<'a> {
                             envelope::encode_into(&mut resolved, key, &batch);
                             visit(Visited::Record(family, key, &resolved))
                         }
-                        Err(error) => visit(Visited::Damaged(family, key, self.contain(key, error))),
+                        Err(error) => visit(self.unreadable(family, key, value, error)),
                     },
-                    Err(error) => visit(Visited::Damaged(family, key, self.contain(key, error))),
+                    Err(error) => visit(self.unreadable(family, key, value, error)),
                     Ok(_) if engine::is_stale(&floors, key, value) => true,
                     Ok(_) => visit(Visited::Record(family, key, value)),
                 };
@@ -224,21 +233,54 @@ impl<'a> GroupView<'a> {
             }
             if let Err(error) = iter.status() {
                 let next = previous.and_then(|batch| Some(envelope::key(batch.shard, self.db.batch_end(batch)?)));
-                return Err(self.contain(
-                    &next.unwrap_or(from),
-                    read_error(Area::State, "reading a group", &error),
-                ));
+                let error = read_error(Area::State, "reading a group", &error);
+                let Some(Key::Batch(shard, base)) = Key::decode(next.as_ref().unwrap_or(&from)) else {
+                    return Err(error);
+                };
+                let (batch, error) = self.db.contain(shard, base, error);
+                let after = |batch: BatchId| envelope::key(batch.shard, batch.base.plus(1));
+                let unvisited = (previous.map_or(from, after), to);
+                let batch = batch
+                    .filter(|batch| self.marks_damage.get() && self.starts_with_corrupt_blob(&unvisited, batch.key()));
+                let batch = batch.ok_or(error)?;
+                if !visit(Visited::Record(family, &batch.key(), MARKER)) {
+                    return Ok(false);
+                }
+                if after(batch) < unvisited.1 {
+                    ranges.push_front((family, (after(batch), unvisited.1)));
+                }
             }
         }
         Ok(true)
     }
 
-    /// Lists an unreadable record for repair if it is a batch, so that a later export succeeds.
-    fn contain(&self, key: &[u8], error: StorageError) -> StorageError {
+    /// Lists an unreadable record for repair if it is a batch, and returns what takes its place.
+    fn unreadable<'r>(&self, family: Family, key: &'r [u8], value: &[u8], error: StorageError) -> Visited<'r> {
         let Some(Key::Batch(shard, base)) = Key::decode(key) else {
-            return error;
+            return Visited::Damaged(family, key, error);
         };
-        self.db.contain(shard, base, error).1
+        // A stored marker can stand for several batches, but the receiver checks only its copy of the first.
+        let is_marked = self.marks_damage.get() && error.fault() == Fault::Damage && !value.starts_with(MARKER);
+        let (_, error) = self.db.contain(shard, base, error);
+        if is_marked {
+            Visited::Record(family, key, MARKER)
+        } else {
+            Visited::Damaged(family, key, error)
+        }
+    }
+
+    /// Returns whether `key` is the first batch of a range in this view, and is corrupt. An iterator does not reveal the key
+    /// at which it has failed, so the caller takes it from the current state, which may have changed.
+    fn starts_with_corrupt_blob(&self, (from, to): &KeyRange, key: Vec<u8>) -> bool {
+        let (inner, mut options) = (&*self.db.0, ReadOptions::default());
+        options.set_snapshot(&self.snapshot);
+        let found = inner.db.get_pinned_cf_opt(inner.batches(), &key, &options).map(drop);
+        let is_corrupt =
+            (from..to).contains(&&key) && found.is_err_and(|error| fault::of_engine(&error) == Fault::Damage);
+        options.set_iterate_upper_bound(key);
+        let mut earlier = inner.db.raw_iterator_cf_opt(inner.batches(), options);
+        earlier.seek(from);
+        is_corrupt && !earlier.valid() && earlier.status().is_ok()
     }
 
     /// Returns whether a key belongs to a batch that this replica has trimmed, whose payload file may no longer exist.
@@ -321,7 +363,10 @@ pub(crate) fn check(
     shards: &ExportedShards,
 ) -> Result<(), StageError> {
     let rejected = |what: String| Err(StageError::Rejected(what));
-    let mut payload = unframe(Area::State, key, value).map_err(|e| StageError::Rejected(e.to_string()))?;
+    let mut payload = match (family, value) {
+        (Family::Batches, MARKER) => value,
+        _ => unframe(Area::State, key, value).map_err(|e| StageError::Rejected(e.to_string()))?,
+    };
     let Some(key) = Key::decode(key) else {
         return rejected("unknown key type".into());
     };
@@ -349,6 +394,22 @@ pub(crate) fn check(
 }
 
 impl StateDb {
+    /// Accepts the marker for a batch that the sender cannot read, unless that could destroy the last good copy: either
+    /// the local one, or that of the replica which a new one replaces.
+    pub(crate) fn check_marker(&self, group: GroupId, key: &[u8]) -> Result<(), StageError> {
+        if let Some(Key::Batch(shard, base)) = Key::decode(key)
+            && self.applied_index(group).is_some()
+            && self
+                .stored_batch(BatchId { shard, base })
+                .map_or_else(|error| error.fault() == Fault::Damage, |own| own.is_none())
+        {
+            return Ok(());
+        }
+        Err(StageError::Rejected(
+            "a batch must first be repaired on the sender; run `mainstem cluster verify`".into(),
+        ))
+    }
+
     /// Runs `work` on a consistent view of a group. Blocks, so do not call it from an async task.
     pub fn view_group<T>(
         &self,

@@ -251,6 +251,13 @@ impl Staging {
                 if gaps.last.as_ref().is_some_and(|last| *last >= piece.from) {
                     return Err(StageError::Rejected("pieces are out of order".into()));
                 }
+                for (key, _) in piece
+                    .records
+                    .iter()
+                    .filter(|(_, value)| value == crate::format::record::MARKER)
+                {
+                    self.incoming.db.check_marker(self.incoming.group, key)?;
+                }
                 writer.put(&piece)?;
                 Ok(piece)
             });

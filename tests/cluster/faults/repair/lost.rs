@@ -56,3 +56,28 @@ async fn offline_replica_neither_blocks_the_other_streams_nor_diverges() {
     .await;
     assert_eq!(assert_healed(cluster, &Vec::from_iter(2..=COUNT + 1)).await, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lagging_replica_restores_the_quorum_while_the_good_copy_is_offline() {
+    let mut cluster = super::filled_cluster_with(super::options(false).flag("--raft-log-keep", "0")).await;
+    run(&cluster[0], "stream create other --replicas 3", 0);
+    stop(&mut cluster.nodes[1..2]).await;
+    let api = cluster[0].api().await;
+    for n in 100..110 {
+        until("the group has a leader", async || {
+            publish(&api, "other", n).await.is_ok()
+        })
+        .await;
+    }
+    cluster[0].wait_for_log_purge().await;
+    cluster.nodes[2].kill9().await;
+    cluster.nodes[..2].iter().for_each(|node| damage(node, 2));
+    cluster.nodes[1].restart().await;
+    until("the group has a quorum", async || {
+        publish(&api, "other", 110).await.is_ok()
+    })
+    .await;
+    assert!(cluster[0].has_logged(&["damaged batch found"]) && cluster[1].has_logged(&["received a snapshot"]));
+    cluster.nodes[2].restart().await;
+    assert_eq!(assert_healed(cluster, &Vec::from_iter(1..=COUNT)).await, 0);
+}
