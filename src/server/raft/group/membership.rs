@@ -278,7 +278,8 @@ impl Group {
     pub(crate) fn peer_progress(&self) -> PeerProgress {
         let metrics = self.metrics();
         let members = members_of(&metrics);
-        if members.voters.len() + members.learners.len() <= 1 {
+        // openraft reports no members until the replica's task has run for the first time.
+        if members.voters.len() + members.learners.len() == 1 {
             return PeerProgress::None;
         }
         match &metrics.replication {

@@ -400,3 +400,21 @@ async fn purge_stops_at_durable_state() {
     assert_eq!(snapshot.meta.last_log_id, Some(id(5)));
     assert!(machine.try_create_snapshot_builder(false).await.is_none());
 }
+
+#[tokio::test]
+async fn starting_replica_keeps_its_log_for_unknown_members() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path());
+    let (log, machine) = open_group(&store);
+    let options = crate::GroupsOptions {
+        recent_bytes: 0,
+        timings: Default::default(),
+        retention: Default::default(),
+        peers: None,
+    };
+    let group = crate::Group::start(GROUP, ReplicaId::new(1), crate::StartMode::Join, &options, log, machine)
+        .await
+        .unwrap();
+    assert_eq!(group.peer_progress(), crate::log::purge::PeerProgress::Behind(0));
+    group.shutdown().await;
+}
