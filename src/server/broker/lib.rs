@@ -65,7 +65,6 @@ pub struct ShardAccess {
 
 /// The replica that this node reads a shard from.
 #[derive(Clone)]
-#[expect(clippy::large_enum_variant, reason = "the large one is the common one")]
 pub enum ShardSource {
     /// The shard has a local replica, which may be a leader or a follower.
     Local { shared: Arc<ShardHandle>, group: Group },

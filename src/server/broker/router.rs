@@ -32,7 +32,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The location of a group's leader.
-#[expect(clippy::large_enum_variant, reason = "a route is never stored, and is usually local")]
 pub(super) enum Route {
     /// The local replica is the leader, or the only replica.
     Local(Group),

@@ -180,37 +180,48 @@ impl RaftTimings {
     }
 }
 
-/// A running replica.
+/// A running replica. Cheap to clone.
 #[derive(Clone)]
-pub struct Group {
+pub struct Group(Arc<GroupInner>);
+
+impl std::ops::Deref for Group {
+    type Target = GroupInner;
+
+    fn deref(&self) -> &GroupInner {
+        &self.0
+    }
+}
+
+/// The state that the clones of a [`Group`] share.
+pub struct GroupInner {
     pub id: GroupId,
     pub replica: ReplicaId,
     pub containment: Arc<Containment>,
     raft: Raft<Mainstem, GroupStateMachine>,
     log: GroupLog,
-    staging: Arc<staging::Staging>,
+    staging: staging::Staging,
     pub(super) hold: Arc<PurgeHold>,
     digests: Arc<LatestDigests>,
     /// Lets concurrent reads share one round of heartbeats.
-    reads: Arc<Rounds<Result<LogIndex, BarrierError>>>,
+    reads: Rounds<Result<LogIndex, BarrierError>>,
     appends: AppendControl,
     keep: LogRetention,
     bypass: bypass::Bypass,
     peers: Option<Peers>,
     /// Arrival time of the last heartbeat from a leader.
-    pub(super) last_heartbeat: Arc<Mutex<Option<Instant>>>,
+    pub(super) last_heartbeat: Mutex<Option<Instant>>,
     /// The latest quorum acknowledgement time that openraft reported, and when that value was first observed.
-    pub(super) quorum_seen: Arc<Mutex<Option<(RaftInstant, RaftInstant)>>>,
-    pub(super) transfer: Arc<Mutex<failover::TransferState>>,
+    pub(super) quorum_seen: Mutex<Option<(RaftInstant, RaftInstant)>>,
+    pub(super) transfer: Mutex<failover::TransferState>,
     /// The index of the last log entry that a new replica cannot replay, or 0 if there is none. See
-    /// [`floor`](Self::floor).
-    floor: Arc<AtomicU64>,
+    /// [`Group::floor`].
+    floor: AtomicU64,
     /// Cancelling `stop` interrupts the state machine while it waits. The state machine cancels `stopped` once it has
     /// made its last write.
     stop: CancellationToken,
     stopped: CancellationToken,
     /// Reason why the replica failed, such as damaged or inconsistent data.
-    fault: Arc<OnceLock<String>>,
+    fault: OnceLock<String>,
     /// The current leader, updated by the replica's watcher task.
     pub(super) leader: watch::Sender<LeaderView>,
 }
@@ -295,29 +306,29 @@ impl Group {
         });
         let bypass = bypass::Bypass::default();
         let staging = staging::Staging::start(id, raft.clone(), containment.clone(), bypass.clone());
-        let group = Self {
+        let group = Self(Arc::new(GroupInner {
             id,
             replica,
             containment,
             raft,
             log,
-            staging: Arc::new(staging),
+            staging,
             hold,
             digests: checked,
-            reads: Arc::default(),
+            reads: Rounds::default(),
             appends,
             keep: options.retention,
             bypass,
             peers: options.peers.clone(),
-            last_heartbeat: Arc::default(),
-            quorum_seen: Arc::default(),
-            transfer: Arc::default(),
-            floor: Arc::default(),
+            last_heartbeat: Mutex::default(),
+            quorum_seen: Mutex::default(),
+            transfer: Mutex::default(),
+            floor: AtomicU64::default(),
             stop,
             stopped: ended,
-            fault: Arc::default(),
+            fault: OnceLock::new(),
             leader,
-        };
+        }));
         if let StartMode::Bootstrap(members) = mode
             && founder(id, &members) == Some(replica)
         {

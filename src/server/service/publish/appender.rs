@@ -36,6 +36,7 @@ const STAGED_BYTES_MAX: usize = 128 << 20;
 const MESSAGE_OVERHEAD: usize = 384;
 /// Time after which an unused producer is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAINING_IDLE_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// Receives the outcome of an [`Append`]. The ack is that of its last stored message.
 pub trait Receipt: Send + Sync + 'static {
@@ -269,17 +270,28 @@ impl<R: Receipt> Appender<R> {
     async fn run(self: Arc<Self>, stream: Arc<StreamView>, shard: u32, queue: Arc<Queue<R>>) {
         let (key, mut draining) = ((stream.id, shard), self.handler.admission.draining.clone());
         let mut producer = Producer::new(self.handler.clone(), stream, shard);
+        // Both outlive an iteration, so that a message touches neither the timer nor the watch channel.
+        let mut idle = std::pin::pin!(tokio::time::sleep(IDLE_TIMEOUT));
+        let mut drain = std::pin::pin!(drained(&mut draining));
+        let (mut timeout, mut used_at) = (IDLE_TIMEOUT, tokio::time::Instant::now());
         loop {
             let entries = std::mem::take(&mut *queue.entries.lock());
             if !entries.is_empty() {
                 producer.store(entries).await;
+                used_at = tokio::time::Instant::now();
                 continue;
             }
             tokio::select! {
                 biased;
                 () = queue.filled.notified() => continue,
-                () = tokio::time::sleep(IDLE_TIMEOUT) => {}
-                () = drained(&mut draining) => tokio::time::sleep(Duration::from_millis(1)).await,
+                () = &mut idle => {}
+                () = &mut drain, if timeout == IDLE_TIMEOUT => timeout = DRAINING_IDLE_TIMEOUT,
+            }
+            let left = timeout.checked_sub(used_at.elapsed()).filter(|left| !left.is_zero());
+            idle.as_mut()
+                .reset(tokio::time::Instant::now() + left.unwrap_or(timeout));
+            if left.is_some() {
+                continue;
             }
             let mut queues = self.queues.lock();
             // Any reference besides the map's and this task's belongs to a caller that is about to add entries.
