@@ -14,18 +14,12 @@ const FULL_BYTES: usize = 32 << 10;
 const LINGER_LIMIT: Duration = Duration::from_millis(10);
 /// Number of consecutive single-batch rounds after which lingering stops.
 const LONE_ROUNDS: u8 = 4;
-/// After a round of this size, the next one waits for the callers to return. Otherwise synchronous callers would
-/// alternate in two sets, and need twice as many rounds.
-const CROWD_BYTES: usize = 2 << 10;
-/// The limit of that wait, which also lasts at most half as long as the round.
-const RETURN_LIMIT: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Round {
     pub started: Instant,
     pub batches: usize,
     pub bytes: usize,
-    pub is_local: bool,
 }
 
 /// Linger state of a group, derived from its recent rounds.
@@ -34,37 +28,28 @@ pub(super) struct Linger {
     /// Set to `LONE_ROUNDS` by a round with several batches, and decremented by each other round. Batches linger only
     /// while it is above zero.
     crowded: u8,
-    /// The start of the latest round. An earlier round may never complete, so nothing waits for it.
-    latest: Option<Instant>,
-    wait: Option<(usize, Instant)>,
+    /// The start of the latest round, if batches wait for it. An earlier round may never complete.
+    awaited: Option<Instant>,
 }
 
 impl Linger {
     pub fn sent(&mut self, round: Round) {
-        self.latest = Some(round.started);
         self.crowded = if round.batches > 1 {
             LONE_ROUNDS
         } else {
             self.crowded.saturating_sub(1)
         };
-        self.wait =
-            (self.crowded > 0 && round.bytes <= 2 * FULL_BYTES).then(|| (FULL_BYTES, round.started + LINGER_LIMIT));
+        self.awaited = (self.crowded > 0 && round.bytes <= 2 * FULL_BYTES).then_some(round.started);
     }
 
-    pub fn completed(&mut self, round: Round, waiting_bytes: usize) {
-        if self.latest == Some(round.started) {
-            let expected = (waiting_bytes + round.bytes * 7 / 8).min(FULL_BYTES);
-            let until = || Instant::now() + (round.started.elapsed() / 2).min(RETURN_LIMIT);
-            self.wait = self
-                .wait
-                .filter(|_| round.is_local && round.bytes >= CROWD_BYTES)
-                .map(|_| (expected, until()));
-        }
+    pub fn completed(&mut self, round: Round) {
+        self.awaited.take_if(|started| *started == round.started);
     }
 
     /// Returns the size that the next round waits for, and the end of that wait.
     pub fn wait(&self) -> Option<(usize, Instant)> {
-        self.wait.filter(|(_, until)| Instant::now() < *until)
+        let until = self.awaited? + LINGER_LIMIT;
+        (Instant::now() < until).then_some((FULL_BYTES, until))
     }
 }
 
@@ -77,7 +62,6 @@ mod tests {
             started: Instant::now(),
             batches,
             bytes,
-            is_local: true,
         }
     }
 
@@ -99,16 +83,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn next_round_waits_for_a_crowd_to_return() {
-        for (batches, bytes, expected) in [(4, 8_000, Some(7_500)), (4, 800, None), (1, 8_000, None)] {
-            let (mut linger, round) = (Linger::default(), round(batches, bytes));
-            linger.sent(round);
-            tokio::time::advance(4 * RETURN_LIMIT).await;
-            linger.completed(round, 500);
-            assert_eq!(
-                linger.wait(),
-                expected.map(|bytes| (bytes, Instant::now() + RETURN_LIMIT))
-            );
-        }
+    async fn only_the_latest_round_is_awaited() {
+        let (mut linger, earlier) = (Linger::default(), round(2, 200));
+        linger.sent(earlier);
+        tokio::time::advance(LINGER_LIMIT).await;
+        let latest = round(2, 200);
+        linger.sent(latest);
+        linger.completed(earlier);
+        assert!(linger.wait().is_some());
+        linger.completed(latest);
+        assert_eq!(linger.wait(), None);
     }
 }

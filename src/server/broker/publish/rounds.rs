@@ -101,10 +101,6 @@ impl Rounds {
         })
     }
 
-    fn waiting_bytes(&self, group: GroupId) -> usize {
-        self.ready.lock().get(&group).map_or(0, |ready| ready.bytes)
-    }
-
     /// Unregisters the loop of a group, unless a shard is ready.
     fn try_exit(&self, group: GroupId) -> bool {
         let mut all = self.ready.lock();
@@ -125,7 +121,7 @@ impl Rounds {
                 let (round, outcomes) = loop {
                     tokio::select! {
                         biased;
-                        Some(round) = in_flight.next() => linger.completed(round, 0),
+                        Some(round) = in_flight.next() => linger.completed(round),
                         sent = &mut sending => break sent,
                     }
                 };
@@ -141,7 +137,7 @@ impl Rounds {
             };
             tokio::select! {
                 biased;
-                Some(round) = in_flight.next() => linger.completed(round, self.waiting_bytes(group)),
+                Some(round) = in_flight.next() => linger.completed(round),
                 () = filled.notified() => {}
                 Some(()) = timeout => {}
                 () = &mut idle_check => {
@@ -169,7 +165,6 @@ impl Rounds {
             started: Instant::now(),
             batches: items().count(),
             bytes: items().map(|item| item.batch.len()).sum(),
-            is_local: matches!(route, Route::Local(_)),
         };
         let outcomes = match (&route, &self.router.peers) {
             (Route::Local(replica), _) => propose(self, replica, entries).await,
