@@ -23,6 +23,14 @@ def values(entries: Iterable[Entry | None]) -> list[tuple[str, bytes | None]]:
     return [(entry.key, entry.value) for entry in entries if entry]
 
 
+def test_server_raises_the_id_limit_of_new_buckets_only(client: Client, stream: str) -> None:
+    for limit in (8_000_000, 1_000_000):
+        for _ in range(2):
+            client.create_bucket(stream)
+            assert client.stream(f"KV_{stream}").proto.spec.duplicate_ids_max == limit
+        client.update_stream(f"KV_{stream}", duplicate_ids_max=1_000_000)
+
+
 def test_values_and_revisions(client: Client, stream: str) -> None:
     bucket = client.create_bucket(stream, history=5)
     assert stream in client.buckets() and bucket.get("a.b") is None
