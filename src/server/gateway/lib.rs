@@ -199,6 +199,12 @@ impl Links for Gateway {
         self.sources.status()
     }
 
+    fn is_up(&self, cluster: &str) -> bool {
+        self.links
+            .get(cluster)
+            .is_some_and(|link| link.background_channel().is_ok())
+    }
+
     fn taken_over_by(&self, stream: &StreamView) -> Option<String> {
         self.uncommitted_writer(stream)
     }

@@ -179,7 +179,16 @@ impl StreamResolver {
         let stream = self.stream(namespace, name).await?;
         match consistency {
             v1::Consistency::Unspecified | v1::Consistency::Linearizable => self.check_current(&stream)?,
-            v1::Consistency::Writer => self.check_writes(&stream)?,
+            v1::Consistency::Writer => {
+                self.check_writes(&stream)?;
+                if self.operations.may_be_stale(&stream) {
+                    let message = format!(
+                        "the standby {:?} is unreachable, and may have taken over stream {name:?}",
+                        stream.spec.standby
+                    );
+                    return Err(ServiceError::new(reason::STANDBY_UNAVAILABLE, message));
+                }
+            }
             v1::Consistency::Local => {}
         }
         Ok(stream)

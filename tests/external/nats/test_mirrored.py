@@ -99,6 +99,25 @@ def test_forced_failover_keeps_acks_and_locks_with_a_third_region(raised, tmp_pa
         until(lambda: all(mirrored(one, "orders").split() == ["first", "third", "second"] for one in (eu, us, ap)))
 
 
+def test_gets_are_marked_stale_while_the_standby_may_have_taken_over(raised):
+    eu, us = raised
+    admin(eu, "kv put state k value")
+
+    async def is_stale():
+        async with await nats.connect(eu.nats, token=key_of(eu)) as connection:
+            response = await connection.request("$JS.API.STREAM.MSG.GET.KV_state", b'{"seq": 1}', timeout=TIMEOUT)
+            assert b'"message"' in response.data
+            return b'"stale":true' in response.data
+
+    assert not asyncio.run(is_stale())
+    us.kill()
+    until(lambda: asyncio.run(is_stale()))
+    assert "may be stale" in says(eu, "kv get state k")
+    assert "STANDBY_UNAVAILABLE" in says(eu, "kv get state k --consistency writer")
+    us.start()
+    until(lambda: not asyncio.run(is_stale()))
+
+
 def test_policy_requires_the_level(regions):
     eu, us = regions
     assert "does not mirror the stream" in says(us, "stream create local --durability mirrored")

@@ -26,6 +26,9 @@ pub trait Links: Send + Sync + 'static {
     /// rejected.
     fn status(&self) -> (Vec<(String, v1::GatewayLink)>, Vec<v1::RefusedCaller>);
 
+    /// Returns whether this node's link to `cluster` is up.
+    fn is_up(&self, cluster: &str) -> bool;
+
     /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
 
@@ -169,6 +172,13 @@ impl Operations {
     /// See [`Links::taken_over_by`].
     pub fn taken_over_by(&self, stream: &StreamView) -> Option<String> {
         self.reporter.links.get()?.taken_over_by(stream)
+    }
+
+    /// Returns whether another cluster may have acknowledged messages that this copy lacks. A standby that is out of
+    /// reach may have taken over.
+    pub fn may_be_stale(&self, stream: &StreamView) -> bool {
+        let has_link = || self.links().is_ok_and(|links| links.is_up(&stream.spec.standby));
+        stream.lags_behind().is_some() || (stream.awaits_standby() && !has_link())
     }
 
     /// See [`Links::declare`].

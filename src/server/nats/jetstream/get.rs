@@ -65,16 +65,21 @@ pub(super) fn is_batched(body: &[u8]) -> bool {
     GetRequest::parse(body).is_ok_and(|request| request.is_batched())
 }
 
-fn direct_response<'a>(stream: &StreamView, stored: &'a v1::StoredMessage) -> (HeaderBlock, Cow<'a, [u8]>) {
+fn direct_response<'a>(
+    account: &Account<'_>,
+    stream: &StreamView,
+    stored: &'a v1::StoredMessage,
+) -> (HeaderBlock, Cow<'a, [u8]>) {
     let (headers, payload) = headers::render(&stream.spec, stored);
     let headers = headers
         .with("Nats-Stream", &stream.spec.name)
         .with("Nats-Subject", subject_of(stored))
         .with_number("Nats-Sequence", stored.sequence)
         .with("Nats-Time-Stamp", format_time(stored.append_time_us));
-    match stream.lags_behind() {
-        Some(_) => (headers.with("Mainstem-Stale", "true"), payload),
-        None => (headers, payload),
+    if account.service().read.may_be_stale(stream) {
+        (headers.with("Mainstem-Stale", "true"), payload)
+    } else {
+        (headers, payload)
     }
 }
 
@@ -138,7 +143,7 @@ impl Account<'_> {
             }
         }
         let mut response = json!({ "message": fields });
-        if stream.lags_behind().is_some() {
+        if self.service().read.may_be_stale(&stream) {
             response["stale"] = true.into();
         }
         Ok(response)
@@ -173,7 +178,7 @@ impl Account<'_> {
             return Box::pin(batch::send(*self, &stream, reply, &request)).await;
         }
         let stored = self.find(&stream, request).await?;
-        let (headers, payload) = direct_response(&stream, &stored);
+        let (headers, payload) = direct_response(self, &stream, &stored);
         let headers = if omits_headers { HeaderBlock::default() } else { headers };
         self.respond(reply, headers, &payload);
         Ok(())

@@ -105,13 +105,13 @@ impl KeyValueHandler {
         request: v1::GetKeyRequest,
     ) -> Result<(v1::GetKeyResponse, BucketGeneration, BytePermit), ServiceError> {
         let key = Key::new(request.namespace, request.bucket, request.key)?;
-        let is_mirror = || {
+        let is_stale = || {
             let stream = self.publish.broker.stream(&key.bucket.namespace, &key.bucket.stream);
-            stream.is_ok_and(|stream| stream.lags_behind().is_some())
+            stream.is_ok_and(|stream| self.publish.resolver.operations.may_be_stale(&stream))
         };
-        let was_mirror = is_mirror();
+        let was_stale = is_stale();
         let (last, generation) = self.last_and_generation(context, &key, request.consistency).await?;
-        let stale = was_mirror || is_mirror();
+        let stale = was_stale || is_stale();
         let Some(last) = last.filter(|last| last.entry.value.is_some()) else {
             return Err(ServiceError::new(reason::KEY_NOT_FOUND, format!("{key} has no value")).with_stale(stale));
         };

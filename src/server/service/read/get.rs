@@ -60,6 +60,11 @@ fn authorize(context: &RequestContext, stream: &StreamView, found: FoundMessage)
 }
 
 impl ReadHandler {
+    /// Returns whether a get from `stream` must be marked as stale.
+    pub fn may_be_stale(&self, stream: &StreamView) -> bool {
+        self.resolver.operations.may_be_stale(stream)
+    }
+
     /// Reads one message. Hold the returned permit until the response has been sent.
     pub async fn get(
         &self,
@@ -101,7 +106,7 @@ impl ReadHandler {
             .point_reads()
             .get(&stream, &access, wanted, consistency)
             .await;
-        let stale = stream.lags_behind().is_some();
+        let stale = self.may_be_stale(&stream);
         let found = found.map_err(|error| self.broker.replicas().record_damage(access.place.shard, error));
         let found = found.map_err(|error| ServiceError::from(error).with_stale(stale))?;
         let found = match request.by {
@@ -249,7 +254,7 @@ impl ReadHandler {
         results.truncate(results.iter().take_while(|result| result.result.is_some()).count());
         Ok(v1::GetManyResponse {
             results,
-            stale: stream.lags_behind().is_some(),
+            stale: self.may_be_stale(&stream),
             stream_id: stream.id.to_string(),
             epoch: stream.epoch.get(),
             leader: if consistency == Consistency::Local {

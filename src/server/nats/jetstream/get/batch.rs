@@ -88,7 +88,7 @@ impl Batch<'_> {
 
     /// Sends a message, and returns its size.
     fn deliver(&mut self, stored: &v1::StoredMessage) -> usize {
-        let (headers, payload) = direct_response(self.stream, stored);
+        let (headers, payload) = direct_response(&self.account, self.stream, stored);
         let headers = if self.request.no_hdr {
             Vec::new()
         } else {
