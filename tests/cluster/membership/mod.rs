@@ -7,4 +7,5 @@ pub(super) mod operations;
 pub(super) mod quarantine;
 pub(super) mod rejoin;
 pub(super) mod removal;
+mod splits;
 pub(super) mod tls_keys;

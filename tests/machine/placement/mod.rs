@@ -6,6 +6,7 @@
 mod faults;
 mod leaders;
 mod maintenance;
+mod pools;
 mod reports;
 mod world;
 

@@ -319,6 +319,7 @@ impl MetaMachine {
                 .abort_change(sink, &self.cluster, &self.nodes, time_us, abort),
             Op::ReplicaGone(gone) => self.groups.replica_gone(sink, gone),
             Op::DropLostGroup(lost) => self.placer().drop_lost_group(sink, lost),
+            Op::SplitGroup(split) => self.mover().split(sink, time_us, split),
             Op::PlanShardMove(plan) => self.mover().plan(sink, time_us, plan),
             Op::ShardSealed(sealed) => self.mover().sealed(sink, sealed),
             Op::ShardAdopted(adopted) => self.mover().adopted(sink, adopted),

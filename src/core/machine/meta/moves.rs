@@ -1,4 +1,4 @@
-//! Moves a shard into a dedicated Raft group on the same nodes.
+//! Moves shards into a new Raft group on the same nodes.
 //!
 //! A move has four steps: it is planned, the source group freezes the shard (*seal*), the target group takes it over
 //! (*adopt*), and the move is marked done. Exactly one group owns the shard at any time, and the `group_id` in the
@@ -13,7 +13,7 @@ use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::group_table::GroupTable;
 use super::node_table::NodeTable;
-use super::place::new_replicas;
+use super::place::{FILLED_GROUP_SHARDS, new_replicas};
 use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::port::ShardSink;
@@ -34,6 +34,25 @@ fn already_sealed(shard: u64, moving: &pb::ShardMove) -> MetaRejection {
 
 fn nodes(group: &pb::GroupRecord) -> BTreeSet<u64> {
     group.replicas.iter().map(|replica| replica.node_id).collect()
+}
+
+fn new_move(
+    cluster: &mut pb::ClusterRecord,
+    from: &pb::GroupRecord,
+    to: &pb::GroupRecord,
+    time_us: u64,
+) -> pb::ShardMove {
+    let move_id = cluster.next_move_id.max(1);
+    cluster.next_move_id = move_id + 1;
+    pb::ShardMove {
+        move_id,
+        from_group: from.group_id,
+        to_group: to.group_id,
+        step: MoveStep::Planned as i32,
+        reason: pb::ChangeReason::Balance as i32,
+        started_us: time_us,
+        ..pb::ShardMove::default()
+    }
 }
 
 /// The shard moves in progress, by source group and by target group.
@@ -153,33 +172,81 @@ impl ShardMover<'_> {
             });
         }
         let from = self.groups.edit(stream.shards[at].group_id)?;
-        check_stable(&from)?;
-        check_not_target(self.streams, &from)?;
-        let to = cluster.next_group_id;
-        cluster.next_group_id += 1;
         let spec = super::spec_of(&stream);
-        let on: Vec<NodeId> = nodes(&from).into_iter().map(NodeId::new).collect();
-        let group = pb::GroupRecord {
-            group_id: to,
-            replicas: new_replicas(&mut cluster, &on),
+        let to = pb::GroupRecord {
             replica_count: spec.replicas,
             placement: spec.placement.clone(),
-            ..pb::GroupRecord::default()
+            ..self.new_target(&mut cluster, &from)?
         };
-        self.groups.put(sink, group);
-        let move_id = cluster.next_move_id.max(1);
-        cluster.next_move_id = move_id + 1;
         let moving = pb::ShardMove {
-            move_id,
-            from_group: from.group_id,
-            to_group: to,
-            step: MoveStep::Planned as i32,
             reason: plan.reason,
-            started_us: time_us,
-            ..pb::ShardMove::default()
+            ..new_move(&mut cluster, &from, &to, time_us)
         };
+        self.groups.put(sink, to);
         let stream = self.streams.put_move(sink, stream, at, Some(moving));
         Ok(Commit::Record(cluster, MetaOutcome::ShardMoving(stream)))
+    }
+
+    /// Adds a group to a pool, and starts moving every second shard of another group to it.
+    pub fn split(&mut self, sink: &mut dyn ShardSink, time_us: u64, split: &pb::SplitGroup) -> Applied {
+        self.cluster.require(Feature::GroupSplits)?;
+        let (mut cluster, from) = (self.cluster.edit()?, self.groups.edit(split.group_id)?);
+        if !from.pooled || from.replica_count < 2 {
+            return Err(bad_change(format!(
+                "group {} is not a replicated pooled group",
+                from.group_id
+            )));
+        }
+        if let Some(shard) = self.streams.moves().shard_in(GroupId::new(from.group_id)) {
+            return Err(MetaRejection::InFlight {
+                what: format!("shard {shard} is already being moved"),
+            });
+        }
+        let to = pb::GroupRecord {
+            pooled: true,
+            ..self.new_target(&mut cluster, &from)?
+        };
+        let mut shards = BTreeMap::new();
+        for stream in self
+            .streams
+            .iter()
+            .filter(|stream| stream.state() == StreamState::Active)
+        {
+            let here = stream.shards.iter().filter(|place| place.group_id == from.group_id);
+            shards.extend(here.map(|place| (place.shard_id, &stream.stream_id)));
+        }
+        let leaving = shards.into_iter().take(FILLED_GROUP_SHARDS as usize).skip(1).step_by(2);
+        for (shard, stream) in Vec::from_iter(leaving.map(|(shard, stream)| (shard, stream.clone()))) {
+            let (stream, at) = self.streams.shard_of(&stream, shard)?;
+            self.streams
+                .put_move(sink, stream, at, Some(new_move(&mut cluster, &from, &to, time_us)));
+        }
+        cluster.pool_groups.push(to.group_id);
+        self.groups.put(sink, to);
+        Ok(Commit::Cluster(cluster))
+    }
+
+    /// Returns a new group on the nodes of `from`.
+    ///
+    /// A target is always created by the entry that plans its moves. A node can then recognise a move that a rescue has
+    /// rolled back, because the catalog does not know the target either.
+    fn new_target(
+        &self,
+        cluster: &mut pb::ClusterRecord,
+        from: &pb::GroupRecord,
+    ) -> Result<pb::GroupRecord, MetaRejection> {
+        check_stable(from)?;
+        check_not_target(self.streams, from)?;
+        let group_id = cluster.next_group_id;
+        cluster.next_group_id += 1;
+        let on: Vec<NodeId> = nodes(from).into_iter().map(NodeId::new).collect();
+        Ok(pb::GroupRecord {
+            group_id,
+            replicas: new_replicas(cluster, &on),
+            replica_count: from.replica_count,
+            placement: from.placement.clone(),
+            ..pb::GroupRecord::default()
+        })
     }
 
     pub fn sealed(&mut self, sink: &mut dyn ShardSink, sealed: &pb::ShardSealed) -> Applied {
@@ -286,14 +353,22 @@ impl ShardMover<'_> {
                 return Err(already_sealed(abort.shard_id, &moving));
             }
         }
+        let mut cluster = self.cluster.edit()?;
         let stream = self.streams.put_move(sink, stream, at, None);
         let to = GroupId::new(moving.to_group);
-        self.groups.delete_if_empty(sink, self.streams, to);
-        Ok(Commit::Revision(MetaOutcome::ShardMoved {
-            stream,
-            from: to,
-            to: GroupId::new(moving.from_group),
-        }))
+        // A pooled target is deleted too, so that the pool has room for another split.
+        if self.groups.get(to).is_some_and(|group| group.shards == 0) && self.streams.moves().shard_in(to).is_none() {
+            self.groups.delete(sink, to);
+            cluster.pool_groups.retain(|id| *id != moving.to_group);
+        }
+        Ok(Commit::Record(
+            cluster,
+            MetaOutcome::ShardMoved {
+                stream,
+                from: to,
+                to: GroupId::new(moving.from_group),
+            },
+        ))
     }
 
     /// Ends the shard moves of a removed stream if their Raft groups have permanently lost their quorum and cannot

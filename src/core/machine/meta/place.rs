@@ -19,6 +19,9 @@ use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::v1::StreamSpec;
 
+/// Number of shards per group from which a pool grows regardless of its load. This bounds the moves of a split.
+pub(super) const FILLED_GROUP_SHARDS: u32 = 128;
+
 /// Nodes and replicas that must not receive new shards, as reported by the node that proposed the command.
 #[derive(Clone, Copy)]
 pub(super) struct Unavailable<'a> {
@@ -126,6 +129,8 @@ impl Placer<'_> {
         if !spec.dedicated {
             chosen = builder.pool(cluster);
         }
+        // Filled groups are uneven, so the least loaded one could get all shards of the stream.
+        let (alternates, mut own) = (builder.fills_groups(), BTreeMap::<GroupId, u32>::new());
         let mut placements = Vec::with_capacity(spec.shards as usize);
         for index in 0..spec.shards {
             let group_id = if spec.dedicated {
@@ -140,14 +145,16 @@ impl Placer<'_> {
                 id
             } else {
                 chosen
-                    .values()
-                    .map(|group| (group.shards, GroupId::new(group.group_id)))
-                    .min()
-                    .map(|(_, id)| id)
+                    .iter()
+                    .min_by_key(|(id, group)| (own.get(*id), group.shards))
+                    .map(|(id, _)| *id)
                     .expect("the pool has a group")
             };
             let group = chosen.get_mut(&group_id).expect("just chosen");
             group.shards += 1;
+            if alternates {
+                *own.entry(group_id).or_default() += 1;
+            }
             placements.push(pb::ShardPlacement {
                 index,
                 shard_id: cluster.next_shard_id,
@@ -208,8 +215,8 @@ impl GroupBuilder<'_> {
     /// Returns the shared groups that the stream may use.
     ///
     /// The *pool* consists of the shared groups with the stream's replica count and placement. More groups are created
-    /// while the pool is below its target size and has fewer empty groups than the stream has shards. The target size
-    /// is the number of single-replica shared groups without a placement.
+    /// while the pool is below its target size and has fewer groups with room than the stream has shards. The target
+    /// size is the number of single-replica shared groups without a placement.
     fn pool(&mut self, cluster: &mut pb::ClusterRecord) -> BTreeMap<GroupId, pb::GroupRecord> {
         let alike = |group: &pb::GroupRecord| {
             group.pooled && wanted_replicas(group) == self.spec.replicas && group.placement == self.spec.placement
@@ -223,7 +230,8 @@ impl GroupBuilder<'_> {
             .filter(|group| alike(group) && self.has_quorum(group))
             .map(|group| (GroupId::new(group.group_id), pb::GroupRecord::clone(group)))
             .collect();
-        let mut free = pool.values().filter(|group| group.shards == 0).count() as u32;
+        let filled = if self.fills_groups() { FILLED_GROUP_SHARDS } else { 1 };
+        let mut free = pool.values().filter(|group| group.shards < filled).count() as u32;
         while pool.is_empty() || (size < target && free < self.spec.shards) {
             let group = self.create_group(cluster, true);
             cluster.pool_groups.push(group.group_id);
@@ -232,6 +240,13 @@ impl GroupBuilder<'_> {
             free += 1;
         }
         pool
+    }
+
+    /// Returns whether another group would only be on the same nodes, where it would need its own rounds of replication.
+    fn fills_groups(&self) -> bool {
+        let (nodes, spec) = (self.placer.nodes.present(), self.spec);
+        let eligible = nodes.filter(|node| NodeShape::of(node).allowed_by(spec.placement.as_ref()).is_ok());
+        self.placer.cluster.has(Feature::GroupSplits) && spec.replicas > 1 && eligible.count() <= spec.replicas as usize
     }
 
     fn has_quorum(&self, group: &pb::GroupRecord) -> bool {

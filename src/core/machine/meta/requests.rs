@@ -244,6 +244,7 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::ReplicaGone(_)
         | Op::DropLostGroup(_)
         | Op::PlanShardMove(_)
+        | Op::SplitGroup(_)
         | Op::ShardSealed(_)
         | Op::ShardAdopted(_)
         | Op::ShardMoveDone(_)

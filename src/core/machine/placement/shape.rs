@@ -280,6 +280,8 @@ pub struct ClusterShape {
     pub splits: Vec<SplitShape>,
     pub meta: MetaShape,
     pub settings: Settings,
+    /// The active cluster version.
+    pub version: u32,
 }
 
 impl ClusterShape {
@@ -309,6 +311,7 @@ impl ClusterShape {
                 epoch: meta.epoch,
             },
             settings: Settings::of(cluster),
+            version: cluster.cluster_version,
         };
         for replica in shape.groups.values().flat_map(|group| &group.replicas) {
             if let Some(node) = shape.nodes.get_mut(&replica.node) {

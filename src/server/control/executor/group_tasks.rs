@@ -4,7 +4,7 @@
 //! Each task is derived from the current state of the catalog and the group, so a new leader resumes where the previous
 //! one stopped.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -54,6 +54,14 @@ impl BlockedOperations {
         let (since, found) = blocked.entry(key).or_insert((now, now));
         *found = now;
         since.elapsed() >= after
+    }
+
+    /// Returns whether an operation is still blocked, and has been for at least `after`.
+    pub(super) fn is_overdue(&self, key: (GroupId, u64), after: Duration) -> bool {
+        self.0
+            .lock()
+            .get(&key)
+            .is_some_and(|(since, found)| *found - *since >= after && found.elapsed() < ABORT_TIMEOUT)
     }
 
     /// Clears the blocked state of an operation that has proceeded or was aborted.
@@ -255,7 +263,7 @@ pub(crate) struct GroupTasks {
     pub(super) consistency: Arc<ConsistencyChecker>,
     pub(super) mover: ShardMover,
     /// Requested leadership transfers that have not started yet, each with its group and target replica.
-    transfers: Mutex<VecDeque<(GroupId, ReplicaId)>>,
+    transfers: Mutex<Vec<(GroupId, ReplicaId)>>,
     transfer_queued: Notify,
 }
 
@@ -282,7 +290,12 @@ impl GroupTasks {
         let mut events = self.local.groups.events();
         loop {
             changes.borrow_and_update();
-            let orders: Vec<_> = self.transfers.lock().drain(..).collect();
+            // A transfer waits for its group's current task, because the seals of a split leave no gaps.
+            let orders: Vec<_> = self
+                .transfers
+                .lock()
+                .extract_if(.., |(group, _)| !busy.contains(group))
+                .collect();
             self.consistency.prune_comparisons();
             for group in self.local.groups.all() {
                 if busy.contains(&group.id) {
@@ -319,7 +332,7 @@ impl GroupTasks {
     pub(super) fn queue_transfer(&self, group: GroupId, to: ReplicaId) {
         let mut waiting = self.transfers.lock();
         if waiting.len() < MAX_QUEUED_TRANSFERS && !waiting.iter().any(|(id, _)| *id == group) {
-            waiting.push_back((group, to));
+            waiting.push((group, to));
             self.transfer_queued.notify_one();
         }
     }

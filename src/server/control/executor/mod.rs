@@ -39,6 +39,8 @@ use crate::wire::{internal as pb, v1};
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between runs of the placement planner while shards are being created or deleted on other nodes.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time before a split that has moved no shard is repeated. Replicas can be balanced meanwhile.
+const SPLIT_RETRY_DELAY: Duration = Duration::from_secs(120);
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of planned actions that are executed after one run of the placement planner.
@@ -141,7 +143,12 @@ impl Executor {
         let Some(shape) = self.local.view.shape() else {
             return false;
         };
-        let actions = plan(&shape, &observed.reports, observed.now());
+        let now = observed.now();
+        observed
+            .reports
+            .splits
+            .retain(|_, (at, _)| now < at.plus_us(micros(SPLIT_RETRY_DELAY)));
+        let actions = plan(&shape, &observed.reports, now);
         let unblocked = actions.iter().filter(|action| action.blocked.is_none());
         for action in unblocked.take(MAX_ACTIONS_PER_ROUND) {
             // Stop if leadership may have been lost. The next leader plans from its own observations.
@@ -149,6 +156,12 @@ impl Executor {
                 break;
             }
             self.execute_action(meta, action).await;
+            if let Step::SplitGroup { group } = action.step {
+                observed
+                    .reports
+                    .splits
+                    .insert(group, (now, shape.groups[&group].shards));
+            }
         }
         !in_question.is_empty()
     }
@@ -201,6 +214,7 @@ impl Executor {
             };
             for group in pong.groups {
                 let id = GroupId::new(group.group_id);
+                report.busy.extend(group.is_busy.then_some(id));
                 if let Some(purged) = group.purged {
                     report.purged.insert(id, LogIndex::new(purged));
                 }
@@ -360,6 +374,7 @@ impl Executor {
             Step::ChangeReplicas { .. }
             | Step::AbortChange { .. }
             | Step::SplitShard { .. }
+            | Step::SplitGroup { .. }
             // Group leaders derive these steps from the catalog; see the `group_tasks` module.
             | Step::SealShard { .. }
             | Step::UnsealShard { .. }

@@ -124,6 +124,7 @@ impl PingHandler {
             pong.groups.push(pb::GroupPong {
                 group_id: group.id.get(),
                 replica_id: group.replica.get(),
+                is_busy: group.load.is_busy(),
                 purged: report.purged.map(|index| index.get()),
                 current: if leads {
                     group.in_sync_replicas().into_iter().map(ReplicaId::get).collect()

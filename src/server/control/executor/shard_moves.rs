@@ -61,6 +61,11 @@ pub(super) enum MoveBlocker {
     Diverged { group: GroupId, shard: ShardId },
 }
 
+/// The moves of a split share one timeout, because neither group can be repaired until all of them have ended.
+fn timeout_key(moving: &pb::ShardMove) -> (GroupId, u64) {
+    (GroupId::new(moving.to_group), u64::MAX)
+}
+
 /// Executes the steps of shard moves on a group's leader.
 pub(super) struct ShardMover {
     local: Arc<LocalNode>,
@@ -113,11 +118,17 @@ impl ShardMover {
         moves.into_iter().find_map(|on| {
             let to = GroupId::new(on.moving.to_group);
             match (on.moving.step(), leaves(&&on)) {
+                (MoveStep::Planned, true)
+                    if self.blocked.is_overdue(timeout_key(&on.moving), ABORT_TIMEOUT)
+                        && !self.local.is_in_doubt(&on) =>
+                {
+                    Some(GroupTask::AbortMove(on, MoveBlocker::OtherMoveAborted))
+                }
                 // The shard rejects writes between seal and adoption, so the target group must be ready first.
                 (MoveStep::Planned, true) if self.can_adopt(to) => Some(GroupTask::Seal(on)),
                 // Replicas cannot be replaced during a shard move, so the target group may never become ready. Abort
                 // after a timeout.
-                (MoveStep::Planned, true) if self.blocked.record((group.id, on.moving.move_id), ABORT_TIMEOUT) => {
+                (MoveStep::Planned, true) if self.blocked.record(timeout_key(&on.moving), ABORT_TIMEOUT) => {
                     Some(GroupTask::AbortMove(on, MoveBlocker::TargetNotReady { group: to }))
                 }
                 (MoveStep::Sealed, false) => Some(GroupTask::Adopt(on)),
@@ -165,7 +176,7 @@ impl ShardMover {
             let handle = self.local.groups.directory().get(on.shard);
             let sealed = handle.is_some_and(|handle| handle.target().is_some());
             // If a previous leader has already sealed the shard, publishes are blocked, so abort immediately.
-            if sealed || self.blocked.record((group.id, on.moving.move_id), ABORT_TIMEOUT) {
+            if sealed || self.blocked.record(timeout_key(&on.moving), ABORT_TIMEOUT) {
                 self.request_move_abort(group, on, why).await;
             } else {
                 tracing::info!(shard = %on.shard, group = %group.id, why = why.to_string(), "cannot seal the shard yet");
@@ -209,6 +220,7 @@ impl ShardMover {
                     return Ok(());
                 }
                 tracing::info!(shard = %on.shard, group = %group.id, to = on.moving.to_group, %tail, "sealed a shard for a move");
+                self.blocked.clear(timeout_key(&on.moving));
                 let sealed = pb::ShardSealed {
                     shard_id: on.shard.get(),
                     stream_id: on.stream.clone(),
@@ -246,13 +258,11 @@ impl ShardMover {
             move_id: on.moving.move_id,
             why,
         };
-        if self
+        if !self
             .catalog
             .try_propose("aborting a shard move", Op::GiveUpShardMove(up))
             .await
         {
-            self.blocked.clear((group.id, on.moving.move_id))
-        } else {
             // The catalog has no leader or rejected the command.
             tokio::time::sleep(POLL_INTERVAL).await
         }

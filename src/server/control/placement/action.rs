@@ -37,6 +37,8 @@ pub enum Step {
         from: ReplicaId,
         to: ReplicaId,
     },
+    /// Starts moving half of a pooled group's shards to a new pooled group on the same nodes.
+    SplitGroup { group: GroupId },
     /// Starts moving a shard to a new group on the same nodes.
     SplitShard {
         stream: StreamId,
@@ -93,6 +95,7 @@ impl Step {
             | Step::AbortChange { group, .. }
             | Step::TransferLeader { group, .. }
             | Step::UnsealShard { group, .. }
+            | Step::SplitGroup { group }
             | Step::Hold { group, .. } => Some(*group),
             Step::SplitShard { from, .. } | Step::SealShard { from, .. } => Some(*from),
             Step::AdoptShard { to, .. } => Some(*to),
@@ -125,6 +128,7 @@ impl Step {
                 membership: None,
                 why: why.clone(),
             })),
+            Step::SplitGroup { group } => Some(Op::SplitGroup(pb::SplitGroup { group_id: group.get() })),
             Step::SplitShard { stream, shard, .. } => Some(Op::PlanShardMove(pb::PlanShardMove {
                 shard_id: shard.get(),
                 stream_id: stream.to_string(),
@@ -170,6 +174,7 @@ impl Step {
             }
             Step::AbortChange { group, .. } => format!("{group}: abort the change in progress"),
             Step::TransferLeader { group, from, to } => format!("{group}: hand leadership from {from} to {to}"),
+            Step::SplitGroup { group } => format!("{group}: split in two"),
             Step::SplitShard { shard, from, .. } => format!("{shard}: split out of {from}"),
             Step::SealShard { shard, from, .. } => format!("{shard}: seal in {from}"),
             Step::UnsealShard { shard, group, .. } => format!("{shard}: unseal in {group}"),

@@ -15,6 +15,7 @@ mod catalog;
 mod groups;
 mod leaders;
 mod moves;
+mod pools;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,7 @@ pub fn plan(view: &ClusterShape, reports: &Reports, now: TimeUs) -> Vec<Action> 
     planner.plan_groups();
     planner.plan_splits();
     planner.plan_leaders();
+    planner.plan_pools();
     planner.plan_balance();
     planner.actions
 }

@@ -74,7 +74,7 @@ impl Planner<'_> {
 
     /// Describes a replica of a shard move's source group that is unavailable, if there is one. A shard can move only
     /// if every replica confirms that it has stopped writing the shard. Replicas on removed nodes are exempt.
-    fn unavailable_replica(&self, group: &GroupShape) -> Option<String> {
+    pub(super) fn unavailable_replica(&self, group: &GroupShape) -> Option<String> {
         let report = self.reports.groups.get(&group.id);
         let away = |replica: &&ReplicaShape| {
             let runs = self.is_live(replica.node) && !self.reports.is_damaged(replica.node, replica.id);

@@ -18,6 +18,8 @@ pub struct Reports {
     /// Reports from group leaders. A group is absent if it has no leader or its leader is unreachable.
     pub groups: BTreeMap<GroupId, GroupReport>,
     pub meta: MetaReport,
+    /// The time of each recent split, and the group's number of shards before it.
+    pub splits: BTreeMap<GroupId, (TimeUs, u32)>,
 }
 
 /// The state that a node last reported to the catalog leader.
@@ -37,6 +39,8 @@ pub struct NodeReport {
     pub no_space_for: BTreeSet<GroupId>,
     /// The node is too low on disk space to accept new data.
     pub full: bool,
+    /// Groups whose local replica has been under heavy load for some time.
+    pub busy: BTreeSet<GroupId>,
     /// The index up to which each local replica has purged its log.
     pub purged: BTreeMap<GroupId, LogIndex>,
 }

@@ -520,13 +520,21 @@ async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<Stream
 }
 
 /// Returns true if a local shard that was closed for a move to `target` now lives only on other nodes, or was
-/// permanently deleted. The target is a dedicated group, so it gets a tombstone when the shard's stream is deleted.
+/// permanently deleted. A dedicated target gets a tombstone when the shard's stream is deleted. A pooled target proves
+/// that no rescue has forgotten the stream, but its local replica may still have to replay the adoption.
 fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId, target: GroupId) -> bool {
     let view = &control.local.view;
     let is_deleted = |cluster: pb::ClusterRecord| {
         let is_assigned = shard.get() < cluster.next_shard_id && !cluster.is_skipped(shard.get(), |ids| ids.shard_id);
         let has_tombstone = cluster.tombstones.is_none() || cluster.has_deleted_group(target);
-        (is_assigned && has_tombstone) || cluster.dropped_shards().any(|dropped| dropped == (shard, group))
+        let applied = control.local.groups.state().applied_index(target).unwrap_or_default();
+        let is_past = |record: Arc<pb::GroupRecord>| {
+            record.pooled
+                && (applied.get() >= record.log_floor
+                    || !record.replicas.iter().any(|replica| is_local(control, replica)))
+        };
+        (is_assigned && (has_tombstone || view.group_record(target).is_some_and(is_past)))
+            || cluster.dropped_shards().any(|dropped| dropped == (shard, group))
     };
     match view.owner_of(shard) {
         None => view.cluster().is_some_and(is_deleted),

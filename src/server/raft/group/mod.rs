@@ -5,6 +5,7 @@ mod damaged;
 pub(super) mod digests;
 pub(super) mod failover;
 pub(super) mod in_sync;
+pub(super) mod load;
 pub(super) mod membership;
 mod rounds;
 mod staging;
@@ -197,6 +198,7 @@ pub struct GroupInner {
     pub id: GroupId,
     pub replica: ReplicaId,
     pub containment: Arc<Containment>,
+    pub load: Arc<load::Load>,
     raft: Raft<Mainstem, GroupStateMachine>,
     log: GroupLog,
     staging: staging::Staging,
@@ -284,7 +286,7 @@ impl Group {
                 "cannot restart a replica that has no log on this node; it must join or bootstrap the group".into(),
             ));
         }
-        let containment = machine.containment.clone();
+        let (containment, load) = (machine.containment.clone(), machine.load.clone());
         let config = raft_config(id, options.timings, options.peers.is_some())
             .validate()
             .map_err(|e| stopped(e.to_string()))?;
@@ -310,6 +312,7 @@ impl Group {
             id,
             replica,
             containment,
+            load,
             raft,
             log,
             staging,

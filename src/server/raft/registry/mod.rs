@@ -545,6 +545,7 @@ impl Groups {
                     let groups = self.all();
                     groups.iter().for_each(Group::update_follower_progress);
                     groups.iter().for_each(Group::abort_stalled_transfer);
+                    groups.iter().for_each(|group| group.load.sample());
                     group_metrics.sample(&groups, self.peers());
                 }
                 _ = sweep.tick() => {

@@ -114,6 +114,7 @@ pub struct GroupStateMachine {
     snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
     digests: Arc<LatestDigests>,
     pub(crate) containment: Arc<Containment>,
+    pub(crate) load: Arc<crate::group::load::Load>,
     /// Whether the state is damaged, so that entries are discarded instead of applied.
     only_votes: bool,
     /// The batch that made the latest command fail.
@@ -164,6 +165,7 @@ impl GroupStateMachine {
         });
         let opened = Self {
             containment: Arc::default(),
+            load: Arc::default(),
             only_votes,
             unreadable: None,
             committed_at_start: log.committed(),
@@ -496,7 +498,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Mainstem>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut slice = TimeSlice::start();
+        let (mut slice, mut bytes) = (TimeSlice::start(), 0);
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let id = entry.log_id;
@@ -538,6 +540,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                     vec![Applied::Done]
                 }
                 EntryPayload::Normal(proposal) => {
+                    bytes += proposal.0.len();
                     let commands =
                         crate::bundle::unpack(proposal.0.clone()).map_err(|e| machine_error(self.group, &id, e))?;
                     for command in &commands {
@@ -564,6 +567,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             slice.yield_if_spent().await;
         }
         self.apply_duration.record(slice.elapsed().as_secs_f64());
+        self.load.record(slice.elapsed(), bytes);
         Ok(())
     }
 

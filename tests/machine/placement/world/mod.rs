@@ -41,6 +41,7 @@ pub struct World {
     pub up: BTreeMap<NodeId, bool>,
     pub seen: BTreeMap<NodeId, u64>,
     pub damaged: BTreeSet<ReplicaId>,
+    pub busy: BTreeSet<GroupId>,
     pub rafts: BTreeMap<GroupId, Raft>,
     pub meta_voters: BTreeSet<u64>,
     pub meta_leader: Option<u64>,
@@ -54,6 +55,10 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64) -> Self {
+        Self::at_version(seed, 1)
+    }
+
+    pub fn at_version(seed: u64, cluster_version: u32) -> Self {
         let mut world = Self {
             machine: MetaMachine::new(),
             store: Store::new(false),
@@ -63,6 +68,7 @@ impl World {
             up: BTreeMap::new(),
             seen: BTreeMap::new(),
             damaged: BTreeSet::new(),
+            busy: BTreeSet::new(),
             rafts: BTreeMap::new(),
             meta_voters: BTreeSet::from([1]),
             meta_leader: Some(1),
@@ -75,6 +81,7 @@ impl World {
             cluster_id: "c".into(),
             cluster_name: "test".into(),
             pool_groups: 3,
+            cluster_version,
             settings: Some(pb::ClusterSettings {
                 replace_after_us: REPLACE_AFTER_S * SECOND,
                 ..pb::ClusterSettings::default()
@@ -111,6 +118,7 @@ impl World {
             name: format!("node-{id}"),
             store_id: format!("{id:032x}"),
             incarnation: 1,
+            cluster_version_max: self.machine.cluster_version(),
             zone: zone.into(),
             ..pb::JoinNode::default()
         }));
@@ -214,6 +222,7 @@ impl World {
         for (id, seen) in &self.seen {
             let report = NodeReport {
                 last_seen: TimeUs::new(*seen),
+                busy: self.busy.clone(),
                 damaged: if self.is_up(id.get()) {
                     self.damaged.clone()
                 } else {

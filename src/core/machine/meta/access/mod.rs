@@ -99,6 +99,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         | Op::AbortChange(_)
         | Op::ReplicaGone(_)
         | Op::PlanShardMove(_)
+        | Op::SplitGroup(_)
         | Op::ShardSealed(_)
         | Op::ShardAdopted(_)
         | Op::ShardMoveDone(_)

@@ -319,6 +319,7 @@ pub(super) fn describe(
         | Op::ReplicaGone(_)
         | Op::DropLostGroup(_)
         | Op::PlanShardMove(_)
+        | Op::SplitGroup(_)
         | Op::ShardSealed(_)
         | Op::ShardAdopted(_)
         | Op::ShardMoveDone(_)

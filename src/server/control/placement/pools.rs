@@ -1,0 +1,81 @@
+//! Splits a pooled group that is busy, or that leaves nodes unused.
+
+use mainstem_protocol::feature::Feature;
+
+use super::{GroupShape, Planner, Step};
+use crate::wire::v1::Placement;
+
+impl Planner<'_> {
+    /// Splits one group at a time, the largest first.
+    pub(super) fn plan_pools(&mut self) {
+        if self.has_moves || !Feature::GroupSplits.is_active(self.view.version) {
+            return;
+        }
+        let groups = self.view.groups.values().filter(|group| self.may_split(group));
+        let candidates = groups.filter_map(|group| Some((group, self.reason_to_split(group)?)));
+        if let Some((group, why)) = candidates.max_by_key(|(group, _)| group.shards) {
+            // Replicas are balanced afterwards, so that no shard is copied twice.
+            self.has_moves = true;
+            if !self.is_handled(group.id) {
+                self.act(Step::SplitGroup { group: group.id }, why.to_owned());
+            }
+        }
+    }
+
+    fn may_split(&self, group: &GroupShape) -> bool {
+        group.pooled
+            && group.formed
+            && group.wanted > 1
+            && group.shards > 1
+            && !self.held.contains(&group.id)
+            && self
+                .reports
+                .splits
+                .get(&group.id)
+                .is_none_or(|(_, before)| group.shards < *before)
+            && self.pool_has_room(group)
+            && group.replicas.iter().all(|replica| self.may_lead(replica.node))
+            && self.unavailable_replica(group).is_none()
+    }
+
+    /// A pool can also be filled by the shards of one stream, or by aborted splits. It then grows to at most twice its
+    /// size for a group with more than twice its share.
+    fn pool_has_room(&self, group: &GroupShape) -> bool {
+        let (pool, size) = (
+            self.pool(group.wanted, group.placement.as_ref()),
+            self.pool(1, None).len(),
+        );
+        let share = (pool.iter().sum::<u32>() as usize).div_ceil(size.max(1));
+        pool.len() < size || (pool.len() < 2 * size && group.shards as usize > 2 * share)
+    }
+
+    /// Returns the number of shards in each group of a pool.
+    fn pool(&self, replicas: u32, placement: Option<&Placement>) -> Vec<u32> {
+        let alike =
+            |group: &&GroupShape| group.pooled && group.wanted == replicas && group.placement.as_ref() == placement;
+        self.view
+            .groups
+            .values()
+            .filter(alike)
+            .map(|group| group.shards)
+            .collect()
+    }
+
+    fn reason_to_split(&self, group: &GroupShape) -> Option<&'static str> {
+        let active = self.nodes.values().filter(|node| self.is_active(node.id));
+        if active
+            .filter(|node| node.allowed_by(group.placement.as_ref()).is_ok())
+            .count()
+            > group.wanted as usize
+        {
+            return Some("its shards can use more nodes");
+        }
+        let leader = group.replica(self.reports.groups.get(&group.id)?.leader)?;
+        self.reports
+            .nodes
+            .get(&leader.node)?
+            .busy
+            .contains(&group.id)
+            .then_some("it is busy")
+    }
+}
