@@ -154,6 +154,7 @@ features! {
     SharedRevocations = 5, "A revoked key is also revoked in the clusters that share users.";
     BucketIds = 5, "A new bucket accepts more than 16,666 writes per second and shard.";
     GroupSplits = 5, "Streams fill one pooled group, which is split when it is busy or the cluster grows.";
+    ZeroFilledWal = 5, "The WAL is filled with zeros ahead of small writes.";
 }
 
 #[cfg(test)]

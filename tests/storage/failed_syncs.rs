@@ -69,6 +69,7 @@ fn a_role() {
     let result = match role.as_str() {
         "append" => append(&dir, &fault),
         "look" => append_then_lose_power(&dir, &fault),
+        "zeros" => super::zero_fill::workload(&dir, &fault),
         "install" => install(&dir, &fault),
         "work" => work(&dir, &fault),
         "payload" => super::payload::crashes::workload(&dir, &fault),

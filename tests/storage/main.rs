@@ -12,3 +12,4 @@ mod space;
 mod state;
 mod tables;
 mod torn_manifest;
+mod zero_fill;

@@ -148,6 +148,7 @@ impl Store {
             groups: Arc::new(Mutex::new(opened.groups)),
             shared: shared.clone(),
             has_committer_thread: opts.threads,
+            fills_wal: Arc::default(),
             payload,
             expected_from: Arc::new(AtomicUsize::new(usize::MAX)),
             written: Arc::new(AtomicU64::new(0)),

@@ -21,6 +21,9 @@ impl GroupLog {
         if Feature::PayloadFiles.is_active(level) {
             self.db.enable_payload_files();
         }
+        if Feature::ZeroFilledWal.is_active(level) {
+            self.db.enable_zero_fill();
+        }
     }
 
     /// Returns the location of a committed entry's body. Returns `None` if the body is not in a payload file or is not

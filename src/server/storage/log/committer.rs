@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::bodies::{BodyWriter, EntryBytes};
 use super::queue::{CommitBatch, Done, Op, Queue, Request};
 use super::witness::{Witness, WriteMark};
+use super::zero_fill::ZeroFill;
 use super::{LogInner, LogState, LogStates};
 use crate::engine;
 use crate::error::StorageError;
@@ -119,6 +120,8 @@ pub(crate) struct Committer {
     written: Arc<AtomicU64>,
     witness: Witness,
     bodies: BodyWriter,
+    fills_wal: Arc<AtomicBool>,
+    zeros: ZeroFill,
     metrics: CommitMetrics,
     /// The last fsynced write.
     mark: WriteMark,
@@ -142,6 +145,8 @@ impl Committer {
             groups: log.groups.clone(),
             shared: log.shared.clone(),
             written: log.written.clone(),
+            fills_wal: log.fills_wal.clone(),
+            zeros: ZeroFill::default(),
             witness,
             mark,
             bodies: BodyWriter::new(log.payload.clone(), opts.payload_min_bytes, log.expected_from.clone()),
@@ -324,6 +329,9 @@ impl Committer {
     }
 
     fn write(&mut self, batch: WriteBatch, mark: WriteMark) -> Result<(), (&'static str, String)> {
+        if self.fills_wal.load(Ordering::Relaxed) {
+            self.zeros.before_write(self.db.path(), batch.size_in_bytes());
+        }
         let started = Instant::now();
         self.db
             .write_opt(batch, &engine::synced())

@@ -7,9 +7,10 @@ pub(super) mod queue;
 pub(super) mod scrub;
 pub(super) mod wal_check;
 pub(super) mod witness;
+mod zero_fill;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -114,6 +115,7 @@ pub(super) struct LogInner {
     pub groups: Arc<LogStates>,
     pub shared: Arc<Shared>,
     pub has_committer_thread: bool,
+    pub fills_wal: Arc<AtomicBool>,
     pub payload: Arc<PayloadFiles>,
     /// The body size from which an entry is likely to go to a payload file.
     pub expected_from: Arc<AtomicUsize>,

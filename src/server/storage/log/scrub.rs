@@ -6,7 +6,7 @@
 //! | Body in a payload file | `state/` is flushed, so that the entry can be purged before anything reads it. |
 //! | Table | It counts as damage to the node, because the next compaction or restart would fail. |
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,7 @@ impl LogDb {
         })?;
         for path in files {
             // If the file is inaccessible, its first step reports that.
-            let bytes = fs::metadata(&path).map_or(0, |file| file.len());
+            let bytes = super::zero_fill::written_len(&path).unwrap_or(STEP_BYTES);
             remaining.push(Part::Wal(path, 0..bytes));
         }
         Ok(LogScrub {

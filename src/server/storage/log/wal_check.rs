@@ -133,8 +133,22 @@ fn verify_files(dir: &Path, aside: &Path, expected: Expected) -> Result<WalRepor
     let witness = expected.witness;
     let mut report = WalReport::default();
     let mut bad: Option<InvalidTail> = None;
+    let mut unused_zeros = Vec::new();
     for path in &wal_files(dir)? {
-        let scan = Scan::run(path, report.marks.last().copied(), expected)?;
+        let before = report.marks.last().copied();
+        let scan = Scan::run(path, before, expected)?;
+        // Zeros at the end of the previous file have replaced no records if this file continues with the next write. If it has
+        // only a torn write, the witness decides.
+        let continues = match scan.marks.first() {
+            Some(first) => before.is_some_and(|before| before.number + 1 == first.number),
+            None => scan.bad.is_some(),
+        };
+        if let Some(earlier) = &bad
+            && continues
+            && earlier.at >= super::zero_fill::written_len(&earlier.file)?
+        {
+            unused_zeros.extend(bad.take());
+        }
         let damaged = |what: String| WalFault::Damaged {
             file: path.clone(),
             what,
@@ -190,6 +204,9 @@ fn verify_files(dir: &Path, aside: &Path, expected: Expected) -> Result<WalRepor
             });
         }
         truncate_tail(&bad, aside)?;
+    }
+    for zeros in &unused_zeros {
+        truncate_tail(zeros, aside)?;
     }
     Ok(report)
 }
@@ -442,6 +459,23 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(u8, &[u8]), &'static str> {
         return Err("a record with a wrong checksum");
     }
     Ok((kind, content))
+}
+
+/// Returns the length of the valid records and padding at the start of `blocks`. Later bytes may still be overwritten.
+pub(crate) fn complete_len(blocks: &[u8]) -> usize {
+    let mut end = 0;
+    for (start, block) in (0..).step_by(BLOCK).zip(blocks.chunks(BLOCK)) {
+        let mut at = 0;
+        while at + HEADER <= BLOCK {
+            let Some(Ok((_, content))) = (at + HEADER <= block.len()).then(|| parse(&block[at..])) else {
+                return end;
+            };
+            at += HEADER + content.len();
+            end = start + at;
+        }
+        end = start + block.len();
+    }
+    end
 }
 
 /// Returns the store ID at the start of a write, if present.

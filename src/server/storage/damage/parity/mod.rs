@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use crate::background::StopSignal;
 use crate::datadir::identity::{FORMAT_FILE, IDENTITY_FILE, TextFault, parse_format, sync_dir, unseal};
 use crate::error::Area;
+use crate::log::wal_check::{BLOCK, HEADER, complete_len};
 use crate::metric_names;
 use stripe::{Check, RECORD_BYTES, Record, STRIPE_BYTES};
 
@@ -269,6 +270,16 @@ impl Parity {
             return Ok(());
         }
         let (file, mut options) = (File::open(path)?, File::options());
+        let (is_wal, mut next) = (name.ends_with(".log"), [0; HEADER]);
+        if is_wal
+            && all
+                .get(name)
+                .is_some_and(|at| file.read_exact_at(&mut next, *at).is_ok())
+            && next == [0; HEADER]
+            && all[name] as usize % BLOCK + HEADER <= BLOCK
+        {
+            return Ok(());
+        }
         let parity = options
             .read(true)
             .write(true)
@@ -286,9 +297,19 @@ impl Parity {
             let mut stripe = read_stripe(&file, number)?;
             // The new record must not include damage to the bytes that the old one covers.
             self.check(name, &parity, number, &mut stripe)?;
+            if is_wal {
+                // Parity for the zeros ahead of RocksDB would restore them over later records.
+                stripe.truncate(complete_len(&stripe));
+            }
+            if number * STRIPE_BYTES as u64 + stripe.len() as u64 <= covered {
+                break;
+            }
             parity.write_all_at(Record::of(&stripe).as_bytes(), number * RECORD_BYTES as u64)?;
             covered = number * STRIPE_BYTES as u64 + stripe.len() as u64;
             *budget = budget.saturating_sub(STRIPE_BYTES as u64);
+            if stripe.len() < STRIPE_BYTES {
+                break;
+            }
         }
         all.insert(name.to_owned(), covered);
         Ok(())
