@@ -209,3 +209,40 @@ async fn leader_is_reelected_after_stalled_transfer() {
     cluster.publish(GROUP, 5..10, 500).await;
     cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_leader_accepts_writes_and_is_replaced_only_if_a_majority_loses_it() {
+    let mut cluster = TestCluster::new(3, Settings::default()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    let leader = cluster.leader(GROUP).await;
+    let mut proxies = Vec::new();
+    for follower in [1, 2].map(|n| cluster.node((leader + n) % 3)) {
+        let proxy = Proxy::new(follower.address.clone()).await;
+        cluster.node(leader).map.set_node(follower.id, proxy.address.clone());
+        proxies.push(proxy);
+    }
+    let (group, lease) = (cluster.node(leader).group(GROUP), cluster.settings.timings.election_max);
+    let term = group.status().term;
+    let has_new_term = || cluster.running().any(|node| node.group(GROUP).status().term > term);
+
+    // Between the group's own heartbeats, only node heartbeats keep the quorum.
+    until("the group is idle", || group.is_idle()).await;
+    for _ in 0..12 {
+        tokio::time::sleep(lease / 4).await;
+        assert!(group.has_quorum(lease) && !has_new_term());
+    }
+    propose_once(&group, publish(SHARD_OF(GROUP), 0, 100)).await.unwrap();
+    assert!(!group.is_idle());
+
+    until("the group is idle", || group.is_idle()).await;
+    proxies[0].stall(true);
+    tokio::time::sleep(lease * 3).await;
+    assert!(!group.is_idle() && !has_new_term());
+    proxies[0].stall(false);
+
+    until("the group is idle", || group.is_idle()).await;
+    proxies.iter().for_each(|proxy| proxy.stall(true));
+    until("the followers hold an election", has_new_term).await;
+    drop(group);
+    cluster.shutdown().await;
+}

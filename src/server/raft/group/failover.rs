@@ -96,6 +96,7 @@ pub(crate) async fn replace_dead_leader(group: Group, dead: ReplicaId) {
     // Wait before dropping the lease. If the leader is in fact alive and runs an earlier release, it may still be
     // serving reads based on this replica's last response.
     tokio::time::sleep(VOTE_DELAY).await;
+    *group.idle.contact.lock() = None;
     // A transfer request makes openraft drop the leader's lease. The request names no replica, so it starts no
     // election.
     let drop_lease = TransferLeaderRequest::new(former, NO_REPLICA, None);

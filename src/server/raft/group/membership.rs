@@ -166,12 +166,18 @@ fn has_single_voter(metrics: &Metrics) -> bool {
 }
 
 impl Group {
+    /// Returns the Raft metrics, in which node heartbeats count as responses.
     pub(crate) fn metrics(&self) -> Metrics {
-        self.with_metrics(Metrics::clone)
+        let mut metrics = self.with_metrics(Metrics::clone);
+        let responses = metrics.heartbeat.iter_mut().flat_map(|all| all.values_mut().flatten());
+        for at in responses.chain(&mut metrics.last_quorum_acked) {
+            *at = self.idle.latest(**at).into();
+        }
+        metrics
     }
 
     /// Reads the Raft metrics without copying them. `read` runs under their lock, so it must not block.
-    pub(super) fn with_metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
+    pub(crate) fn with_metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
         read(&self.raft().metrics().borrow_watched())
     }
 
@@ -346,7 +352,7 @@ impl Group {
         let Some(acked) = metrics.last_quorum_acked else {
             return Some(self.leader.borrow().at.elapsed());
         };
-        let (sent, now) = (*acked, RaftInstant::now());
+        let (sent, now) = (self.idle.latest(*acked), RaftInstant::now());
         let mut seen = self.quorum_seen.lock();
         let since = match *seen {
             Some((known, since)) if known == sent => since,
@@ -372,6 +378,11 @@ impl Group {
             .is_some_and(|at| at.elapsed() <= within)
     }
 
+    /// Returns whether this replica leads its group mainly through node heartbeats.
+    pub fn is_idle(&self) -> bool {
+        self.idle.leader.lock().is_some()
+    }
+
     pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.raft().config().heartbeat_interval)
     }
@@ -395,6 +406,7 @@ impl Group {
     pub async fn add_learner(&self, replica: ReplicaId) -> Result<LogIndex, ChangeError> {
         self.ensure_member()?;
         let node = EmptyNode::new();
+        self.idle.prepare_write(self.raft()).await;
         let result = self.raft().add_learner(replica.get(), node, false).await;
         let written = result.map_err(|e| change_error(self.id, e))?;
         Ok(LogIndex::new(written.log_id.index))
@@ -403,6 +415,7 @@ impl Group {
     pub async fn remove_learner(&self, replica: ReplicaId) -> Result<LogIndex, ChangeError> {
         self.ensure_member()?;
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([replica.get()]));
+        self.idle.prepare_write(self.raft()).await;
         let result = self.raft().change_membership(change, false).await;
         let written = result.map_err(|e| change_error(self.id, e))?;
         Ok(LogIndex::new(written.log_id.index))
@@ -433,6 +446,7 @@ impl Group {
         let only_if = Precondition::LastMembershipLogId {
             last_membership_log_id: last,
         };
+        self.idle.prepare_write(self.raft()).await;
         let result = self.raft().change_membership_if(voters, false, [only_if]).await;
         let written = result.map_err(|e| change_error(self.id, e))?;
         Ok(LogIndex::new(written.log_id.index))
@@ -442,6 +456,7 @@ impl Group {
     pub async fn confirm_members(&self) -> Result<LogIndex, ChangeError> {
         self.ensure_member()?;
         let none = ChangeMembers::AddVoterIds(BTreeSet::new());
+        self.idle.prepare_write(self.raft()).await;
         let result = self.raft().change_membership(none, false).await;
         let written = result.map_err(|e| change_error(self.id, e))?;
         Ok(LogIndex::new(written.log_id.index))
@@ -566,6 +581,7 @@ impl Group {
                 reason: format!("replica {to} is not responding and cannot become the leader"),
             });
         }
+        self.idle.prepare_write(self.raft()).await;
         self.staging.drain().await;
         self.wait_caught_up(to, timeout).await?;
         let metrics = self.metrics();

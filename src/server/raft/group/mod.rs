@@ -4,6 +4,7 @@ mod bypass;
 mod damaged;
 pub(super) mod digests;
 pub(super) mod failover;
+pub(super) mod idle;
 pub(super) mod in_sync;
 pub(super) mod load;
 pub(super) mod membership;
@@ -202,6 +203,7 @@ pub struct GroupInner {
     raft: Raft<Mainstem, GroupStateMachine>,
     log: GroupLog,
     staging: staging::Staging,
+    pub(super) idle: Arc<idle::Idle>,
     pub(super) hold: Arc<PurgeHold>,
     digests: Arc<LatestDigests>,
     /// Lets concurrent reads share one round of heartbeats.
@@ -307,7 +309,8 @@ impl Group {
             at: Instant::now(),
         });
         let bypass = bypass::Bypass::default();
-        let staging = staging::Staging::start(id, raft.clone(), containment.clone(), bypass.clone());
+        let idle = Arc::<idle::Idle>::default();
+        let staging = staging::Staging::start(id, raft.clone(), containment.clone(), idle.clone(), bypass.clone());
         let group = Self(Arc::new(GroupInner {
             id,
             replica,
@@ -316,6 +319,7 @@ impl Group {
             raft,
             log,
             staging,
+            idle,
             hold,
             digests: checked,
             reads: Rounds::default(),

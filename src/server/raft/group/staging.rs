@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::ProposeError;
 use super::bypass::Bypass;
+use super::idle::Idle;
 use crate::Containment;
 use crate::base::metric_names as names;
 use crate::base::tasks::Tasks;
@@ -89,6 +90,7 @@ impl Staging {
         group: GroupId,
         raft: Raft<Mainstem, GroupStateMachine>,
         containment: Arc<Containment>,
+        idle: Arc<Idle>,
         bypass: Bypass,
     ) -> Self {
         let (requests, inbox) = mpsc::channel(HELD_MAX);
@@ -96,6 +98,7 @@ impl Staging {
             group,
             raft,
             containment,
+            idle,
             inbox,
             entries: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
             next: None,
@@ -170,6 +173,7 @@ struct Stager {
     group: GroupId,
     raft: Raft<Mainstem, GroupStateMachine>,
     containment: Arc<Containment>,
+    idle: Arc<Idle>,
     inbox: mpsc::Receiver<Request>,
     entries: metrics::Counter,
     next: Option<Round>,
@@ -268,6 +272,7 @@ impl Stager {
 
     async fn start_round(&mut self) {
         let Some(round) = self.next.take() else { return };
+        self.idle.prepare_write(&self.raft).await;
         let (group, containment) = (self.group, self.containment.clone());
         let (mut packed, mut entries) = (Vec::new(), Vec::new());
         let allows_bundles = containment.allows_bundles();

@@ -5,6 +5,7 @@ pub(super) mod disk_stall;
 mod failures;
 mod gauges;
 mod heartbeats;
+mod node_heartbeats;
 mod quarantine;
 mod space;
 pub(super) mod watcher;
@@ -30,10 +31,10 @@ use super::transport::{Peers, RaftHandle, ReplicaError, Replicas, SnapshotProgre
 use crate::base::Tasks;
 use crate::base::blocking::run_blocking;
 use crate::machine::ShardMachine;
-use crate::model::{GroupId, LogIndex, ReplicaId, ShardId};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId};
 use crate::storage::{Done, LogDb, LogMeta, StateDb, StorageError, Store};
 use crate::types::Mainstem;
-use crate::wire::internal::LowSpace;
+use crate::wire::internal::{LowSpace, NodeHeartbeat};
 use bootstrap::bootstrap_after_timeout;
 use failures::{Failure, Failures};
 use gauges::GroupMetrics;
@@ -67,6 +68,7 @@ pub struct Groups {
     changing: tokio::sync::Mutex<()>,
     /// The common phase of the heartbeats of all groups.
     heartbeat_origin: tokio::time::Instant,
+    heard: node_heartbeats::Heard,
     this: Weak<Groups>,
 }
 
@@ -115,9 +117,13 @@ impl Groups {
             is_state_slow: AtomicBool::new(false),
             changing: tokio::sync::Mutex::default(),
             heartbeat_origin: tokio::time::Instant::now(),
+            heard: Default::default(),
             this: this.clone(),
         });
         if let Some(peers) = options.peers {
+            groups
+                .tasks
+                .spawn("heartbeats", node_heartbeats::run(&groups, peers.clone()));
             groups.tasks.spawn(
                 "reconnects",
                 reset_backoff_on_reconnect(peers.clone(), groups.this.clone(), groups.tasks.token()),
@@ -620,6 +626,14 @@ impl Replicas for Groups {
             *group.last_heartbeat.lock() = Some(Instant::now());
             group.hold.set_leader_hints(hints);
         }
+    }
+
+    fn on_node_heartbeat(&self, from: NodeId, heartbeat: NodeHeartbeat) {
+        self.receive_heartbeat(from, heartbeat);
+    }
+
+    fn has_idle_lease(&self, group: GroupId) -> bool {
+        self.check(group, |group| self.is_contact_recent(group))
     }
 
     fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, ReplicaError> {

@@ -54,6 +54,11 @@ pub(crate) trait Replicas: Send + Sync + 'static {
     /// reported.
     fn on_heartbeat(&self, group: GroupId, hints: LeaderHints);
 
+    fn on_node_heartbeat(&self, from: NodeId, heartbeat: pb::NodeHeartbeat);
+
+    /// Returns whether node heartbeats have renewed the lease of the group's leader, of which openraft is unaware.
+    fn has_idle_lease(&self, group: GroupId) -> bool;
+
     /// Returns whether the local replica must reject entries starting at index `from`, because it is empty and needs a
     /// snapshot first.
     fn rejects_append(&self, group: GroupId, from: u64) -> bool;
@@ -235,9 +240,13 @@ impl Dispatch {
                     };
                     self.call(call.call, work.boxed())?;
                 }
+                Some(pb::peer_message::Kind::NodeHeartbeat(heartbeat)) => {
+                    self.replicas.on_node_heartbeat(self.from, heartbeat)
+                }
                 Some(pb::peer_message::Kind::Vote(call)) => {
+                    let has_lease = self.replicas.has_idle_lease(GroupId::new(call.group_id));
                     let replica = self.find(call.group_id, call.to_replica);
-                    self.call(call.call, async move { vote(replica?, &call).await }.boxed())?;
+                    self.call(call.call, async move { vote(replica?, &call, has_lease).await }.boxed())?;
                 }
                 Some(pb::peer_message::Kind::Transfer(call)) => {
                     let replica = self.find(call.group_id, call.to_replica);
@@ -394,14 +403,16 @@ async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::Heartbe
     })
 }
 
-async fn vote(raft: RaftHandle, call: &pb::VoteCall) -> Result<pb::call_answer::Result, ReplicaError> {
+async fn vote(raft: RaftHandle, call: &pb::VoteCall, has_lease: bool) -> Result<pb::call_answer::Result, ReplicaError> {
     let request = convert::vote_request_from_pb(call)?;
     let response = if call.pre_vote {
         raft.pre_vote(request).await
     } else {
         raft.vote(request).await
     };
-    let response = response.map_err(ReplicaError::raft)?;
+    let mut response = response.map_err(ReplicaError::raft)?;
+    // A pre-vote changes no state, so its result can still be overruled.
+    response.vote_granted &= !(call.pre_vote && has_lease);
     Ok(pb::call_answer::Result::Vote(convert::vote_response_to_pb(&response)))
 }
 

@@ -14,7 +14,7 @@ use crate::wire::internal as pb;
 /// The oldest supported protocol version.
 const PROTOCOL_MIN: u32 = 1;
 /// The newest supported protocol version.
-const PROTOCOL_MAX: u32 = 1;
+const PROTOCOL_MAX: u32 = 2;
 const NONCE_BYTES: usize = 32;
 
 const CALLER: &[u8] = b"mainstem peer 1 caller";
@@ -261,10 +261,10 @@ impl ClientHandshake {
         Ok((peer, step(pb::handshake::Step::Proof(proof))))
     }
 
-    /// Checks the server's final message.
-    pub fn accepted(response: Option<pb::Handshake>) -> Result<(), HandshakeError> {
+    /// Checks the server's final message, and returns the protocol version.
+    pub fn accepted(response: Option<pb::Handshake>) -> Result<u32, HandshakeError> {
         match response.and_then(|h| h.step) {
-            Some(pb::handshake::Step::Accepted(_)) => Ok(()),
+            Some(pb::handshake::Step::Accepted(accepted)) => Ok(accepted.protocol),
             Some(pb::handshake::Step::Refused(refused)) => Err(HandshakeError::from_pb(&refused)),
             Some(_) | None => Err(HandshakeError::Malformed("expected an acceptance")),
         }
@@ -383,9 +383,9 @@ mod tests {
             }
         };
         match second.proof(called.0, called.1, Some(proof)) {
-            Ok((other, accepted)) => (ClientHandshake::accepted(Some(accepted)).map(|()| peer), Ok(other)),
+            Ok((other, accepted)) => (ClientHandshake::accepted(Some(accepted)).map(|_| peer), Ok(other)),
             Err(error) => (
-                ClientHandshake::accepted(Some(rejection(&error))).map(|()| peer),
+                ClientHandshake::accepted(Some(rejection(&error))).map(|_| peer),
                 Err(error),
             ),
         }

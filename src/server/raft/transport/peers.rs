@@ -282,6 +282,24 @@ impl Peers {
         }
     }
 
+    /// Returns the session with `node`, if it is up and supports node heartbeats.
+    fn heartbeat_session(&self, node: NodeId) -> Option<Arc<Session>> {
+        match &*self.0.links.lock().get(&node)?.borrow() {
+            LinkState::Up(session) => (session.protocol >= 2).then(|| session.clone()),
+            LinkState::Down(_) | LinkState::Connecting => None,
+        }
+    }
+
+    pub(crate) fn can_send_heartbeat(&self, node: NodeId) -> bool {
+        self.heartbeat_session(node).is_some()
+    }
+
+    pub(crate) fn send_heartbeat(&self, node: NodeId, heartbeat: pb::NodeHeartbeat) {
+        if let Some(session) = self.heartbeat_session(node) {
+            session.send_heartbeat(heartbeat);
+        }
+    }
+
     /// Returns why the connection to `node` is down, if it is.
     pub fn down_reason(&self, node: NodeId) -> Option<String> {
         match &*self.0.links.lock().get(&node)?.borrow() {
@@ -535,8 +553,10 @@ impl PeersInner {
             .await
             .map_err(GrpcError::from)?
             .and_then(|f| f.handshake);
-        ClientHandshake::accepted(last)?;
-        Ok((Session::new(node, &self.config, outbox), inbound))
+        Ok((
+            Session::new(node, ClientHandshake::accepted(last)?, &self.config, outbox),
+            inbound,
+        ))
     }
 }
 

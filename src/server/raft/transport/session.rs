@@ -50,6 +50,7 @@ pub(super) const SERVICE_CALLS_MAX: usize = 4_096;
 /// An outbound session to a peer.
 pub(super) struct Session {
     pub node: NodeId,
+    pub protocol: u32,
     outbox: Outbox,
     pub budget: Arc<Semaphore>,
     pub budget_bytes: usize,
@@ -70,10 +71,11 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub fn new(node: NodeId, config: &PeerConfig, outbox: Outbox) -> Arc<Self> {
+    pub fn new(node: NodeId, protocol: u32, config: &PeerConfig, outbox: Outbox) -> Arc<Self> {
         let budget_bytes = config.inflight_bytes_max.clamp(1, u32::MAX as usize >> 4);
         Arc::new(Self {
             node,
+            protocol,
             outbox,
             budget: Arc::new(Semaphore::new(budget_bytes)),
             budget_bytes,
@@ -150,6 +152,7 @@ impl Session {
                     pb::peer_message::Kind::Append(_)
                     | pb::peer_message::Kind::AppendEnd(_)
                     | pb::peer_message::Kind::Heartbeat(_)
+                    | pb::peer_message::Kind::NodeHeartbeat(_)
                     | pb::peer_message::Kind::Vote(_)
                     | pb::peer_message::Kind::Transfer(_)
                     | pb::peer_message::Kind::Service(_),
@@ -170,6 +173,14 @@ impl Session {
         let response = self.begin(Lane::Urgent, 128, None, make)?.response().await?;
         self.counts.round_trip(begun.elapsed());
         Ok(response)
+    }
+
+    pub fn send_heartbeat(&self, heartbeat: pb::NodeHeartbeat) {
+        let bytes = 16 + heartbeat.encoded_len();
+        // The peer detects a lost heartbeat.
+        let _ = self
+            .outbox
+            .push(Lane::Urgent, pb::peer_message::Kind::NodeHeartbeat(heartbeat), bytes);
     }
 
     /// Queues a call of approximately `bytes`. If this fails, the call is never sent.

@@ -54,7 +54,7 @@ impl Sender {
             starts: Vec::new(),
         };
         let (outbox, frames) = Outbox::new(1 << 20);
-        let session = Session::new(NodeId::new(2), &PeerConfig::new(identity, "secret"), outbox);
+        let session = Session::new(NodeId::new(2), 1, &PeerConfig::new(identity, "secret"), outbox);
         let stream = session.open(group, ReplicaId::new(2)).unwrap();
         let (input, requests) = mpsc::unbounded_channel();
         let requests = futures_util::stream::unfold(requests, |mut requests| async {
