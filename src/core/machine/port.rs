@@ -42,6 +42,9 @@ pub trait ShardView {
     /// Returns the deleted messages of the batch whose first sequence is `base`, as ascending offsets from `base`.
     fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError>;
 
+    /// Tells a view that tracks an entry's reads that a cache has replaced a call of [`holes`](Self::holes).
+    fn record_holes(&self, _shard: ShardId, _base: Sequence, _offsets: &[u32]) {}
+
     /// Finds the last batch that starts at or before `sequence` and has deleted messages. Returns the batch's first
     /// sequence, and the deleted messages as offsets from that first sequence.
     fn holes_at_or_before(&self, shard: ShardId, sequence: Sequence)

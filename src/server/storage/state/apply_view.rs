@@ -135,6 +135,13 @@ impl ShardView for ApplyView<'_> {
         Ok(offsets)
     }
 
+    fn record_holes(&self, shard: ShardId, base: Sequence, offsets: &[u32]) {
+        self.holes
+            .borrow_mut()
+            .entry((shard, base))
+            .or_insert_with(|| offsets.to_vec());
+    }
+
     fn holes_at_or_before(
         &self,
         shard: ShardId,

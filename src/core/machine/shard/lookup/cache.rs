@@ -98,6 +98,10 @@ impl LastMessageCache {
         }
     }
 
+    pub fn subjects(&self) -> usize {
+        self.recent.len() + self.earlier.len()
+    }
+
     /// Records that a message was deleted.
     pub fn forget(&mut self, sequence: Sequence) {
         if self.recent.is_empty() && self.earlier.is_empty() {
@@ -117,7 +121,7 @@ impl LastMessageCache {
     }
 
     pub fn clear(&mut self) {
-        PROCESS_SUBJECTS.fetch_sub(self.recent.len() + self.earlier.len(), Ordering::Relaxed);
+        PROCESS_SUBJECTS.fetch_sub(self.subjects(), Ordering::Relaxed);
         (self.recent, self.earlier, self.deleted) = Default::default();
     }
 }

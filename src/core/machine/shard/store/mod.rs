@@ -10,6 +10,7 @@ pub(super) mod limits;
 mod lost;
 mod per_subject;
 pub(super) mod read;
+mod recent_holes;
 pub(super) mod trim;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use super::lookup::cache::LastMessageCache;
 use crate::machine::port::ShardSink;
 use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
+use recent_holes::RecentHoles;
 use trim::Head;
 
 /// Maximum number of skipped sequences in one placeholder batch.
@@ -49,6 +51,8 @@ pub(crate) struct MessageStore {
     head: Option<Head>,
     /// Cache: the location of the last message of recently written subjects.
     last_messages: LastMessageCache,
+    /// Cache: has at most one batch per subject in `last_messages`, whose size the process limits.
+    recent_holes: RecentHoles,
     /// The writes of the log entry that is being applied, which the storage view may not reflect yet. Empty between log
     /// entries.
     written: PendingWrites,
@@ -104,6 +108,7 @@ impl MessageStore {
             excess: record.excess_from..record.excess_upto,
             head: None,
             last_messages: LastMessageCache::default(),
+            recent_holes: RecentHoles::default(),
             written: PendingWrites::default(),
         }
     }
@@ -232,6 +237,16 @@ impl MessageStore {
 
     /// Forgets the writes of the current log entry. The storage view reflects them from the next entry on.
     pub fn finish_entry(&mut self) {
+        let limit = self.last_messages.subjects();
+        if limit > 0 {
+            for batch in &self.written.batches {
+                self.recent_holes.set(batch.base, &[]);
+            }
+            for (base, offsets) in &self.written.holes {
+                self.recent_holes.set(*base, offsets);
+            }
+        }
+        self.recent_holes.keep_newest(limit);
         // Free the buffer, so that an idle shard does not keep the capacity of its largest entry.
         self.written.batches = Vec::new();
         self.written.holes.clear();

@@ -55,10 +55,14 @@ impl MessageStore {
     /// Returns the offsets of the deleted messages in the batch whose first sequence is `base`, including deletions by
     /// the current log entry.
     pub fn holes(&self, view: &dyn ShardView, base: Sequence) -> Result<Vec<u32>, ViewError> {
-        match self.written.holes.get(&base) {
-            Some(holes) => Ok(holes.clone()),
-            None => view.holes(self.shard, base),
+        if let Some(holes) = self.written.holes.get(&base) {
+            return Ok(holes.clone());
         }
+        let Some(holes) = self.recent_holes.get(base) else {
+            return view.holes(self.shard, base);
+        };
+        view.record_holes(self.shard, base, &holes);
+        Ok(holes)
     }
 
     pub fn open(&self, batch: &StoredBatch) -> Result<BatchView, ViewError> {
