@@ -57,7 +57,7 @@ async fn publish_in_target(cluster: &TestCluster, range: std::ops::Range<u64>) {
 async fn purge_to(cluster: &TestCluster, at: usize, id: GroupId, floor: LogIndex) {
     let (group, groups) = (cluster.node(at).group(id), &cluster.node(at).groups);
     group.set_floor(floor);
-    for _ in 0..100 {
+    for _ in 0..1_000 {
         groups.purge_to_floors().await;
         if !group.is_below_floor() {
             break;
@@ -356,5 +356,22 @@ async fn node_hosts_new_replica_after_removal() {
     cluster.assert_stored(1, GROUP, 0..30);
     assert_eq!(groups.stored_replicas(), [(GROUP, Some(new))]);
     drop((leader, groups));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_to_the_floor_keeps_later_entries_that_a_follower_needs() {
+    let mut cluster = TestCluster::new(3, Settings::default()).await;
+    cluster.bootstrap(GROUP, 3).await;
+    cluster.converge(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
+    let floor = cluster.node(leader).group(GROUP).status().last_log.unwrap();
+    cluster.kill((leader + 1) % 3).await;
+    cluster.publish(GROUP, 0..5, 300).await;
+    purge_to(&cluster, leader, GROUP, floor).await;
+    assert_eq!(
+        cluster.node(leader).group(GROUP).log().purged().unwrap().index,
+        floor.get()
+    );
     cluster.shutdown().await;
 }

@@ -25,7 +25,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::log::purge::{LogRetention, PeerProgress, PurgeHold};
+use super::log::purge::{LogRetention, PurgeHold};
 use super::log::{GroupLog, TAIL_BYTES_MAX};
 use super::registry::GroupsOptions;
 use super::state_machine::GroupStateMachine;
@@ -536,14 +536,18 @@ impl Group {
     /// `free` is the free disk space in bytes, and `groups` is the number of groups whose logs share that space.
     pub async fn purge_durable(&self, durable: LogIndex, free: u64, groups: usize) -> Result<(), ProposeError> {
         // A new replica cannot replay the entries up to the log floor, so do not retain them for other replicas.
-        // Lagging replicas get a snapshot instead.
-        let others = if self.is_below_floor() && durable >= self.floor() {
-            PeerProgress::None
-        } else {
-            self.peer_progress()
-        };
-        self.hold
-            .update(self.log.purge_limit(others, self.keep.within(free, groups)));
+        // Lagging replicas get a snapshot instead, but not those that are about to reach the floor.
+        let mut limit = self
+            .log
+            .purge_limit(self.peer_progress(), self.keep.within(free, groups));
+        let floor = self.floor();
+        let is_near =
+            |other: &in_sync::ReplicaReport| other.matched < Some(floor) && other.is_responsive() && other.keeps_up();
+        if self.is_below_floor() && durable >= floor && !self.report().replicas.iter().any(is_near) {
+            // A snapshot cannot precede the latest membership.
+            limit = limit.map(|limit| limit.max(floor.max(self.members().index).get()));
+        }
+        self.hold.update(limit);
         let stopped = |e: openraft::errors::Fatal<Mainstem>| ProposeError::Stopped {
             group: self.id,
             reason: e.to_string(),
