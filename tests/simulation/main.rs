@@ -357,8 +357,8 @@ fn moving_everything() {
 
 #[test]
 fn whole_cluster() {
-    // A debug build runs two of these seeds, which enables the checks that messages were published and shards moved.
-    assert_passes("whole_cluster", &seeds(12));
+    // A debug build runs several of these seeds, which enables the checks that messages were published and shards moved.
+    assert_passes("whole_cluster", &seeds(24));
 }
 
 #[test]
