@@ -200,9 +200,7 @@ impl Links for Gateway {
     }
 
     fn is_up(&self, cluster: &str) -> bool {
-        self.links
-            .get(cluster)
-            .is_some_and(|link| link.background_channel().is_ok())
+        self.links.get(cluster).is_some_and(|link| link.is_up())
     }
 
     fn taken_over_by(&self, stream: &StreamView) -> Option<String> {

@@ -176,9 +176,13 @@ impl Link {
             && (&known.addresses, &known.rights, known.paused) == (&remote.addresses, &remote.rights, remote.paused)
     }
 
+    pub(super) fn is_up(&self) -> bool {
+        self.state.lock().up.is_some()
+    }
+
     /// Makes a link that is down reconnect immediately, without waiting for its backoff delay.
     pub(super) fn try_again(&self) {
-        if self.state.lock().up.is_none() {
+        if !self.is_up() {
             self.retry_now.notify_one();
         }
     }

@@ -566,8 +566,9 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             }
             slice.yield_if_spent().await;
         }
-        self.apply_duration.record(slice.elapsed().as_secs_f64());
-        self.load.record(slice.elapsed(), bytes);
+        let elapsed = slice.elapsed();
+        self.apply_duration.record(elapsed.as_secs_f64());
+        self.load.record(elapsed, bytes);
         Ok(())
     }
 

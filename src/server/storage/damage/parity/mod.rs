@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::background::StopSignal;
 use crate::datadir::identity::{FORMAT_FILE, IDENTITY_FILE, TextFault, parse_format, sync_dir, unseal};
 use crate::error::Area;
-use crate::log::wal_check::{BLOCK, HEADER, complete_len};
+use crate::log::wal_check::{HEADER, complete_len};
 use crate::metric_names;
 use stripe::{Check, RECORD_BYTES, Record, STRIPE_BYTES};
 
@@ -270,14 +270,8 @@ impl Parity {
             return Ok(());
         }
         let (file, mut options) = (File::open(path)?, File::options());
-        let (is_wal, mut next) = (name.ends_with(".log"), [0; HEADER]);
-        if is_wal
-            && all
-                .get(name)
-                .is_some_and(|at| file.read_exact_at(&mut next, *at).is_ok())
-            && next == [0; HEADER]
-            && all[name] as usize % BLOCK + HEADER <= BLOCK
-        {
+        let is_wal = name.ends_with(".log");
+        if is_wal && all.get(name).is_some_and(|at| is_unwritten(&file, *at)) {
             return Ok(());
         }
         let parity = options
@@ -326,6 +320,12 @@ impl Parity {
             }
         }
     }
+}
+
+/// Returns whether a WAL has zeros instead of a record at `at`. The padding before a record is shorter than its header.
+fn is_unwritten(wal: &File, at: u64) -> bool {
+    let mut next = [0; 2 * HEADER];
+    wal.read_exact_at(&mut next, at).is_ok() && next == [0; 2 * HEADER]
 }
 
 fn read_stripe(file: &File, number: u64) -> io::Result<Vec<u8>> {
