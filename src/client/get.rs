@@ -15,7 +15,7 @@ const GET_MANY_MAX: usize = 1_000;
 
 impl Client {
     /// Returns the message selected by `by`. If the result may be stale, because the read is
-    /// [local](Client::with_consistency) or a mirror has served it, also returns the freshness of the replica.
+    /// [local](Client::with_consistency) or may be stale, also returns the freshness of the replica.
     pub async fn get(
         &self,
         stream: &str,

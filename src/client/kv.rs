@@ -45,7 +45,8 @@ pub struct EntryDetails {
     pub entry: Entry,
     /// The TTL of this revision, measured from [`Entry::time_us`].
     pub ttl: Option<Duration>,
-    /// Whether the writer may have a newer revision, because a mirror has served the read or the read was local.
+    /// Whether a newer revision may exist: the read was local, or was served by a mirror or by a writer that cannot
+    /// reach its standby.
     pub stale: bool,
 }
 

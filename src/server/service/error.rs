@@ -39,7 +39,7 @@ impl ServiceError {
         }
     }
 
-    /// Marks the error of a read that a mirror has served.
+    /// Marks the error of a read that may be stale.
     pub(crate) fn with_stale(mut self, is_stale: bool) -> Self {
         if is_stale {
             self.message += " (according to a mirror, which can lag)";

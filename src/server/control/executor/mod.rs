@@ -39,7 +39,7 @@ use crate::wire::{internal as pb, v1};
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between runs of the placement planner while shards are being created or deleted on other nodes.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// Time before a split that has moved no shard is repeated. Replicas can be balanced meanwhile.
+/// Time before a split that has moved no shard is repeated. Replicas can be balanced during that time.
 const SPLIT_RETRY_DELAY: Duration = Duration::from_secs(120);
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -174,8 +174,8 @@ impl Operations {
         self.reporter.links.get()?.taken_over_by(stream)
     }
 
-    /// Returns whether another cluster may have acknowledged messages that this copy lacks. A standby that is out of
-    /// reach may have taken over.
+    /// Returns whether another cluster may have acknowledged messages that this copy is missing. An unreachable standby
+    /// may have taken over.
     pub fn may_be_stale(&self, stream: &StreamView) -> bool {
         let has_link = || self.links().is_ok_and(|links| links.is_up(&stream.spec.standby));
         stream.lags_behind().is_some() || (stream.awaits_standby() && !has_link())
