@@ -89,11 +89,16 @@ fn older_wal_may_end_with_zeros_unless_they_replace_records() {
 pub fn workload(dir: &TestDir, fault: &str) -> String {
     let store = open(&dir.data()).unwrap();
     let first = entries(&store);
-    append(&store, first..first + 20);
-    assert!(fs::read(newest_wal(&dir.data())).unwrap().ends_with(&[0; 100_000]));
-    println!("\n@{} ", first + 19);
+    // RocksDB can switch to a new file just after a fill, so check after each write.
+    let filled = (first..first + 1_000)
+        .find(|n| {
+            append(&store, *n..n + 1);
+            fs::read(newest_wal(&dir.data())).unwrap().ends_with(&[0; 100_000])
+        })
+        .expect("the WAL is filled with zeros");
+    println!("\n@{filled} ");
     dir.command(fault);
-    for n in first + 20..first + 2_000 {
+    for n in filled + 1..filled + 2_000 {
         append(&store, n..n + 1);
         println!("@{n} ");
     }
