@@ -176,7 +176,7 @@ fn verdict(dir: &Path, acknowledged: &Acknowledged) -> (Vec<String>, bool) {
             let until = (i..safe).take_while(|&i| now[i as usize] != fill(file, i)).count();
             wrong.push(format!(
                 "log {file}: {until} bytes from {i} of {safe} differ: {:?}",
-                &now[i as usize..][..8]
+                &now[i as usize..][..until.min(8)]
             ));
         }
         lost |= (safe..now.len() as u64).any(|i| now[i as usize] != fill(file, i));
