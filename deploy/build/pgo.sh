@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Builds DIR/mainstem with profile-guided optimisation: compiles an instrumented binary, runs benchmarks against it, and
-# compiles again with the recorded profile. Run it with `make build PGO=1`, which sets up the environment for Cargo.
+# Builds DIR/mainstem with profile-guided and link-time optimisation: compiles an instrumented binary, runs benchmarks against
+# it, and compiles again with the recorded profile. Run it with `make build PGO=1`, which sets up the environment for Cargo.
 #
 #   deploy/build/pgo.sh DIR
 set -euo pipefail
 
 # The compiler optimises code that the training does not run for size, so every hot path needs a benchmark here.
-single_requests=pub-one-p50,r3-pub-one-p50,r3-kv,r3-deliver,nats-request
+single_requests=pub-one-p50,r3-pub-one-p50,r3-kv,sync-200,workers-100,r3-deliver,nats-request
 bulk=r3-pub-128,r3-pub-1k,pub-128-1000subj,pub-keep1,pub-grants,ids-5m,r3-read-128,filter-1of1000,r3-consume-128
 bulk+=,fan-out-2k,interest-2k,nats-pub,nats-pull,nats-core,restart-1g,rebuild-1g,mirror-128,backup
 # Per-message loops run far more often than per-request code, and would otherwise be the only code that counts as hot.
@@ -50,18 +50,21 @@ find_profdata() {
     return 1
 }
 
-# Builds the binary with one more compiler flag. With --target, build scripts and macros do not get the flag.
+# Builds the binary with one more compiler flag, followed by any options for Cargo. With --target, build scripts and macros
+# do not get the flag.
 compile() (
     # Cargo ignores configured flags if one of these variables is set.
     [[ ! -v RUSTFLAGS ]] || RUSTFLAGS+=" $1"
     [[ ! -v CARGO_ENCODED_RUSTFLAGS ]] || CARGO_ENCODED_RUSTFLAGS+=${CARGO_ENCODED_RUSTFLAGS:+$'\x1f'}$1
+    # Both builds use LTO, because the setting changes the symbol names to which the profile refers.
     cargo build --release --locked --workspace --bin mainstem --target "$host" --target-dir "$dir" \
-        --config "target.$host.rustflags=['$1']"
+        --config "target.$host.rustflags=['$1']" --config "profile.release.lto='thin'" "${@:2}"
 )
 
 # `train NAME BENCHMARKS SECONDS` records NAME.profdata.
 train() {
-    LLVM_PROFILE_FILE=$work/$1/%m.profraw "$bench" --mainstem "$built" --only mainstem --clean-exit --quick \
+    # Unoptimised code needs larger stacks.
+    RUST_MIN_STACK=$((64 << 20)) LLVM_PROFILE_FILE=$work/$1/%m.profraw "$bench" --mainstem "$built" --only mainstem --clean-exit --quick \
         --figure "$2" --seconds "$3" --data "$work/data" --report "$work/report.json" >/dev/null
     "$profdata" merge -o "$work/$1.profdata" "$work/$1"/*.profraw
 }
@@ -69,7 +72,8 @@ train() {
 profdata=$(find_profdata)
 
 echo "PGO 1/3: building the instrumented binary"
-compile -Cprofile-generate
+# The counters are inserted before linking, so this build can skip the slow optimisations of the link step.
+compile -Cprofile-generate --config profile.release.package.mainstem.opt-level=0
 
 inputs=$(cat "$built" deploy/build/pgo.sh | sha256sum)
 if [[ -f $profile && -f $profile.inputs && $(<"$profile.inputs") == "$inputs" ]]; then
