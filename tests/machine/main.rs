@@ -16,3 +16,4 @@ mod scripts;
 mod shard;
 mod support;
 mod takeover_limits;
+mod tiering;

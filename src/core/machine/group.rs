@@ -247,6 +247,14 @@ impl GroupMachine {
                 Ok(shard) => GroupOutcome::Purged(Ok(shard.apply_drop_lost(view, sink, level, lost)?)),
                 Err(outcome) => outcome,
             },
+            Op::DropLostFrame(lost) => match self.open_shard(lost.shard_id) {
+                Ok(shard) => GroupOutcome::Purged(Ok(shard.apply_drop_frame(view, sink, level, lost)?)),
+                Err(outcome) => outcome,
+            },
+            Op::Offload(offload) => match self.open_shard(offload.shard_id) {
+                Ok(shard) => GroupOutcome::Updated(shard.apply_offload(view, sink, offload)?),
+                Err(outcome) => outcome,
+            },
             // The caller unpacks a bundle, and bundles do not nest.
             Op::Bundle(_) => return Err(UnknownFeature::Command.into()),
             Op::SealShard(seal) => self.seal(sink, seal),

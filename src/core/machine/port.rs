@@ -161,6 +161,9 @@ pub trait ShardSink {
     fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch);
     /// Overwrites a stored batch with a copy from which the content of deleted messages was erased.
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch);
+
+    /// Replaces the batches that hold exactly `sequences` with their outlines.
+    fn replace_range(&mut self, shard: ShardId, sequences: std::ops::Range<Sequence>, outlines: &[StoredBatch]);
     /// Writes a subject index entry, which lists messages of `subject` as ascending offsets from the sequence `base`.
     /// Each publish command writes one entry per subject.
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]);

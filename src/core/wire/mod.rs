@@ -6,10 +6,12 @@ pub mod access;
 pub mod ancestor;
 pub mod consumer_spec;
 pub mod jetstream;
+pub mod outline;
 pub mod raised_limits;
 pub mod settled;
 pub mod spec;
 pub mod spec_details;
+mod stored;
 
 pub use mainstem_protocol::wire::*;
 

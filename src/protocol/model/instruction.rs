@@ -27,11 +27,13 @@ const PREFIX: &str = "Mainstem-";
 /// Returns whether any header starts with `Mainstem-`. A message without such a header cannot have a TTL, schedule,
 /// rollup or increment, so the server need not inspect it further.
 pub fn may_ask(headers: Headers<'_>) -> bool {
-    let mut headers = headers.into_iter();
-    headers.any(|(name, _)| {
-        name.get(..PREFIX.len())
-            .is_some_and(|begin| begin.eq_ignore_ascii_case(PREFIX))
-    })
+    headers.into_iter().any(|(name, _)| is_instruction(name))
+}
+
+pub(super) fn is_instruction(header: &str) -> bool {
+    header
+        .get(..PREFIX.len())
+        .is_some_and(|begin| begin.eq_ignore_ascii_case(PREFIX))
 }
 
 /// Duration units and their lengths in microseconds. The first match wins, so `ms` must come before `m`.

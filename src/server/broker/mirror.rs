@@ -7,13 +7,12 @@ use super::error::ReadError;
 use super::read::Replicas;
 use super::read::lookup::Lookups;
 use super::read::reader::{ShardReader, storage};
-use super::relay::codec::stamp_to_pb;
 use super::router::Router;
 use super::{ShardAccess, ShardSource};
 use crate::base::blocking::run_blocking;
 use crate::machine::shard::{dedup_page, known_ids};
 use crate::machine::{Epochs, GroupOutcome, MirrorOutcome};
-use crate::model::{Sequence, StoredBatch};
+use crate::model::Sequence;
 use crate::raft::{Applied, Group, Positions, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 
@@ -69,7 +68,7 @@ impl ChunkReader {
             let expired_marker = self.reader.last_expired_marker()?;
             let mut batches: Vec<_> = found
                 .into_iter()
-                .map(|(batch, deleted)| mirrored(batch, deleted))
+                .map(|(batch, deleted)| pb::MirroredBatch::new(batch, deleted))
                 .collect();
             // Hold back the batches that the writer epochs do not cover yet.
             batches.retain(|batch| batch.base < below.get());
@@ -125,21 +124,6 @@ impl ChunkReader {
 /// not count.
 pub fn stored_count(batch: &pb::MirroredBatch) -> u64 {
     u64::from(batch.record_count) - batch.rejected.len() as u64
-}
-
-pub(crate) fn mirrored(batch: StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
-    pb::MirroredBatch {
-        base: batch.base.get(),
-        append_time_us: batch.append_time.get(),
-        term: batch.term.get(),
-        record_count: batch.record_count,
-        rejected: batch.rejected,
-        deleted,
-        batch: batch.batch,
-        producer: batch.producer.map(stamp_to_pb),
-        // The receiving cluster derives the instructions from the headers.
-        instructions: None,
-    }
 }
 
 /// Reads and writes shards on behalf of mirrors and sources.

@@ -27,7 +27,7 @@ mod space;
 mod state;
 mod store;
 
-use mainstem_core::{base, machine};
+use mainstem_core::{base, machine, wire};
 use mainstem_protocol::model;
 
 pub use damage::BatchId;

@@ -198,7 +198,9 @@ impl Reclaim {
             self.compact_left_over();
             self.leftovers_compacted = true;
         }
-        let is_waiting = !self.pending.is_empty() || !self.state.0.garbage.dropped.lock().is_empty();
+        let garbage = &self.state.0.garbage;
+        let is_waiting =
+            !self.pending.is_empty() || !garbage.dropped.lock().is_empty() || !garbage.replaced.lock().is_empty();
         if may_compact && is_waiting && !self.stop.is_closing() && Instant::now() >= self.compact_not_before {
             let started = Instant::now();
             self.compact_removed()?;
@@ -325,6 +327,11 @@ impl Reclaim {
         let dropped = std::mem::take(&mut *inner.garbage.dropped.lock());
         // Compaction keeps data that a snapshot export is reading, so it must be repeated after the export.
         let is_held = inner.floors.is_pinned();
+        let replaced = if is_held {
+            HashMap::new()
+        } else {
+            std::mem::take(&mut *inner.garbage.replaced.lock())
+        };
         // The range deletions must be in tables before a compaction can use them.
         self.state.flush()?;
         self.compact_dropped_indexes(&dropped);
@@ -334,14 +341,20 @@ impl Reclaim {
         }
         pending.extend(&dropped);
         let options = non_exclusive();
-        if pending.len() > RANGES_MAX {
+        if pending.len() + replaced.len() > RANGES_MAX {
             inner
                 .db
                 .compact_range_cf_opt(inner.batches(), None::<&[u8]>, None::<&[u8]>, &options);
         } else {
-            for shard in pending {
-                let to = Sequence::new(inner.garbage.removed.lock().get(&shard).copied().unwrap_or(u64::MAX));
-                let range = (envelope::key(shard, Sequence::new(0)), envelope::key(shard, to));
+            let trimmed = pending.into_iter().map(|shard| {
+                let to = inner.garbage.removed.lock().get(&shard).copied().unwrap_or(u64::MAX);
+                (shard, Sequence::new(0)..Sequence::new(to))
+            });
+            for (shard, sequences) in trimmed.chain(replaced) {
+                let range = (
+                    envelope::key(shard, sequences.start),
+                    envelope::key(shard, sequences.end),
+                );
                 inner
                     .db
                     .compact_range_cf_opt(inner.batches(), Some(range.0), Some(range.1), &options);

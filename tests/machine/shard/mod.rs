@@ -255,6 +255,7 @@ fn publish_apply_benchmark() {
             std::hint::black_box((subject, offsets));
         }
         fn drop_posting(&mut self, _: ShardId, _: &str, _: Sequence) {}
+        fn replace_range(&mut self, _: ShardId, _: std::ops::Range<Sequence>, _: &[StoredBatch]) {}
         fn put_holes(&mut self, _: ShardId, _: Sequence, _: &[u32]) {}
         fn put_ids(&mut self, _: ShardId, _: Sequence, block: &[u8]) {
             std::hint::black_box(block);

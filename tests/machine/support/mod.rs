@@ -236,6 +236,11 @@ impl ShardView for Store {
 }
 
 impl ShardSink for Store {
+    fn replace_range(&mut self, shard: ShardId, sequences: std::ops::Range<Sequence>, outlines: &[StoredBatch]) {
+        self.0.borrow_mut().batches.retain(|base, _| !sequences.contains(base));
+        outlines.iter().for_each(|outline| self.put_batch(shard, outline));
+    }
+
     fn put_batch(&mut self, _: ShardId, batch: &StoredBatch) {
         self.log(format_args!("batch {batch:?}"));
         let old = self.0.borrow_mut().batches.insert(batch.base, batch.clone());
@@ -274,7 +279,8 @@ impl ShardSink for Store {
         self.log(format_args!("holes {base} {offsets:?}"));
         assert!(offsets.is_sorted_by(|a, b| a < b));
         let mut state = self.0.borrow_mut();
-        assert!(state.batches.contains_key(&base));
+        let (first, record) = state.batches.range(..=base).next_back().unwrap();
+        assert!(*first == base || mainstem_core::wire::outline::is_outline(&record.batch));
         let old = state.holes.insert(base, offsets.to_vec()).unwrap_or_default();
         assert!(old.iter().all(|offset| offsets.contains(offset)), "holes only grow");
     }
@@ -438,6 +444,11 @@ impl Deferred {
 }
 
 impl ShardSink for Deferred {
+    fn replace_range(&mut self, shard: ShardId, sequences: std::ops::Range<Sequence>, outlines: &[StoredBatch]) {
+        let outlines = outlines.to_vec();
+        self.push(move |store| store.replace_range(shard, sequences, &outlines));
+    }
+
     fn report_overflow(&mut self, advisory: DeliveryAdvisory) {
         self.push(move |store| store.0.borrow_mut().overflow.push(advisory.first));
     }

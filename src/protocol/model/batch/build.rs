@@ -250,6 +250,14 @@ impl BatchBuilder {
         self.count += 1;
     }
 
+    /// Adds a record of `size` bytes, which are zeros after `fields`. Its CRC is 0, so that no client accepts it.
+    pub(super) fn push_padded(&mut self, fields: &RecordFields<'_>, size: u32) {
+        let begin = self.encoded.len();
+        self.append(fields, content_bytes(fields));
+        self.encoded.resize(begin + RECORD_PREFIX_BYTES + size as usize, 0);
+        self.encoded[begin..][..RECORD_PREFIX_BYTES].copy_from_slice(&u64::from(size).to_le_bytes());
+    }
+
     /// Adds a placeholder record of the minimum size.
     pub(super) fn push_placeholder(&mut self) {
         let fields = RecordFields {

@@ -5,6 +5,7 @@
 mod build;
 mod position;
 mod record;
+mod skeleton;
 mod view;
 
 use bytes::Bytes;

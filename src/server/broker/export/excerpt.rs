@@ -8,7 +8,7 @@ use crate::consume::checkpoints::{EXPORT_BYTES, pack};
 use crate::error::ReadError;
 use crate::machine::consumer::ConsumerState;
 use crate::machine::shard::{dedup_page, known_ids, select_ids};
-use crate::mirror::{mirrored, stored_count};
+use crate::mirror::stored_count;
 use crate::model::Sequence;
 use crate::read::reader::{FILL_BYTES, damaged, storage};
 use crate::storage::ShardSnapshot;
@@ -61,7 +61,9 @@ pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<p
         Some(Part::Batches(range)) => {
             let found = snapshot.batches(Sequence::new(range.from), FILL_BYTES.min(range.bytes_max as usize));
             let found = found.map_err(storage)?.into_iter();
-            excerpt.batches = found.map(|(batch, deleted)| mirrored(batch, deleted)).collect();
+            excerpt.batches = found
+                .map(|(batch, deleted)| pb::MirroredBatch::new(batch, deleted))
+                .collect();
             excerpt.ids = deleted_ids(snapshot, record.floor, &mut excerpt.batches)?;
         }
         Some(Part::TrimmedIdsFrom(from)) => excerpt.ids = trimmed_ids(snapshot, from, record.floor)?,

@@ -3,7 +3,6 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::codec::stamp_to_pb;
 use crate::error::ReadError;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId, StoredBatch};
@@ -169,6 +168,6 @@ fn batch_to_pb(batch: StoredBatch, holes: Vec<u32>, offsets: Vec<u32>) -> pb::Re
         rejected: batch.rejected,
         crc: crc32fast::hash(&batch.batch),
         batch: batch.batch,
-        producer: batch.producer.map(stamp_to_pb),
+        producer: batch.producer.map(Into::into),
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::error::{PublishError, Reachability};
 use crate::machine::{Duplicate, DuplicateItem, ExpiryDeadlines, ItemOutcome, PublishRejection, StoredItem};
-use crate::model::{GroupId, ProducerNumber, ReplicaId, Revision, Sequence, Term, TimeUs};
+use crate::model::{GroupId, ReplicaId, Revision, Sequence, Term, TimeUs};
 use crate::publish::ingest::Outcome;
 use crate::raft::{Positions, ProposeError};
 use crate::wire::internal as pb;
@@ -322,14 +322,6 @@ pub(crate) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
             .map(ItemOutcome::Rejected)
             .ok_or_else(unknown),
         Wire::Failed(failed) => Err(failure_from_pb(group, failed)),
-    }
-}
-
-pub(crate) fn stamp_to_pb(number: ProducerNumber) -> pb::ProducerStamp {
-    pb::ProducerStamp {
-        producer_id: number.producer,
-        epoch: number.epoch,
-        sequence: number.sequence,
     }
 }
 

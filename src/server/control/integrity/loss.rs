@@ -124,6 +124,13 @@ impl Integrity {
         let Some(group) = self.replica_of(batch.shard) else {
             return;
         };
+        let is_current = move |state: &crate::storage::StateDb| {
+            let end = batch.base.plus(lost.count.into());
+            Ok(!state.split_lost_outline(batch)? && state.batch_end(batch).is_none_or(|own| own >= end))
+        };
+        if !self.with_state(is_current).await.unwrap_or(false) {
+            return;
+        }
         if order.blocked_index == 0 {
             let _ = group
                 .execute(

@@ -16,7 +16,8 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
         Op::Publish(c) => c.shard_id,
         Op::Expire(c) => c.shard_id,
         Op::Purge(c) => c.shard_id,
-        Op::DropLostBatch(c) => c.shard_id,
+        Op::DropLostBatch(c) | Op::DropLostFrame(c) => c.shard_id,
+        Op::Offload(c) => c.shard_id,
         Op::Mirror(c) => c.shard_id,
         Op::Confirm(c) => c.shard_id,
         Op::SetConsumer(c) => c.shard_id,
@@ -80,6 +81,10 @@ impl ShardSink for RecordingSink<'_> {
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         self.inner.replace_batch(shard, batch);
     }
+    fn replace_range(&mut self, shard: ShardId, sequences: std::ops::Range<Sequence>, outlines: &[StoredBatch]) {
+        self.inner.replace_range(shard, sequences, outlines);
+    }
+
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]) {
         self.inner.put_posting(shard, subject, base, offsets);
     }

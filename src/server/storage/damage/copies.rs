@@ -2,7 +2,8 @@
 //!
 //! The state machine rewrites a batch as its messages are deleted, so replicas at different log indexes can hold different
 //! versions. A repair must restore exactly the local version, or later entries would compute different sizes. A batch is
-//! rewritten only by an entry that adds to its holes, so the number of holes identifies the version.
+//! rewritten only by an entry that adds to its holes, so the number of holes identifies the version. An outline has
+//! only one version, and is valid exactly where the local replica has applied the offload.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -21,6 +22,7 @@ use crate::keys::Key;
 use crate::model::batch::BatchView;
 use crate::model::{Sequence, StoredBatch};
 use crate::state::StateDb;
+use crate::wire::outline::is_outline;
 
 /// Memory limit of [`PreviousVersions`].
 pub(crate) const PREVIOUS_BYTES_MAX: usize = 16 << 20;
@@ -154,7 +156,8 @@ impl StateDb {
             ..head
         };
         let holes = self.stored_holes(id)?;
-        let is_same_version = (copy.holes == holes.len() as u64 && !copy.is_trimmed)
+        let is_same_version = is_outline(bytes)
+            || (copy.holes == holes.len() as u64 && !copy.is_trimmed)
             || (copy.holes >= holes.len() as u64 && erases_only(&batch, &holes));
         if !is_same_version {
             return Ok(false);
@@ -165,7 +168,7 @@ impl StateDb {
         }
         let _gate = inner.garbage.gate.write();
         let is_retained = self.owner_of(id.shard)?.is_some() && id.base >= self.batch_floor(id.shard);
-        if !is_retained || self.stored_holes(id)? != holes {
+        if !is_retained || self.stored_holes(id)? != holes || self.is_offloaded(id)? != is_outline(bytes) {
             return Ok(false);
         }
         let (floor, end) = (Sequence::new(self.retained(id.shard)?.start), batch.end());

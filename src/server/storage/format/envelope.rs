@@ -29,6 +29,14 @@ pub enum Body<'v> {
 }
 
 impl Body<'_> {
+    /// Returns the bytes if they are an outline, which is always stored inline.
+    pub fn outline(&self) -> Option<&[u8]> {
+        match self {
+            Body::Inline(bytes) if crate::wire::outline::is_outline(bytes) => Some(bytes),
+            Body::Inline(_) | Body::External(_) => None,
+        }
+    }
+
     /// Returns the size of the batch.
     pub fn bytes(&self) -> usize {
         match self {

@@ -22,6 +22,8 @@ pub(crate) enum Effect {
     Floors(ShardId, Floors),
     DropShard(ShardId),
     DropApplied(GroupId),
+    /// These batches were replaced with outlines.
+    Replaced(ShardId, std::ops::Range<Sequence>),
     /// Batches were trimmed, replaced or dropped.
     DeletedBatches,
 }
@@ -152,6 +154,7 @@ impl StateBatch {
                 | Effect::Floors(..)
                 | Effect::DropShard(_)
                 | Effect::DropApplied(_)
+                | Effect::Replaced(..)
                 | Effect::DeletedBatches => {}
             }
         }
@@ -184,6 +187,17 @@ impl ShardSink for StateBatch {
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         self.put_batch(shard, batch);
         self.effects.push(Effect::DeletedBatches);
+    }
+
+    fn replace_range(&mut self, shard: ShardId, sequences: std::ops::Range<Sequence>, outlines: &[StoredBatch]) {
+        let (from, to) = (
+            envelope::key(shard, sequences.start),
+            envelope::key(shard, sequences.end),
+        );
+        self.writes.delete_range_cf(self.db.0.batches(), from, to);
+        outlines.iter().for_each(|outline| self.put_batch(shard, outline));
+        self.effects
+            .extend([Effect::Replaced(shard, sequences), Effect::DeletedBatches]);
     }
 
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, list: &[u32]) {

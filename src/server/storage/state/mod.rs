@@ -58,6 +58,8 @@ pub(super) struct Garbage {
     pub removed: Mutex<HashMap<ShardId, u64>>,
     /// Dropped shards whose ranges have not been compacted yet.
     pub dropped: Mutex<BTreeSet<ShardId>>,
+    /// The batches that were replaced with outlines, and have not been compacted yet.
+    pub replaced: Mutex<HashMap<ShardId, std::ops::Range<crate::model::Sequence>>>,
     /// Number of writes that have trimmed, replaced or dropped batches.
     pub deletions: AtomicU64,
     /// Locked during a pass over the payload files.
@@ -67,6 +69,7 @@ pub(super) struct Garbage {
 impl Garbage {
     fn add_dropped(&self, shard: ShardId) {
         self.removed.lock().remove(&shard);
+        self.replaced.lock().remove(&shard);
         self.dropped.lock().insert(shard);
     }
 }
@@ -170,6 +173,15 @@ impl StateDb {
                 }
                 Effect::Floors(shard, floors) => {
                     self.0.floors.set(shard, floors);
+                }
+                Effect::Replaced(shard, sequences) => {
+                    self.0
+                        .garbage
+                        .replaced
+                        .lock()
+                        .entry(shard)
+                        .or_insert(sequences.clone())
+                        .end = sequences.end;
                 }
                 Effect::DeletedBatches => {
                     self.0.garbage.deletions.fetch_add(1, Ordering::Release);

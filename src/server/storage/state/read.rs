@@ -16,12 +16,15 @@ use crate::keys::{self, Key, KeyRange};
 use crate::machine::port::{MetaKind, Posting, ShardState, ShardView, TimerEntry, TimerKind, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::shared::read_error;
+use crate::wire::outline;
 
 /// Number of bytes that a `BatchScan` reads at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Each record counts as at least this many bytes towards a read's byte limit. A batch of deleted messages is tiny on
 /// disk, but the response still lists one offset per record.
 const RECORD_BYTES_MIN: usize = 3;
+/// An outline counts as at least this many bytes, which limits the downloads that follow one read.
+const OUTLINE_BYTES_MIN: usize = 32 << 10;
 /// Assumed size of a message, from which the disk readahead for a range of sequences is derived.
 const MESSAGE_BYTES_ESTIMATE: u64 = 512;
 
@@ -98,7 +101,11 @@ impl StateDb {
             }
             while let Some((head, body)) = cursor.head()? {
                 if head.end() > from {
-                    bytes += body.bytes().max(head.record_count as usize * RECORD_BYTES_MIN);
+                    let bytes_min = body.outline().map_or(0, |_| OUTLINE_BYTES_MIN);
+                    bytes += body
+                        .bytes()
+                        .max(bytes_min)
+                        .max(head.record_count as usize * RECORD_BYTES_MIN);
                     if !out.is_empty() && bytes > bytes_max {
                         break;
                     }
@@ -128,6 +135,16 @@ impl StateDb {
         Ok((base >= self.batch_floor(shard)).then_some(offsets))
     }
 
+    /// Like [`deleted_offsets`](Self::deleted_offsets), but also accepts an outline.
+    pub fn deleted_in(&self, shard: ShardId, record: &StoredBatch) -> Result<Option<Vec<u32>>, ViewError> {
+        if !outline::is_outline(&record.batch) {
+            return self.deleted_offsets(shard, record.base);
+        }
+        let holes = self.deletions_in(shard, record.base..record.end(), usize::MAX);
+        let holes = holes.map_err(|error| ViewError(error.to_string()))?;
+        Ok((record.base >= self.batch_floor(shard)).then(|| outline::join_holes(record, holes)))
+    }
+
     /// Lists the deleted records of each batch that starts at or after sequence `from`, in order. Stops after reaching
     /// `records_max` records.
     pub fn deletions(
@@ -136,8 +153,17 @@ impl StateDb {
         from: Sequence,
         records_max: usize,
     ) -> Result<Vec<(Sequence, Vec<u32>)>, StorageError> {
-        let (_, to) = keys::holes_of(shard);
-        let from = from.max(self.batch_floor(shard));
+        self.deletions_in(shard, from..Sequence::new(u64::MAX), records_max)
+    }
+
+    fn deletions_in(
+        &self,
+        shard: ShardId,
+        bases: Range<Sequence>,
+        records_max: usize,
+    ) -> Result<Vec<(Sequence, Vec<u32>)>, StorageError> {
+        let to = Key::Holes(shard, bases.end).encode();
+        let from = bases.start.max(self.batch_floor(shard));
         let (mut out, mut records) = (Vec::new(), 0);
         self.scan((Key::Holes(shard, from).encode(), to), |key, payload| {
             let list = offsets::decode(payload, offsets::OFFSETS_MAX);
@@ -167,13 +193,17 @@ impl StateDb {
     /// within a shard. Returns only the batch's header. Damage is an error only if it could hide the result.
     pub fn first_batch_at_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
         let mut cursor = self.batch_cursor(shard, 0);
+        let with_outline = |(head, body): (StoredBatch, envelope::Body<'_>)| StoredBatch {
+            batch: body.outline().map(Bytes::copy_from_slice).unwrap_or_default(),
+            ..head
+        };
         // Invariant: the result is `found`, unless a batch with a base in `low..high` qualifies.
         let (mut low, mut high, mut found) = (self.batch_floor(shard).get(), u64::MAX, Ok(None));
         while low < high {
             let middle = Sequence::new(low + (high - low) / 2);
             cursor.iter.seek(envelope::key(shard, middle));
             let (head, damage) = match cursor.head() {
-                Ok(head) => (head.map(|(head, _)| head), None),
+                Ok(head) => (head.map(with_outline), None),
                 // The next readable header bounds the time of the unreadable batch.
                 Err(error) => (self.nearest_header(BatchId { shard, base: middle }), Some(error)),
             };
@@ -181,6 +211,19 @@ impl StateDb {
                 Some(head) if head.append_time < time => low = head.base.get() + 1,
                 head => (high, found) = (middle.get(), damage.map_or(Ok(head), Err)),
             }
+        }
+        if let Ok(Some(record)) = &found
+            && outline::is_outline(&record.batch)
+        {
+            let invalid = |error: outline::FormatError| {
+                corrupt(Area::State, &envelope::key(shard, record.base), error.to_string())
+            };
+            let batches = outline::skeletons(record).map_err(invalid)?;
+            let first = batches.iter().find(|batch| batch.append_time >= time);
+            return Ok(first.map(|first| StoredBatch {
+                batch: Bytes::new(),
+                ..first.clone()
+            }));
         }
         found.map_err(|error| {
             let before = BatchId {

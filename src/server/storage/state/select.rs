@@ -19,6 +19,7 @@ use crate::keys;
 use crate::model::batch::{BatchBuilder, Codec, select_few};
 use crate::model::{FilterSet, Sequence, ShardId, StoredBatch};
 use crate::payload::PayloadReader;
+use crate::wire::outline::is_outline;
 
 /// Maximum number of literal filters for which the subject index is used.
 const INDEXED_FILTERS_MAX: usize = 16;
@@ -60,7 +61,11 @@ fn scan(
     filters: &FilterSet,
 ) -> Result<Selected, StorageError> {
     let mut offsets = Vec::new();
-    let few = select_few(encoded, matcher(&head, filters, &mut offsets));
+    let few = if is_outline(encoded) {
+        Ok(None)
+    } else {
+        select_few(encoded, matcher(&head, filters, &mut offsets))
+    };
     let few = few.map_err(|error| corrupt(Area::State, &envelope::key(shard, head.base), error.to_string()))?;
     Ok(Selected {
         offsets: few.is_some().then_some(offsets),

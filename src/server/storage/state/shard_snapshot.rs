@@ -14,6 +14,7 @@ use crate::keys::{self, Key, KeyRange};
 use crate::model::{Sequence, ShardId, StoredBatch};
 use crate::payload::PayloadReader;
 use crate::shared::read_error;
+use crate::wire::outline;
 
 /// The approximate size of a batch's metadata and of a deleted offset. They dominate in a batch of deleted messages.
 const BATCH_OVERHEAD_BYTES: usize = 32;
@@ -174,7 +175,14 @@ impl ShardSnapshot<'_> {
             } else {
                 self.get(&Key::Holes(shard, head.base))?
             };
-            let holes = holes.map_or(Ok(Vec::new()), |holes| decode_holes(key, &holes))?;
+            let mut holes = holes.map_or(Ok(Vec::new()), |holes| decode_holes(key, &holes))?;
+            if body.outline().is_some() {
+                holes = outline::join_holes(
+                    &head,
+                    self.deletions(head.base, outline::FRAME_BATCHES_MAX, head.record_count as usize)?,
+                );
+                bytes += outline::expanded_bytes(&self.payload.complete(head.clone(), &body)?);
+            }
             bytes += BATCH_OVERHEAD_BYTES + body.bytes() + holes.len() * OFFSET_BYTES;
             if found.is_empty() || bytes <= bytes_max {
                 let batch = self.payload.complete(head, &body)?;

@@ -16,7 +16,7 @@ use crate::machine::shard::schedules::Schedules;
 use crate::machine::shard::store::GAP_MAX;
 use crate::machine::shard::store::MessageStore;
 use crate::machine::shard::store::trim::{Rule, Trimmed};
-use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
+use crate::model::{OF_SCHEDULE, OF_SOURCE, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
 /// Maximum number of sequences that a mirror stores as deleted messages in order to keep its older ones.
@@ -24,22 +24,6 @@ const KEPT_GAP_MAX: u64 = 1_000_000;
 
 thread_local! {
     static SUBJECTS: RefCell<Subjects> = RefCell::default();
-}
-
-fn stored(batch: &pb::MirroredBatch) -> StoredBatch {
-    StoredBatch {
-        base: Sequence::new(batch.base),
-        append_time: TimeUs::new(batch.append_time_us),
-        term: Term::new(batch.term),
-        record_count: batch.record_count,
-        rejected: batch.rejected.clone(),
-        batch: batch.batch.clone(),
-        producer: batch.producer.map(|stamp| ProducerNumber {
-            producer: stamp.producer_id,
-            epoch: stamp.epoch,
-            sequence: stamp.sequence,
-        }),
-    }
 }
 
 /// Borrows the parts of a shard that one mirror command changes.
@@ -139,7 +123,7 @@ impl MirrorApplier<'_> {
         mirror: &pb::Mirror,
         to: Sequence,
     ) -> Result<(), ViewError> {
-        let end = mirror.batches.last().map_or(to, |last| stored(last).end());
+        let end = mirror.batches.last().map_or(to, |last| last.to_stored().end());
         if end.get() >= mirror.complete_at || self.store.messages() == 0 || to.since(self.store.tail()) > KEPT_GAP_MAX {
             return self.store.jump_to(view, sink, to);
         }
@@ -160,7 +144,7 @@ impl MirrorApplier<'_> {
         known: &OriginIds,
         subjects: &mut Subjects,
     ) -> Result<Option<MirrorRejection>, ViewError> {
-        let new = mirror.batches.iter().map(|batch| (stored(batch), batch));
+        let new = mirror.batches.iter().map(|batch| (batch.to_stored(), batch));
         let mut first = None;
         for (batch, mirrored) in new
             .filter(|(batch, _)| batch.end() > self.store.tail())

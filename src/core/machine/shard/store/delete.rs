@@ -111,7 +111,7 @@ impl MessageStore {
             self.forget_head();
         }
         self.settle(view, &mut work)?;
-        self.drop_below_floor(sink, start);
+        self.drop_below_floor(view, sink, start)?;
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl MessageStore {
         }
         self.forget_head();
         self.settle(view, work)?;
-        self.drop_below_floor(sink, start);
+        self.drop_below_floor(view, sink, start)?;
         Ok((at < to || self.is_unsettled()).then_some(at))
     }
 
@@ -173,7 +173,7 @@ impl MessageStore {
         }
         self.forget_head();
         self.settle(view, work)?;
-        self.drop_below_floor(sink, start);
+        self.drop_below_floor(view, sink, start)?;
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl MessageStore {
         let mut holes = self.holes(view, base)?;
         for (offset, size) in messages {
             holes.push(offset);
-            self.release(1, size.into());
+            self.release(base, 1, size.into());
         }
         // The stable sort merges the two ascending parts in linear time.
         holes.sort();

@@ -33,7 +33,7 @@ impl MessageStore {
     pub(super) fn should_erase(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
         let left = all.saturating_sub(holes.len() as u64);
         // The oldest retained batch is not rewritten, because it will be dropped soon anyway.
-        base > self.floor && is_due(all, left + new as u64, left)
+        base > self.floor && !self.offloaded.contains(base) && is_due(all, left + new as u64, left)
     }
 
     /// Rewrites a batch without its deleted messages, unless the batch is too small to be worth it.

@@ -21,15 +21,34 @@ impl ShardMachine {
         lost: &pb::DropLostBatch,
     ) -> Result<PurgeOutcome, ViewError> {
         let gone = self.store.drop_lost(view, sink, lost)?;
+        Ok(self.record_loss(sink, level, &gone))
+    }
+
+    /// Like [`apply_drop_lost`](Self::apply_drop_lost), for a frame that the tier has lost.
+    pub fn apply_drop_frame(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        lost: &pb::DropLostBatch,
+    ) -> Result<PurgeOutcome, ViewError> {
+        let sequences = lost.base..lost.base + u64::from(lost.count);
+        let retained = self.store.select(view, vec![sequences.clone()], |_, _| true)?;
+        self.store.delete_ranges(view, sink, vec![sequences])?;
+        let gone = Vec::from_iter(retained.iter().map(|message| Sequence::new(message.start)));
+        Ok(self.record_loss(sink, level, &gone))
+    }
+
+    fn record_loss(&mut self, sink: &mut dyn ShardSink, level: u32, gone: &[Sequence]) -> PurgeOutcome {
         if Feature::WatchResync.is_active(level) && !gone.is_empty() {
             self.resync.get_or_insert_default().losses += 1;
         }
-        self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(&gone, rewrite));
+        self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(gone, rewrite));
         self.write(sink);
-        Ok(PurgeOutcome {
+        PurgeOutcome {
             messages: gone.len() as u64,
             next: None,
-        })
+        }
     }
 }
 
@@ -43,20 +62,30 @@ impl MessageStore {
     ) -> Result<Vec<Sequence>, ViewError> {
         let base = Sequence::new(lost.base);
         let end = base.plus(lost.count.into());
-        let Some(batch) = erased_batch(lost.count) else {
+        let Some(mut batch) = erased_batch(lost.count) else {
             return Ok(Vec::new());
         };
         if end <= self.floor || end > self.tail {
             return Ok(Vec::new());
         }
-        let holes = self.holes(view, base)?;
-        let gone: Vec<Sequence> = (0..lost.count)
-            .filter(|offset| holes.binary_search(offset).is_err())
-            .map(|offset| base.plus(offset.into()))
-            .filter(|sequence| *sequence >= self.floor)
+        let (first, mut holes) = (base.max(self.floor), (base, self.holes(view, base)?));
+        if self.offloaded.contains(base) {
+            batch = crate::wire::outline::MAGIC.into();
+            // A lost outline is split wherever a batch has holes, but only above the floor.
+            holes = view.holes_at_or_before(self.shard, first)?.unwrap_or(holes);
+        }
+        let is_hole =
+            |at: &Sequence| u32::try_from(at.since(holes.0)).is_ok_and(|offset| holes.1.binary_search(&offset).is_ok());
+        let gone: Vec<Sequence> = (first.get()..end.get())
+            .map(Sequence::new)
+            .filter(|at| !is_hole(at))
             .collect();
         // The sizes were lost with the batch. `bytes` is therefore an estimate until the shard is next empty.
-        self.release(gone.len() as u64, self.bytes / self.messages.max(1) * gone.len() as u64);
+        self.release(
+            base,
+            gone.len() as u64,
+            self.bytes / self.messages.max(1) * gone.len() as u64,
+        );
         self.last_messages.clear();
         let stub = StoredBatch {
             base,
@@ -71,7 +100,7 @@ impl MessageStore {
         self.put_holes(sink, base, (0..lost.count).collect());
         if base <= self.floor {
             // The next expiry command finds the first retained message.
-            sink.drop_batches(self.shard, base, end);
+            self.drop_records(sink, base, end);
             self.forget_head();
             (self.floor, self.first_time) = (end, None);
         }
@@ -79,8 +108,12 @@ impl MessageStore {
         Ok(gone)
     }
 
-    /// Subtracts deleted messages from the counts. The size saturates, because it is inexact after a lost batch.
-    pub(super) fn release(&mut self, messages: u64, bytes: u64) {
+    /// Subtracts deleted messages of the batch at `base` from the counts. The sizes saturate, because they are inexact
+    /// after a lost batch.
+    pub(super) fn release(&mut self, base: Sequence, messages: u64, bytes: u64) {
+        if self.offloaded.contains(base) {
+            self.offloaded.bytes = self.offloaded.bytes.saturating_sub(bytes);
+        }
         self.messages -= messages;
         self.bytes = if self.messages == 0 {
             0

@@ -8,6 +8,7 @@ mod erase;
 pub(super) mod index;
 pub(super) mod limits;
 mod lost;
+mod offload;
 mod per_subject;
 pub(super) mod read;
 mod recent_holes;
@@ -45,6 +46,7 @@ pub(crate) struct MessageStore {
     first_time: Option<TimeUs>,
     /// The sequences that may hold messages beyond a lowered `max_per_subject`.
     pub excess: Range<u64>,
+    offloaded: pb::Offloaded,
     /// Maximum number of stored batches that one log entry may read.
     batches_max: usize,
     /// Cache: the oldest retained batch.
@@ -106,6 +108,7 @@ impl MessageStore {
             first_time: record.first_time_us.map(TimeUs::new),
             batches_max: batches_max(config),
             excess: record.excess_from..record.excess_upto,
+            offloaded: record.offloaded.unwrap_or_default(),
             head: None,
             last_messages: LastMessageCache::default(),
             recent_holes: RecentHoles::default(),
@@ -118,6 +121,7 @@ impl MessageStore {
         record.tail = self.tail.get();
         record.messages = self.messages;
         record.bytes = self.bytes;
+        record.offloaded = Some(self.offloaded).filter(|range| range.end > 0);
         record.excess_from = self.excess.start;
         record.excess_upto = self.excess.end;
         record.last_time_us = self.last_time.get();

@@ -19,6 +19,7 @@ pub(crate) enum Keep {
 
 impl MessageStore {
     /// Returns the last batch that starts at or before `sequence`, including batches written by the current log entry.
+    /// For an offloaded batch, the result is its skeleton.
     pub fn batch_at_or_before(
         &self,
         view: &dyn ShardView,
@@ -29,6 +30,7 @@ impl MessageStore {
             Some(at) => Some(self.written.batches[at].clone()),
             None => view.batch_at_or_before(self.shard, sequence)?,
         };
+        let batch = batch.map(|record| self.expand(record, sequence)).transpose()?;
         Ok(batch.map(|batch| self.written.replaced.get(&batch.base).cloned().unwrap_or(batch)))
     }
 

@@ -106,7 +106,7 @@ impl MessageStore {
                 self.messages = 0;
                 self.bytes = 0;
             } else if rule.wants_whole(self, &head) {
-                self.release(head.messages, head.bytes);
+                self.release(head.base, head.messages, head.bytes);
                 self.floor = head.end;
             } else {
                 self.trim_within(view, rule, head)?;
@@ -114,7 +114,7 @@ impl MessageStore {
             self.settle(view, work)?;
         };
         if let Some(start) = start {
-            self.drop_below_floor(sink, start);
+            self.drop_below_floor(view, sink, start)?;
         }
         Ok(Trimmed {
             messages: before - self.messages,
@@ -125,7 +125,7 @@ impl MessageStore {
     /// Drops the remaining batches if all of their messages are deleted.
     pub fn drop_if_empty(&mut self, sink: &mut dyn ShardSink) {
         if self.messages == 0 && self.floor < self.tail {
-            sink.drop_batches(self.shard, self.floor, self.tail);
+            self.drop_records(sink, self.floor, self.tail);
             self.floor = self.tail;
         }
     }
@@ -136,7 +136,7 @@ impl MessageStore {
         if let Some(first) = self.batch_at_or_before(view, self.floor)?
             && first.end() > self.floor
         {
-            sink.drop_batches(self.shard, first.base, self.tail);
+            self.drop_records(sink, first.base, self.tail);
         }
         self.forget_head();
         (self.messages, self.bytes, self.first_time) = (0, 0, None);
@@ -145,15 +145,21 @@ impl MessageStore {
     }
 
     /// Drops the batches from sequence `start` on that lie entirely before the first retained sequence.
-    pub(super) fn drop_below_floor(&self, sink: &mut dyn ShardSink, start: Sequence) {
+    pub(super) fn drop_below_floor(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        start: Sequence,
+    ) -> Result<(), ViewError> {
         let first_needed = match &self.head {
             Some(head) => head.base,
             None if self.is_unsettled() => self.floor,
             None => self.tail,
         };
         if first_needed > start {
-            sink.drop_batches(self.shard, start, first_needed);
+            self.drop_records(sink, start, self.record_base(view, first_needed)?);
         }
+        Ok(())
     }
 
     /// Trims the oldest batch message by message, and keeps its summary cached.
@@ -168,7 +174,7 @@ impl MessageStore {
         while self.floor < head.end && rule.wants(self) {
             let size = u64::from(sizes[self.floor.since(head.base) as usize]);
             if size > 0 {
-                self.release(1, size);
+                self.release(head.base, 1, size);
                 head.messages -= 1;
                 head.bytes -= size;
             }

@@ -21,6 +21,7 @@ use crate::model::limits::BATCH_RECORDS_MAX;
 use crate::model::{Sequence, ShardId, StoredBatch};
 use crate::shared::read_error;
 use crate::state::StateDb;
+use crate::wire::outline::is_outline;
 
 /// The state machine never rewrites a smaller batch.
 const REWRITTEN_BYTES_MIN: usize = 128;
@@ -31,7 +32,7 @@ fn could_shrink(batch: &StoredBatch, holes: usize) -> bool {
         let briefs = view.briefs().map_while(Result::ok);
         briefs.filter(|brief| brief.subject == ERASED_SUBJECT).count()
     });
-    batch.batch.len() >= REWRITTEN_BYTES_MIN && erased < holes + batch.rejected.len()
+    !is_outline(&batch.batch) && batch.batch.len() >= REWRITTEN_BYTES_MIN && erased < holes + batch.rejected.len()
 }
 
 impl StateDb {
@@ -218,6 +219,34 @@ impl StateDb {
         self.mark_remainder(id, id.base.plus(count.into()))?;
         drop(gate);
         self.flush()
+    }
+
+    /// Returns whether the record at `id` must be an outline.
+    pub(crate) fn is_offloaded(&self, id: BatchId) -> Result<bool, StorageError> {
+        let record = self.shard_record(id.shard)?;
+        let offloaded = record.and_then(|(_, raw)| pb::ShardRecord::decode(raw).ok()?.offloaded);
+        Ok(offloaded.is_some_and(|range| range.contains(id.base)))
+    }
+
+    /// Durably replaces a lost outline with one marker for each batch that the index refers to, because each of those needs
+    /// its own holes. Returns `false` if there is nothing to split.
+    pub fn split_lost_outline(&self, id: BatchId) -> Result<bool, StorageError> {
+        let gate = self.0.garbage.gate.write();
+        if !self.is_offloaded(id)? || self.stored_batch(id).is_ok() {
+            return Ok(false);
+        }
+        let record = self.decoded_shard(id.shard)?.unwrap_or_default();
+        let sequences = id.base.get()..self.batch_end(id).map_or(record.tail, Sequence::get);
+        let mut bases = self.known_bases(id.shard, &record, &[sequences])?;
+        bases.retain(|base| *base == id.base || base.get() > record.floor);
+        if bases.len() <= 1 {
+            return Ok(false);
+        }
+        for base in bases {
+            self.put_marker(BatchId { base, ..id }, &[])?;
+        }
+        drop(gate);
+        self.flush().map(|()| true)
     }
 
     /// Replaces a marker with the surviving version of its batch, if there is one. All versions have the same retained

@@ -100,7 +100,8 @@ impl StateDb {
         let Some(shard) = self.decoded_shard(id.shard)? else {
             return Ok(());
         };
-        if id.base < self.batch_floor(id.shard) || head.end().get() > shard.tail {
+        let is_replaced = shard.offloaded.unwrap_or_default().contains(id.base) != body.outline().is_some();
+        if is_replaced || id.base < self.batch_floor(id.shard) || head.end().get() > shard.tail {
             return Ok(());
         }
         if let Some(base) = self.base_at_or_before(id)?

@@ -1,0 +1,48 @@
+//! Converts stored batches to and from their protocol form.
+
+use super::internal as pb;
+use crate::model::{ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
+
+impl From<ProducerNumber> for pb::ProducerStamp {
+    fn from(number: ProducerNumber) -> Self {
+        Self {
+            producer_id: number.producer,
+            epoch: number.epoch,
+            sequence: number.sequence,
+        }
+    }
+}
+
+impl pb::MirroredBatch {
+    /// `deleted` has the offsets of the deleted messages.
+    pub fn new(batch: StoredBatch, deleted: Vec<u32>) -> Self {
+        Self {
+            base: batch.base.get(),
+            append_time_us: batch.append_time.get(),
+            term: batch.term.get(),
+            record_count: batch.record_count,
+            rejected: batch.rejected,
+            deleted,
+            batch: batch.batch,
+            producer: batch.producer.map(Into::into),
+            // The receiving cluster derives the instructions from the headers.
+            instructions: None,
+        }
+    }
+
+    pub fn to_stored(&self) -> StoredBatch {
+        StoredBatch {
+            base: Sequence::new(self.base),
+            append_time: TimeUs::new(self.append_time_us),
+            term: Term::new(self.term),
+            record_count: self.record_count,
+            rejected: self.rejected.clone(),
+            batch: self.batch.clone(),
+            producer: self.producer.map(|stamp| ProducerNumber {
+                producer: stamp.producer_id,
+                epoch: stamp.epoch,
+                sequence: stamp.sequence,
+            }),
+        }
+    }
+}
