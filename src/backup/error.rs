@@ -19,18 +19,14 @@ pub enum Error {
     Io(#[from] io::Error),
     #[error("use 1 to {NAME_LENGTH_MAX} letters, digits, '_' or '-'")]
     InvalidName,
-    #[error("{0}")]
-    InvalidLocation(String),
+    #[error(transparent)]
+    Setup(#[from] super::SetupError),
     #[error("cannot create {0}: {1}")]
     Create(Location, #[source] io::Error),
     #[error("cannot open {0}: {1}")]
     Open(Location, #[source] Cause),
     #[error("{0} is not a directory")]
     NoDirectory(Location),
-    #[error("{name} {problem}")]
-    InvalidSetting { name: &'static str, problem: &'static str },
-    #[error("the S3 endpoint does not use TLS")]
-    InsecureEndpoint,
     #[error("cannot {action} {key} in {location}: {source}")]
     Store {
         action: &'static str,

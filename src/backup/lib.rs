@@ -4,7 +4,6 @@
 //! [`Restorer`] restores the streams that a [`Source`] has planned. [`Store::on_event`] receives progress and warnings.
 
 mod checkpoint;
-mod directory;
 mod error;
 mod export;
 mod lease;
@@ -28,6 +27,7 @@ use std::time::{Duration, Instant, SystemTime};
 use mainstem_client::current::{ClientError, RetryClass};
 
 pub use error::Error;
+pub use mainstem_objects::{Location, SetupError, location};
 pub use manifest::{RunId, backup_name};
 pub use object::Damage;
 pub use origin::ClusterRuns;
@@ -36,7 +36,7 @@ pub use progress::Event;
 pub use prune::{Prune, Pruned};
 pub use restore::{RestoreOptions, RestoredStream, Restorer};
 pub use run::{Backup, other_namespaces};
-pub use store::{Location, Store, location};
+pub use store::Store;
 pub use summary::{RunSummary, StreamSummary};
 pub use verify::{RunReport, verify};
 

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::Error;
-use super::directory::unfinished_key;
 use super::store::Store;
+use mainstem_objects::directory::unfinished_key;
 
 /// The prefix of all data objects.
 const PREFIX: &str = "data";

@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::checkpoint::{self, PartialRun};
-use super::directory::unfinished_key;
 use super::lease::{self, Lease, Purpose};
 use super::manifest::{self, RunId};
 use super::object::Inventory;
 use super::store::Store;
 use super::{CONCURRENCY, CONCURRENT_REQUESTS_MAX, ClusterRuns, Error};
+use mainstem_objects::directory::unfinished_key;
 
 /// The objects of an interrupted run are kept for this long, so that the next run can continue it.
 const CHECKPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);

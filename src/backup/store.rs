@@ -1,97 +1,25 @@
 //! The directory or S3 prefix that holds backups.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mainstem_objects::{Entry, Location, directory, s3};
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _};
+use object_store::{ObjectStore as _, ObjectStoreExt as _};
 
 use super::error::Cause;
-use super::s3::{self, Bucket, Objects};
-use super::{CONCURRENT_REQUESTS_MAX, Error, Event, directory};
+use super::s3::{Bucket, Objects};
+use super::{CONCURRENT_REQUESTS_MAX, Error, Event};
 
 /// A request that fails with a transient error is retried for this long.
 pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(450);
 pub(super) const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of entries in an S3 listing that cost about as much as looking up one object.
 const ENTRIES_PER_LOOKUP: usize = 32;
-
-/// Where backups are stored.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub enum Location {
-    Directory(PathBuf),
-    S3 { bucket: String, prefix: Path },
-}
-
-/// Parses a directory, `file://DIRECTORY` or `s3://BUCKET/PREFIX`.
-pub fn location(text: &str) -> Result<Location, Error> {
-    match text.split_once("://") {
-        None if !text.is_empty() => Ok(Location::Directory(text.into())),
-        Some(("file", path)) if path.starts_with('/') => Ok(Location::Directory(path.into())),
-        Some(("s3", rest)) => {
-            let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-            if bucket.is_empty() {
-                return Err(Error::InvalidLocation(
-                    "the bucket name is missing; expected s3://BUCKET/PREFIX".to_owned(),
-                ));
-            }
-            Ok(Location::S3 {
-                bucket: bucket.to_owned(),
-                prefix: Path::parse(prefix).map_err(|e| Error::InvalidLocation(format!("invalid prefix: {e}")))?,
-            })
-        }
-        _ => Err(Error::InvalidLocation(
-            "expected a directory or s3://BUCKET/PREFIX".to_owned(),
-        )),
-    }
-}
-
-impl Location {
-    /// Returns a location that does not depend on the working directory.
-    pub fn absolute(&self) -> Self {
-        match self {
-            Location::Directory(path) => {
-                Location::Directory(std::path::absolute(path).unwrap_or_else(|_| path.clone()))
-            }
-            Location::S3 { .. } => self.clone(),
-        }
-    }
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Location::Directory(path) => write!(f, "{}", path.display()),
-            Location::S3 { bucket, prefix } if prefix.is_root() => write!(f, "s3://{bucket}"),
-            Location::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
-        }
-    }
-}
-
-/// An entry of a listing.
-#[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) key: String,
-    pub(super) bytes: u64,
-    /// Time of the last write, by the store's clock.
-    pub(super) modified_ms: i64,
-}
-
-impl Entry {
-    fn of(object: ObjectMeta) -> Self {
-        Entry {
-            key: object.location.to_string(),
-            bytes: object.size,
-            modified_ms: object.last_modified.timestamp_millis(),
-        }
-    }
-}
 
 #[derive(Clone)]
 enum Backend {

@@ -1,6 +1,6 @@
 //! The exit code, outcome and next step for each backup error.
 
-use mainstem_backup::{Error, Location};
+use mainstem_backup::{Error, Location, SetupError};
 
 use crate::failure::{Exit, Failure};
 
@@ -38,11 +38,9 @@ impl From<Error> for Failure {
                 "`mainstem backup verify --all` shows which runs are intact; select one with --run. `mainstem backup \
                  run --full` makes a new, independent copy",
             ),
-            Error::InvalidName | Error::InvalidLocation(_) | Error::InvalidSetting { .. } | Error::Open(..) => {
-                failure(Exit::Usage)
-            }
-            Error::InsecureEndpoint => failure(Exit::Usage)
+            Error::Setup(SetupError::InsecureEndpoint) => failure(Exit::Usage)
                 .hint("use an https:// endpoint, or set AWS_ALLOW_HTTP=true if you trust the network"),
+            Error::InvalidName | Error::Setup(_) | Error::Open(..) => failure(Exit::Usage),
             Error::NoDirectory(_) => failure(Exit::NotFound),
             Error::NoMatch(_) | Error::NoStreams(_) => {
                 failure(Exit::NotFound).hint("`mainstem stream ls` lists the streams")

@@ -1,16 +1,16 @@
-//! The blocking file operations of a backup in a directory. Only the owner can read what they create.
+//! The blocking file operations of a store in a directory. Only the owner can read what they create.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use super::store::Entry;
+use super::Entry;
 
 const EIO: i32 = 5;
 
 /// Returns whether a network file system can cause this error during an outage.
-pub(super) fn is_transient(error: &io::Error) -> bool {
+pub fn is_transient(error: &io::Error) -> bool {
     error.raw_os_error() == Some(EIO)
         || matches!(
             error.kind(),
@@ -21,7 +21,7 @@ pub(super) fn is_transient(error: &io::Error) -> bool {
         )
 }
 
-pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -29,7 +29,7 @@ pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Creates a directory and its missing parents durably.
-pub(super) fn create(path: &Path) -> io::Result<()> {
+pub fn create(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
@@ -40,13 +40,13 @@ pub(super) fn create(path: &Path) -> io::Result<()> {
 }
 
 /// If `key` is a temporary file, returns the key that was being written.
-pub(super) fn unfinished_key(key: &str) -> Option<&str> {
+pub fn unfinished_key(key: &str) -> Option<&str> {
     let (key, number) = key.rsplit_once('#')?;
     number.parse::<u64>().is_ok().then_some(key)
 }
 
 /// Writes a file atomically and durably.
-pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let parent = path.parent().ok_or(ErrorKind::InvalidInput)?;
     create(parent)?;
     let mut temporary = path.as_os_str().to_owned();
@@ -65,7 +65,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Lists the keys of all files below the directory `path`, whose own key is `prefix`. Includes temporary files.
-pub(super) fn keys(path: &Path, prefix: &str) -> io::Result<Vec<String>> {
+pub fn keys(path: &Path, prefix: &str) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in if_found(fs::read_dir(path))?.into_iter().flatten() {
         let entry = entry?;
@@ -83,7 +83,7 @@ pub(super) fn keys(path: &Path, prefix: &str) -> io::Result<Vec<String>> {
 }
 
 /// Describes the files that exist among `keys`.
-pub(super) fn entries(root: &Path, keys: Vec<String>) -> io::Result<Vec<Entry>> {
+pub fn entries(root: &Path, keys: Vec<String>) -> io::Result<Vec<Entry>> {
     let mut found = Vec::new();
     for key in keys {
         if let Some(file) = if_found(fs::metadata(root.join(&key)))? {
