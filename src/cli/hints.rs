@@ -95,11 +95,6 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     ("stream", &["--ack"], "every publish is acknowledged; omit --ack"),
     (
         "stream",
-        &["--compression"],
-        "publishers choose the compression: `mainstem pub --codec zstd`",
-    ),
-    (
-        "stream",
         &["--allow-direct"],
         "`mainstem stream get` works for every stream; omit --allow-direct",
     ),

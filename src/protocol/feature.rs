@@ -156,6 +156,7 @@ features! {
     GroupSplits = 5, "Streams fill one pooled group, which is split when it is busy or the cluster grows.";
     ZeroFilledWal = 5, "The WAL is filled with zeros ahead of small writes.";
     Tiering = 5, "Tiered storage";
+    StreamCompression = 5, "`stream create --compression`";
 }
 
 #[cfg(test)]

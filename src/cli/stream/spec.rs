@@ -444,7 +444,7 @@ mod tests {
         for option in STREAM.iter().filter(|option| option.is_editable) {
             let Some(flag) = option.flag else { continue };
             let parse = |value| Line::try_parse_from(["edit", "s", &format!("--{flag}{value}")]).ok();
-            let line = ["", "=5s", "=5", "=new", "=zone=a", "=mirrored"]
+            let line = ["", "=5s", "=5", "=new", "=zone=a", "=mirrored", "=zstd"]
                 .into_iter()
                 .find_map(parse);
             let mut edit = line.expect(flag).args.change().unwrap();

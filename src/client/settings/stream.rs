@@ -221,6 +221,8 @@ impl StreamConfig {
         "durability": fn durability(spec, level: crate::wire::v1::Durability) { spec.set_durability(level); }
         /// Selects the linked cluster for which mirrored acks wait.
         "standby": fn standby(spec, cluster: &str) { cluster.clone_into(&mut spec.standby); }
+        /// Compresses the batches that nodes build. A publisher keeps its own codec.
+        "compression": fn compression(spec, codec: v1::Compression) { spec.set_compression(codec); }
         /// Forbids the removal of single messages. Cannot be undone.
         "deny_delete": fn deny_delete(spec) { spec.deny_delete = true; }
         /// Forbids purges. Cannot be undone.

@@ -14,7 +14,7 @@ use super::options::{self, STREAM, SpecOption, Value};
 use super::spec_details::out_of_range;
 use super::v1::partitioning::By;
 use super::v1::{
-    DiscardPolicy, Durability, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec,
+    Compression, DiscardPolicy, Durability, Limits, Partitioning, Placement, RetentionPolicy, StreamSource, StreamSpec,
 };
 use crate::model::Filter;
 use crate::model::access::SYSTEM_NAMESPACE;
@@ -179,6 +179,16 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
             Err(_) => return Err(SpecError::new("retention", format!("unknown value {}", spec.retention))),
         }
         .into(),
+        compression: match Compression::try_from(spec.compression) {
+            Ok(Compression::None) => Compression::Unspecified.into(),
+            Ok(codec) => codec.into(),
+            Err(_) => {
+                return Err(SpecError::new(
+                    "compression",
+                    format!("unknown value {}", spec.compression),
+                ));
+            }
+        },
         first_sequence: match spec.first_sequence {
             1 => 0,
             first => first,

@@ -78,6 +78,8 @@ class StreamSettings(TypedDict, total=False):
     """With "mirrored", an ack also waits until a standby region has stored the message."""
     standby: str
     """The linked cluster for which mirrored acks wait. Default: the first one that mirrors the stream."""
+    compression: Literal["none", "lz4", "zstd"]
+    """Compresses the batches that nodes build. Readers need the extra of the same name."""
     allow_rollup: bool
     """Allows messages with `rollup`, which replace earlier messages."""
     allow_schedules: bool
@@ -126,6 +128,7 @@ _PLAIN_STREAM_SETTINGS = {
     "standby",
 }
 _DURABILITY = {"quorum": types.DURABILITY_QUORUM_SYNCED, "mirrored": types.DURABILITY_MIRRORED}
+_COMPRESSION = {"none": types.COMPRESSION_UNSPECIFIED, "lz4": types.COMPRESSION_LZ4, "zstd": types.COMPRESSION_ZSTD}
 _RETENTION = {
     "limits": types.RETENTION_POLICY_LIMITS,
     "interest": types.RETENTION_POLICY_INTEREST,
@@ -202,6 +205,10 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
             if value not in _DURABILITY:
                 raise invalid(f"durability is one of {', '.join(_DURABILITY)}, not {value!r}")
             spec.durability = _DURABILITY[value]
+        elif setting == "compression":
+            if value not in _COMPRESSION:
+                raise invalid(f"compression is one of {', '.join(_COMPRESSION)}, not {value!r}")
+            spec.compression = _COMPRESSION[value]
         elif setting == "sources":
             spec.sources.extend(_sources(value))
         elif setting == "transform":

@@ -339,7 +339,9 @@ class Client(Live):
             if field.number >= spec.SOURCES_FIELD_NUMBER
             and (field.name not in ("retention", "first_sequence") or value > 1)
         )
-        return StreamInfo.of((await self._connection.call(rpc.CREATE_STREAM, request, newer=newer)).stream)
+        is_added = any(field.number >= spec.STANDBY_FIELD_NUMBER for field, _ in spec.ListFields())
+        created = await self._connection.call(rpc.CREATE_STREAM, request, newer=newer, version=5 if is_added else 2)
+        return StreamInfo.of(created.stream)
 
     async def ensure_stream(self, name: str, **settings: Unpack[NewStreamSettings]) -> StreamInfo:
         """Like `create_stream`, but keeps the edits of an existing stream.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import http.client
 import json
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -278,3 +280,24 @@ async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
             both = [{"name": "log", "external": {"api": "$JS.eu.API"}}, {"name": "log"}]
             edited = await ok(nc, "STREAM.UPDATE.sourced", name="sourced", sources=both)
             assert len(edited["config"]["sources"]) == 2
+
+
+def replicated_bytes(node: Server) -> float:
+    address = json.loads((node.folder / "ports.json").read_text())["monitor"]
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT)) as connection:
+        connection.request("GET", "/metrics")
+        page = connection.getresponse().read().decode()
+    return sum(map(float, re.findall(r"mainstem_broker_entry_bytes_sum\S* (\S+)", page)))
+
+
+@run
+async def test_s2_compresses_the_stored_batches(node: Server) -> None:
+    async with await nats.connect(node.nats) as nc:
+        await create(nc, "ZIP", compression="s2")
+        before = replicated_bytes(node)
+        await nc.jetstream().publish("ZIP", b"x" * 500_000)
+        assert replicated_bytes(node) - before < 50_000
+        assert (await nc.jetstream().get_msg("ZIP", 1)).data == b"x" * 500_000
+        await ok(nc, "STREAM.UPDATE.ZIP", name="ZIP", compression="none")
+        await nc.jetstream().publish("ZIP", b"x" * 500_000)
+        assert replicated_bytes(node) - before > 500_000

@@ -14,6 +14,11 @@ use crate::model::subject::validate_subject;
 /// A fast compression level. Higher levels add publish latency for little gain.
 const ZSTD_LEVEL: i32 = 1;
 
+thread_local! {
+    /// Each thread reuses one compression context, to avoid allocating its tables for every batch.
+    static ZSTD: std::cell::RefCell<zstd::zstd_safe::CCtx<'static>> = std::cell::RefCell::default();
+}
+
 /// The fields of a message, borrowed for encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordFields<'a> {
@@ -334,7 +339,9 @@ fn compress_lz4(body: &[u8]) -> Option<Vec<u8>> {
 /// Compresses `body`, reserving space for the header. Returns `None` if compression does not shrink it.
 fn compress_zstd(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = vec![0; HEADER_BYTES + zstd::zstd_safe::compress_bound(body.len())];
-    let bytes = zstd::bulk::compress_to_buffer(body, &mut out[HEADER_BYTES..], ZSTD_LEVEL).ok()?;
+    let bytes = ZSTD
+        .with_borrow_mut(|context| context.compress(&mut out[HEADER_BYTES..], body, ZSTD_LEVEL))
+        .ok()?;
     out.truncate(HEADER_BYTES + bytes);
     (bytes < body.len()).then_some(out)
 }

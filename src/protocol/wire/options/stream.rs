@@ -3,13 +3,15 @@
 use super::Section::{ConsoleLimits, ConsolePublishing, ConsoleRemoval, InfoFeatures, InfoLimits};
 use super::Unit::{Bytes, Messages, Micros, Plain};
 use super::display::line;
-use super::value::{nonzero, number, optional};
+use super::value::{choice, nonzero, number, optional};
 use super::{Slot, SpecOption, Value};
 use crate::feature::Feature::{self, ExtendedStreamOptions};
 use crate::model::limits::DUPLICATE_IDS_DEFAULT;
 use crate::wire::v1::{Limits, StreamSpec};
 
 type Row = SpecOption<StreamSpec>;
+
+const CODECS: &[&str] = &["none", "lz4", "zstd"];
 
 /// All options of a stream. Errors list them in this order, so add new rows at the end. Lines that combine several
 /// options, such as "4, by key", or that list several values are written by the command line and the console.
@@ -138,6 +140,12 @@ pub const STREAM: &[Row] = &[
         .help("Linked cluster for which mirrored acks wait [default: the first one that mirrors the stream]")
         .slot(|s| Slot::Text(&mut s.standby))
         .lines(&[line(ConsolePublishing, 9, "Durability", "mirrored to {}")]),
+    option!(compression, |s| choice(s.compression, s.compression().as_str_name(), CODECS))
+        .since(Feature::StreamCompression).editable().flag("compression")
+        .help("Compress the batches that nodes build from unary, HTTP and NATS publishes and from sources. Publish \
+               sessions, such as `mainstem pub`, keep their own codec")
+        .slot(|s| Slot::Choice(&mut s.compression, CODECS)).form(15, "Compression", "For batches that nodes build")
+        .lines(&[line(InfoFeatures, 11, "compression", "{}"), line(ConsolePublishing, 10, "Compression", "{}")]),
 ];
 
 fn limits(spec: &StreamSpec) -> Limits {

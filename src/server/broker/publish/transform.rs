@@ -9,7 +9,7 @@ use super::validate::check_subject;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
 use crate::model::Slot;
-use crate::model::batch::{BatchView, subject_field_bytes};
+use crate::model::batch::{BatchView, Codec, subject_field_bytes};
 use crate::wire::v1;
 
 /// Returns the subject under which the stream stores a message published to `subject`.
@@ -66,7 +66,11 @@ pub fn transform_batch(stream: &StreamView, batch: &Bytes) -> Result<Option<Byte
         return Ok(None);
     }
     let changed = view.with_subjects(subjects.iter().map(Option::as_deref));
-    changed.map(Some).map_err(|error| bad(&error))
+    let compress = |changed| match stream.codec() {
+        Codec::None => Ok(Some(changed)),
+        codec @ (Codec::Lz4 | Codec::Zstd) => BatchView::trusted(changed)?.select(0..view.len(), codec),
+    };
+    changed.and_then(compress).map_err(|error| bad(&error))
 }
 
 /// Applies the stream's subject transform to those subjects of a publish condition that also occur in `batch`. `batch`

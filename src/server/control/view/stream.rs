@@ -4,6 +4,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::AdminError;
 use crate::machine::meta::accepts_publishes;
+use crate::model::batch::Codec;
 use crate::model::partition::{Partitioning, ShardMap};
 use crate::model::subject::{Filter, FilterSet};
 use crate::model::transform::Transform;
@@ -230,6 +231,15 @@ impl StreamView {
     /// Returns true if a publish can delete an earlier message in order to replace it.
     pub fn replaces_messages(&self) -> bool {
         self.spec.max_per_subject > 0 || self.spec.allow_rollup || self.spec.allow_schedules
+    }
+
+    /// Returns the codec of the batches that a node builds for this stream.
+    pub fn codec(&self) -> Codec {
+        match self.spec.compression() {
+            v1::Compression::Unspecified | v1::Compression::None => Codec::None,
+            v1::Compression::Lz4 => Codec::Lz4,
+            v1::Compression::Zstd => Codec::Zstd,
+        }
     }
 
     /// Returns the namespace and name.

@@ -10,7 +10,7 @@ use crate::model::batch::{BuildError, RecordFields, RecordView};
 use crate::model::partition::PartitionError;
 use crate::model::schedule::waits;
 use crate::model::subject::SubjectError;
-use crate::model::{BatchBuilder, BatchError, BatchView, Codec};
+use crate::model::{BatchBuilder, BatchError, BatchView};
 use crate::wire::internal::MirroredBatch;
 
 /// Header that lists the ids of the streams a message has passed through. It prevents loops between sources.
@@ -193,7 +193,7 @@ impl<'a> Distributor<'a> {
         let (builder, from, sequences) = &mut self.batches[shard];
         self.full.push(SourceBatch {
             shard,
-            batch: builder.build(Codec::None).unwrap_or_default(),
+            batch: builder.build(self.stream.codec()).unwrap_or_default(),
             sequences: std::mem::take(sequences),
             from: std::mem::replace(from, upto),
             upto,

@@ -214,10 +214,15 @@ impl Account<'_> {
                 return Err(ApiError::bad_stream(format!("{field} cannot be updated")));
             }
         }
+        let compression = (old.compression != new.compression).then_some("compression");
         let request = v1::UpdateStreamRequest {
             spec: Some(new),
             update_mask: Some(prost_types::FieldMask {
-                paths: spec::UPDATABLE.iter().map(ToString::to_string).collect(),
+                paths: spec::UPDATABLE
+                    .iter()
+                    .chain(&compression)
+                    .map(ToString::to_string)
+                    .collect(),
             }),
             stream_id: current.id.to_string(),
             ..Default::default()

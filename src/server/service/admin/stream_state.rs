@@ -12,9 +12,9 @@ use crate::wire::v1;
 use crate::{Permission, RequestContext, Service};
 
 impl Service {
-    /// Returns `true` if streams can have the settings in [`jetstream`](crate::wire::jetstream).
-    pub fn supports_jetstream_rules(&self) -> bool {
-        Feature::JetStreamRules.is_active(self.broker.view().feature_level())
+    /// Returns whether the cluster version has a feature.
+    pub fn supports(&self, feature: Feature) -> bool {
+        feature.is_active(self.broker.view().feature_level())
     }
 
     /// Describes a stream that the caller has looked up. Also returns when its first shard's leader was elected.
@@ -45,7 +45,7 @@ impl Service {
             .filter_map(|place| cluster.shard(place.group, place.shard.get()));
         let bytes: u64 = states.map(|state| state.bytes).sum();
         // Older nodes may not report consumers.
-        let reports_consumers = self.supports_jetstream_rules();
+        let reports_consumers = self.supports(Feature::JetStreamRules);
         let count = |stream: &Arc<StreamView>| {
             let (place, spec) = (stream.shards.first()?, &stream.spec);
             let Some(state) = cluster.shard(place.group, place.shard.get()) else {

@@ -33,7 +33,7 @@ use crate::broker::{Broker, namespace_or_default};
 use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
-use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordError, RecordFields};
+use crate::model::batch::{BatchBuilder, BuildError, RecordError, RecordFields};
 use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::resolver::StreamResolver;
 use crate::topology::Topology;
@@ -283,7 +283,7 @@ impl PublishHandler {
             broker.publishes().admit(access.place.group)?;
             let batch = part
                 .builder
-                .build(Codec::None)
+                .build(stream.codec())
                 .ok_or_else(|| ServiceError::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
             let candidate = Candidate {
                 batch: Unvalidated::Built(&batch),
