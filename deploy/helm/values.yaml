@@ -75,6 +75,8 @@ clientResources:
 
 # Further server settings from docs/reference/config.md, such as MAINSTEM_LOG_LEVEL: debug.
 env: {}
+# A Secret with further environment variables, such as the S3 credentials for tiered storage.
+envSecret: ""
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

@@ -112,6 +112,10 @@ spec:
             - mainstem
           {{- end }}
           args: [server]
+          {{- with .Values.envSecret }}
+          envFrom:
+            - secretRef: { name: {{ quote . }} }
+          {{- end }}
           env:
             - name: MAINSTEM_NAME
               valueFrom:

@@ -251,7 +251,7 @@ impl<'a> Planner<'a> {
             ));
         }
         match current {
-            None => _ = self.add(target, details, Action::CreateStream(requested)),
+            None => _ = self.add(target, details, Action::CreateStream(Box::new(requested))),
             Some(_) if paths.is_empty() => {}
             Some(Stream { written_in, .. }) if !written_in.is_empty() => {
                 return Err(self.file.mistake(

@@ -10,7 +10,7 @@ use crate::stream::messages::explain_unmatched_filters;
 use crate::stream::warnings::about_sources;
 
 pub(super) enum Action {
-    CreateStream(proto::StreamSpec),
+    CreateStream(Box<proto::StreamSpec>),
     /// The stream as it was read, but with the new spec, and the paths that differ.
     UpdateStream(Box<proto::Stream>, Vec<String>),
     DeleteStream(Box<proto::Stream>),
@@ -80,7 +80,7 @@ impl Action {
         match self {
             Self::CreateStream(spec) => {
                 about_sources(client, &spec.sources).await;
-                client.create_stream(spec).await?;
+                client.create_stream(*spec).await?;
             }
             Self::UpdateStream(stream, paths) => {
                 let client = client.meaning(&stream);

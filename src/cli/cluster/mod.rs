@@ -8,6 +8,7 @@ mod nodes;
 mod report;
 mod settings;
 mod show;
+mod tier;
 mod upgrade;
 mod verify;
 
@@ -62,6 +63,9 @@ enum ClusterCommand {
     Upgrade(upgrade::UpgradeArgs),
     Verify(verify::VerifyArgs),
     AcceptLoss(verify::AcceptLossArgs),
+    /// Manage the object store to which streams offload old messages
+    #[command(subcommand)]
+    Tier(tier::TierCommand),
 }
 
 /// Returns whether a failed request may succeed later or on another server. Commands that watch the cluster retry after
@@ -100,6 +104,7 @@ impl ClusterArgs {
             ClusterCommand::Set(args) => args.run(&client).await,
             ClusterCommand::Verify(args) => args.run(&client).await,
             ClusterCommand::AcceptLoss(args) => args.run(&client).await,
+            ClusterCommand::Tier(command) => command.run(&client).await,
             ClusterCommand::Upgrade(args) => args.run(&client).await,
         }
     }

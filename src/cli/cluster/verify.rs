@@ -14,7 +14,7 @@ use crate::output::{self, Format, FormatArg};
 use crate::units::{show_count, show_size};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A node restarts to salvage a damaged table. It counts as offline if it is unreachable for this long.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of times that the verification is started again after a restart.
@@ -147,7 +147,7 @@ fn show(nodes: &[NodeVerification]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn describe(batch: &DamagedBatch) -> String {
+pub(super) fn describe(batch: &DamagedBatch) -> String {
     let stream = if batch.stream.is_empty() {
         "a removed stream".to_owned()
     } else {
@@ -159,18 +159,20 @@ fn describe(batch: &DamagedBatch) -> String {
     )
 }
 
+pub(super) fn batch_json(batch: &DamagedBatch) -> Value {
+    json!({
+        "shard_id": batch.shard_id,
+        "namespace": batch.namespace,
+        "stream": batch.stream,
+        "shard": batch.shard,
+        "first_sequence": batch.first_sequence,
+        "last_sequence": batch.last_sequence,
+        "lost": batch.lost,
+    })
+}
+
 fn node_json(node: &NodeVerification) -> Value {
-    let damaged = node.damaged.iter().map(|batch| {
-        json!({
-            "shard_id": batch.shard_id,
-            "namespace": batch.namespace,
-            "stream": batch.stream,
-            "shard": batch.shard,
-            "first_sequence": batch.first_sequence,
-            "last_sequence": batch.last_sequence,
-            "lost": batch.lost,
-        })
-    });
+    let damaged = node.damaged.iter().map(batch_json);
     json!({
         "name": node.node_name,
         "error": node.error,

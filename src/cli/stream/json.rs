@@ -135,6 +135,8 @@ struct ShardJson {
     replicas: Vec<ReplicaJson>,
     message_ids: Option<u64>,
     message_ids_max: Option<u64>,
+    offloaded_bytes: u64,
+    waiting_bytes: u64,
     #[serde(flatten)]
     quorum: Option<QuorumJson>,
 }
@@ -155,6 +157,8 @@ fn shard_json(shard: &Shard) -> ShardJson {
         replicas: shard.replicas.iter().map(replica_json).collect(),
         message_ids: shard.message_ids,
         message_ids_max: shard.message_ids_max,
+        offloaded_bytes: shard.offloaded_bytes,
+        waiting_bytes: shard.waiting_bytes,
         quorum: None,
     }
 }

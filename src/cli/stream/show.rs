@@ -149,6 +149,15 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         ("size", show_size(bytes)),
     ]);
     pairs.extend(options::lines(STREAM, &spec, Section::InfoLimits, number));
+    let total = |bytes: fn(&Shard) -> u64| show_size(stream.shards.iter().map(bytes).sum());
+    if spec.is_tiered() || stream.shards.iter().any(|shard| shard.offloaded_bytes > 0) {
+        let local = total(|shard| shard.bytes.saturating_sub(shard.offloaded_bytes));
+        let (offloaded, waiting) = (total(|shard| shard.offloaded_bytes), total(|shard| shard.waiting_bytes));
+        pairs.push((
+            "tier",
+            format!("{offloaded} offloaded, {local} local, of which {waiting} waiting"),
+        ));
+    }
     pairs.extend([
         (
             "when full",

@@ -223,6 +223,10 @@ impl StreamConfig {
         "standby": fn standby(spec, cluster: &str) { cluster.clone_into(&mut spec.standby); }
         /// Compresses the batches that nodes build. A publisher keeps its own codec.
         "compression": fn compression(spec, codec: v1::Compression) { spec.set_compression(codec); }
+        /// Offloads older messages to the cluster's tier.
+        "local_age_us": fn local_age(spec, age: impl Into<Option<Duration>>) { spec.local_age_us = age.into().map(micros); }
+        /// Offloads the oldest messages beyond this size per shard to the cluster's tier.
+        "local_bytes": fn local_bytes(spec, bytes: impl Into<Option<u64>>) { spec.local_bytes = bytes.into(); }
         /// Forbids the removal of single messages. Cannot be undone.
         "deny_delete": fn deny_delete(spec) { spec.deny_delete = true; }
         /// Forbids purges. Cannot be undone.

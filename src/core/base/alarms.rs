@@ -39,6 +39,12 @@ pub enum AlarmKind {
     Certificate,
     /// The node was permanently removed from its cluster.
     Removed,
+    /// The node cannot use the tier, so messages stay local and offloaded ones cannot be read.
+    TierUnavailable,
+    /// An object in the tier is missing or damaged.
+    TierDamaged,
+    /// Another copy of this cluster may use the same objects, so none is deleted.
+    TierShared,
 }
 
 impl AlarmKind {
@@ -57,6 +63,9 @@ impl AlarmKind {
         AlarmKind::Certificate,
         AlarmKind::Removed,
         AlarmKind::DamagedMessages,
+        AlarmKind::TierUnavailable,
+        AlarmKind::TierDamaged,
+        AlarmKind::TierShared,
     ];
 
     /// Returns the name used in metrics, reports and the API.
@@ -75,6 +84,9 @@ impl AlarmKind {
             AlarmKind::ReplicasDiffer => "replicas_differ",
             AlarmKind::Certificate => "certificate",
             AlarmKind::Removed => "removed",
+            AlarmKind::TierUnavailable => "tier_unavailable",
+            AlarmKind::TierDamaged => "tier_damaged",
+            AlarmKind::TierShared => "tier_shared",
         }
     }
 
@@ -91,6 +103,9 @@ impl AlarmKind {
             | AlarmKind::Quarantine
             | AlarmKind::ReplicasDiffer
             | AlarmKind::Certificate
+            | AlarmKind::TierUnavailable
+            | AlarmKind::TierDamaged
+            | AlarmKind::TierShared
             | AlarmKind::Removed => false,
         }
     }

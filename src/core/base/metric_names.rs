@@ -236,6 +236,8 @@ metric_table! {
         "Batches that this node cannot read and has not repaired yet. Alert if it stays above 0.";
     STORAGE_REPAIRED_BATCHES_TOTAL = "storage_repaired_batches_total", Counter, "batches", [],
         "Unreadable batches that were replaced with another replica's copy.";
+    STORAGE_TIER_REQUESTS_TOTAL = "storage_tier_requests_total", Counter, "requests", ["action", "result"],
+        "Requests to the tier: `read`, `write`, `list` or `delete`, with the result `ok` or `error`.";
     STORAGE_SCRUBBED_BYTES_TOTAL = "storage_scrubbed_bytes_total", Counter, "bytes", [],
         "Bytes that the scrubber and `mainstem cluster verify` have verified.";
     STORAGE_SCRUB_PASSES_TOTAL = "storage_scrub_passes_total", Counter, "passes", [],
@@ -297,6 +299,10 @@ metric_table! {
         "Retained messages.";
     STREAM_STORED_BYTES = "stream_stored_bytes", Gauge, "bytes", ["stream_namespace", "stream"],
         "Size of the retained messages, not counting replicas.";
+    STREAM_OFFLOADED_BYTES = "stream_offloaded_bytes", Gauge, "bytes", ["stream_namespace", "stream"],
+        "The part of the retained messages that is in the tier. Absent if the stream has never been tiered.";
+    STREAM_OFFLOAD_WAITING_BYTES = "stream_offload_waiting_bytes", Gauge, "bytes", ["stream_namespace", "stream"],
+        "Estimated size of the local messages that exceed a local limit. Absent if the stream has never been tiered.";
     STREAM_PUBLISHED_MESSAGES_TOTAL = "stream_published_messages_total", Counter, "messages",
         ["stream_namespace", "stream"],
         "Messages appended while this node was the leader. Includes messages copied from an origin or a source.";

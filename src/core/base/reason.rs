@@ -232,6 +232,7 @@ reasons! {
         and the stream has `discard_new_per_subject`. The retry class is `did_not_happen` if the rest of the batch \
         can be resent without this message.";
     SUBJECT_NOT_IN_STREAM: InvalidArgument, CannotWork, "The stream does not accept this subject.";
+    TIER_UNAVAILABLE: Unavailable, DidNotHappen, "The store for [offloaded messages](../operate/tiering.md#the-store-fails) cannot be used now. Retry later.";
     TIMED_OUT: DeadlineExceeded, MayHaveHappened, "The client's deadline expired before the request completed.";
     TOO_LATE_TO_REPEAT: FailedPrecondition, MayHaveHappened, "An earlier attempt may have been stored, and \
         `duplicate_window` has passed since then. A retry could store a duplicate.";

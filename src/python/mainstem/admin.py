@@ -80,6 +80,10 @@ class StreamSettings(TypedDict, total=False):
     """The linked cluster for which mirrored acks wait. Default: the first one that mirrors the stream."""
     compression: Literal["none", "lz4", "zstd"]
     """Compresses the batches that nodes build. Readers need the extra of the same name."""
+    local_age: Span | None
+    """Offloads older messages to the cluster's tier."""
+    local_bytes: int | None
+    """Offloads the oldest messages beyond this size per shard to the cluster's tier."""
     allow_rollup: bool
     """Allows messages with `rollup`, which replace earlier messages."""
     allow_schedules: bool
@@ -185,10 +189,14 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
         elif setting == "duplicate_window":
             path = "duplicate_window_us"
             spec.duplicate_window_us = span_us(value, setting)
-        elif setting == "delete_marker_ttl":
-            path = "delete_marker_ttl_us"
+        elif setting in ("delete_marker_ttl", "local_age"):
+            path = f"{setting}_us"
             if value is not None:
-                spec.delete_marker_ttl_us = span_us(value, setting)
+                setattr(spec, path, span_us(value, setting))
+        elif setting == "local_bytes":
+            if value is not None:
+                with _errors_for(setting, value):
+                    spec.local_bytes = value
         elif setting == "metadata":
             spec.metadata.update(value)
         elif setting in ("zones", "tags"):

@@ -250,6 +250,8 @@ impl PublishError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ReadError {
     #[error(transparent)]
+    Tier(#[from] crate::tier::TierError),
+    #[error(transparent)]
     Stream(#[from] StreamError),
     #[error("{0}")]
     BadRequest(String),
@@ -337,6 +339,7 @@ impl ReadError {
         match self {
             ReadError::Stream(e) => e.reason(),
             ReadError::BadRequest(_) | ReadError::FilterTooBroad => reason::BAD_REQUEST,
+            ReadError::Tier(e) => e.reason(),
             ReadError::WatchExpired => reason::WATCH_EXPIRED,
             ReadError::BadCursor(_) => reason::BAD_CURSOR,
             ReadError::NotRetained { .. } => reason::NOT_RETAINED,

@@ -16,6 +16,7 @@ pub mod restore;
 mod router;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
+pub mod tier;
 mod wildcard;
 
 use mainstem_control as control;

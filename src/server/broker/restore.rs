@@ -22,6 +22,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time to wait for the entries of one attempt to be applied.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// A restore pauses while this much of a shard waits to be offloaded, because the stream may not fit on the disk.
+const WAITING_BYTES_MAX: u64 = 256 << 20;
+
 /// Called when the local replica has queued the entries of an attempt, before they are committed.
 type OnProposed<'a> = &'a (dyn Fn() + Sync);
 
@@ -108,6 +111,12 @@ impl Broker {
     ) -> Result<Reply, CallFailure> {
         let admitted = self.publishes.admit(group.id);
         admitted.map_err(|error| rejected(error.to_string()))?;
+        let shard = entries
+            .first()
+            .and_then(|entry| self.groups.directory().get(crate::model::ShardId::new(entry.shard_id)));
+        if shard.is_some_and(|shard| shard.waiting_bytes() > WAITING_BYTES_MAX) {
+            return Err(rejected("earlier messages have not been offloaded to the tier yet"));
+        }
         match tokio::time::timeout(ATTEMPT_TIMEOUT, self.propose_restored(group, entries, on_proposed)).await {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(ProposeError::NotLeader { .. })) => Ok(Reply::Elsewhere(self.router.redirect(group.id))),

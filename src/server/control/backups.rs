@@ -99,15 +99,16 @@ impl StreamAdmin {
 
     /// Records the latest successful run of a backup.
     pub async fn record_backup(&self, backup: v1::BackupRecord, origin: Origin) -> Result<(), AdminError> {
-        self.change_backups(Op::RecordBackup(backup), origin).await
+        self.change_cluster(Op::RecordBackup(backup), origin).await
     }
 
     /// Deletes the record of a backup, if there is one.
     pub async fn forget_backup(&self, name: String, origin: Origin) -> Result<(), AdminError> {
-        self.change_backups(Op::ForgetBackup(name), origin).await
+        self.change_cluster(Op::ForgetBackup(name), origin).await
     }
 
-    async fn change_backups(&self, op: Op, origin: Origin) -> Result<(), AdminError> {
+    /// Proposes a command that changes only the cluster record.
+    pub async fn change_cluster(&self, op: Op, origin: Origin) -> Result<(), AdminError> {
         let outcome = self.catalog.propose_as(origin, op).await?;
         if let MetaOutcome::Rejected(rejection) = outcome {
             Err(AdminError::Refused(rejection))

@@ -12,7 +12,7 @@ pub enum AdminError {
     #[error("there is no stream {name:?} in namespace {namespace:?}; `mainstem stream ls` lists the streams")]
     NotFound { namespace: String, name: String },
     #[error(
-        "cluster {cluster:?} writes stream {name:?} and controls its settings; only replicas, placement and \
+        "cluster {cluster:?} writes stream {name:?} and controls its settings; only replicas, placement, local limits and \
          dedicated groups can be changed here. Select the writer with `--cluster {cluster}`"
     )]
     IsMirror { name: String, cluster: String },

@@ -49,12 +49,7 @@ impl StreamAdmin {
         current: &v1::StreamSpec,
         writer: &str,
     ) -> Result<(), AdminError> {
-        let mut comparable = v1::StreamSpec {
-            replicas: current.replicas,
-            placement: current.placement.clone(),
-            dedicated: current.dedicated,
-            ..spec::as_declared(requested, current)
-        };
+        let mut comparable = super::mirrors::with_local_settings(spec::as_declared(requested, current), current);
         if comparable.sources != current.sources {
             // The program may name its sources as seen from the writer.
             let own = self.local.view.cluster().unwrap_or_default().cluster_name;

@@ -40,12 +40,22 @@ pub fn localize_sources(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> 
     named.filter(is_other).collect()
 }
 
+/// The settings that a mirror does not take from its writer.
+pub(crate) const LOCAL_SETTINGS: [&str; 5] = ["replicas", "placement", "dedicated", "local_age_us", "local_bytes"];
+
+pub(crate) fn with_local_settings(mut spec: v1::StreamSpec, own: &v1::StreamSpec) -> v1::StreamSpec {
+    for option in STREAM.iter().filter(|option| LOCAL_SETTINGS.contains(&option.path)) {
+        option.copy(own, &mut spec);
+    }
+    spec
+}
+
 impl StreamAdmin {
     /// Creates a mirror of another cluster's stream and waits until its shards exist. `spec` must be normalised. The
     /// returned `bool` is true if the mirror already existed.
     pub async fn create_mirror(
         &self,
-        spec: v1::StreamSpec,
+        mut spec: v1::StreamSpec,
         stream_id: String,
         copy: pb::StreamCopy,
         origin: Origin,
@@ -55,6 +65,9 @@ impl StreamAdmin {
             return Err(AdminError::NotReady(what.into()));
         }
         self.check_durability(&spec)?;
+        if self.local.view.cluster().is_none_or(|cluster| cluster.tier.is_none()) {
+            (spec.local_age_us, spec.local_bytes) = (None, None);
+        }
         let mut copy = super::failover::at_level(copy, self.local.view.feature_level());
         if Feature::MirrorOrigin.is_active(self.local.view.feature_level()) {
             copy.first_origin = copy.cluster.clone();
@@ -169,8 +182,7 @@ impl StreamAdmin {
         self.wait_for_outcome(&namespace, &name, outcome, is_created).await
     }
 
-    /// Updates a mirror to match the stream's settings in the writer cluster. The replica count and placement remain
-    /// local settings.
+    /// Updates a mirror to match the stream's settings in the writer cluster, except for the local ones.
     pub async fn sync_mirror_spec(
         &self,
         stream: &StreamView,
@@ -181,13 +193,8 @@ impl StreamAdmin {
         if let Some(what) = stream.unconfirmed_mirror() {
             return Err(AdminError::Refused(MetaRejection::InFlight { what }));
         }
-        let mut spec = v1::StreamSpec {
-            replicas: stream.spec.replicas,
-            placement: stream.spec.placement.clone(),
-            dedicated: stream.spec.dedicated,
-            sources: localize_sources(theirs, clusters),
-            ..theirs.clone()
-        };
+        let mut spec = with_local_settings(theirs.clone(), &stream.spec);
+        spec.sources = localize_sources(theirs, clusters);
         self.check_durability(&spec)?;
         let own = (&stream.spec, self.local.view.feature_level());
         options::merge_from_cluster(STREAM, (&mut spec, their_level), own);

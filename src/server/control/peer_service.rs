@@ -80,6 +80,7 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
         | PeerMethod::Upgrade
         | PeerMethod::LockTurn
         | PeerMethod::Clients
+        | PeerMethod::Tier
         | PeerMethod::NodeReport
         | PeerMethod::GroupAdmin
         | PeerMethod::Publish

@@ -402,7 +402,7 @@ impl StreamAdmin {
         if let Some(copy) = current.written_elsewhere()
             && !paths
                 .iter()
-                .all(|path| matches!(path.as_str(), "replicas" | "placement" | "dedicated"))
+                .all(|path| super::mirrors::LOCAL_SETTINGS.contains(&path.as_str()))
         {
             let (name, cluster) = (requested.name.clone(), copy.cluster.clone());
             return Err(AdminError::IsMirror { name, cluster });

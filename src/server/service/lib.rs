@@ -255,6 +255,7 @@ impl Service {
             }),
             access: AccessHandler::new(operations.clone(), admission.clone(), namespace_quota.clone(), &denials),
             integrity: Arc::new(IntegrityHandler {
+                tier: broker::tier::Tier::start(broker.clone(), control.clone()),
                 control: control.clone(),
                 admission: admission.clone(),
                 audit: audit.clone(),

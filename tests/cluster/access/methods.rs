@@ -133,9 +133,9 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => ("operate", Vec::new()),
         "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "UpdateSettings" | "SetRemote"
         | "RemoveRemote" | "UpdateUpgrade" => ("operate", Vec::new()),
-        "VerifyData" => ("operate", Vec::new()),
+        "VerifyData" | "GetTier" | "VerifyTier" => ("operate", Vec::new()),
         "ListClients" | "DisconnectClient" => ("", Vec::new()),
-        "AcceptLoss" => ("", Vec::new()),
+        "AcceptLoss" | "SetTier" => ("", Vec::new()),
         "ListQuarantined" | "ReadQuarantined" | "DropQuarantined" => ("", Vec::new()),
         "ListLockouts" => ("operate", Vec::new()),
         "ExportUsers" | "RestoreUsers" | "AdoptUsers" => ("", Vec::new()),

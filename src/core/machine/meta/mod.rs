@@ -34,6 +34,7 @@ mod shared_map;
 mod stream_table;
 mod streams;
 mod subjects;
+mod tier;
 mod tombstones;
 
 use std::sync::Arc;
@@ -305,6 +306,7 @@ impl MetaMachine {
             Op::RemoveNode(remove) => self.remove_node(sink, time_us, remove),
             Op::SetClusterVersion(set) => self.set_cluster_version(sink, set),
             Op::UpdateSettings(update) => self.cluster.update_settings(update),
+            Op::UpdateTier(update) => self.cluster.update_tier(&self.streams, update),
             Op::SetMetaVoters(set) => self.cluster.set_meta_voters(set),
             Op::ReplaceMetaReplica(replace) => self.nodes.replace_meta_replica(sink, &self.cluster, replace),
             Op::GroupFormed(formed) => self.groups.formed(sink, formed),

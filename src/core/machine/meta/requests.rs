@@ -245,6 +245,7 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::DropLostGroup(_)
         | Op::PlanShardMove(_)
         | Op::SplitGroup(_)
+        | Op::UpdateTier(_)
         | Op::ShardSealed(_)
         | Op::ShardAdopted(_)
         | Op::ShardMoveDone(_)

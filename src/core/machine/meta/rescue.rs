@@ -136,6 +136,9 @@ impl MetaMachine {
         self.nodes.keep_rescuer(sink, &mut cluster, by);
         let skipped = self.forget_unconfirmed(sink, &mut cluster);
         cluster.skipped.push(skipped);
+        if self.cluster.has(Feature::Tiering) {
+            cluster.rescued_us = time_us;
+        }
         cluster.next_group_id += SKIPPED;
         cluster.next_replica_id += SKIPPED;
         cluster.next_shard_id += SKIPPED;

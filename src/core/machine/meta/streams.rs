@@ -80,6 +80,7 @@ impl MetaMachine {
         }
         self.access.check_stream_quota(&self.streams, &spec.namespace)?;
         self.streams.check_overlap(spec, None)?;
+        self.cluster.check_tiered(spec)?;
         let map = ShardMap::even(spec.shards).map_err(|error| bad(&error.to_string()))?;
         if spec.replicas == 0 {
             return Err(bad("it has no replicas"));
@@ -146,6 +147,7 @@ impl MetaMachine {
             return Err(MetaRejection::BadSpec { why });
         }
         self.streams.check_overlap(new, Some(id_of(&stream)))?;
+        self.cluster.check_tiered(new)?;
         self.streams
             .check_added(&self.cluster, &self.nodes, &self.groups, &stream, new)?;
         if new.replicas == 0 {
@@ -172,6 +174,7 @@ impl MetaMachine {
                 former_subjects,
                 loosened_revision,
                 rescued_revision: 0,
+                was_tiered: stream.uses_tier(),
                 lowered_until_us,
                 spec: Some(new.clone()),
                 ..pb::StreamRecord::clone(&stream)
@@ -266,6 +269,7 @@ impl MetaMachine {
         let Ok(mut cluster) = self.cluster.edit() else {
             return Ok(Commit::Done(MetaOutcome::StreamForgotten(stream)));
         };
+        cluster.add_tier_tombstones(&stream);
         // The deleted shards may have been the last in shared groups that have permanently lost their quorum. Those
         // groups can now be replaced.
         self.placer()

@@ -23,7 +23,7 @@ const GROUP_RANGES_MAX: usize = 1_024;
 /// Maximum number of dropped shards that the catalog remembers.
 const DROPPED_SHARDS_MAX: usize = 256;
 
-fn keep_last<T>(list: &mut Vec<T>, max: usize) {
+pub(super) fn keep_last<T>(list: &mut Vec<T>, max: usize) {
     list.drain(..list.len().saturating_sub(max));
 }
 

@@ -22,6 +22,10 @@ pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
         let why = "cannot be combined with discard_new_per_subject: a delete marker would keep an empty subject full";
         return Err(SpecError::new("delete_marker_ttl_us", why));
     }
+    if spec.counters && spec.is_tiered() {
+        let why = "a stream of counters cannot be tiered, because each increment reads the previous total";
+        return Err(SpecError::new("counters", why));
+    }
     check_transform(spec)?;
     let is_limited = matches!(spec.retention(), RetentionPolicy::Unspecified | RetentionPolicy::Limits);
     if spec.sealed && !is_limited {

@@ -146,7 +146,22 @@ pub const STREAM: &[Row] = &[
                sessions, such as `mainstem pub`, keep their own codec")
         .slot(|s| Slot::Choice(&mut s.compression, CODECS)).form(15, "Compression", "For batches that nodes build")
         .lines(&[line(InfoFeatures, 11, "compression", "{}"), line(ConsolePublishing, 10, "Compression", "{}")]),
+    option!(local_age_us, |s| optional(s.local_age_us, Micros)).since(Feature::Tiering).editable().flag("local-age")
+        .help("Offload older messages to the cluster's tier (`mainstem cluster tier`); `none` removes the limit")
+        .slot(|s| Slot::Duration(&mut s.local_age_us)).form(16, "Local age", "Older messages move to the tier")
+        .lines(&[line(InfoLimits, 5, "local age", "{}"), line(ConsoleLimits, 4, "Local age", "{}")]),
+    option!(local_bytes, |s| optional(s.local_bytes, Bytes)).since(Feature::Tiering).editable().flag("local-bytes")
+        .help("Offload the oldest messages beyond this size per shard to the cluster's tier; `none` removes the limit")
+        .slot(|s| Slot::Size(&mut s.local_bytes)).form(17, "Local size per shard", "The excess moves to the tier")
+        .lines(&[line(InfoLimits, 6, "local bytes", "{} per shard"), line(ConsoleLimits, 5, "Local size per shard", "{}")]),
 ];
+
+impl StreamSpec {
+    /// Returns whether the stream offloads messages to its cluster's tier.
+    pub fn is_tiered(&self) -> bool {
+        self.local_age_us.is_some() || self.local_bytes.is_some()
+    }
+}
 
 fn limits(spec: &StreamSpec) -> Limits {
     spec.limits.unwrap_or_default()

@@ -40,7 +40,7 @@ class NodeVerification(_message.Message):
     def __init__(self, node_name: _Optional[str] = ..., error: _Optional[str] = ..., started: bool = ..., running: bool = ..., verified_bytes: _Optional[int] = ..., percent: _Optional[int] = ..., repaired_batches: _Optional[int] = ..., damaged_batches: _Optional[int] = ..., damaged: _Optional[_Iterable[_Union[DamagedBatch, _Mapping]]] = ...) -> None: ...
 
 class DamagedBatch(_message.Message):
-    __slots__ = ("shard_id", "namespace", "stream", "shard", "first_sequence", "last_sequence", "lost")
+    __slots__ = ("shard_id", "namespace", "stream", "shard", "first_sequence", "last_sequence", "lost", "object")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
@@ -48,6 +48,7 @@ class DamagedBatch(_message.Message):
     FIRST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
+    OBJECT_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     namespace: str
     stream: str
@@ -55,16 +56,39 @@ class DamagedBatch(_message.Message):
     first_sequence: int
     last_sequence: int
     lost: bool
-    def __init__(self, shard_id: _Optional[int] = ..., namespace: _Optional[str] = ..., stream: _Optional[str] = ..., shard: _Optional[int] = ..., first_sequence: _Optional[int] = ..., last_sequence: _Optional[int] = ..., lost: bool = ...) -> None: ...
+    object: str
+    def __init__(self, shard_id: _Optional[int] = ..., namespace: _Optional[str] = ..., stream: _Optional[str] = ..., shard: _Optional[int] = ..., first_sequence: _Optional[int] = ..., last_sequence: _Optional[int] = ..., lost: bool = ..., object: _Optional[str] = ...) -> None: ...
 
 class AcceptLossRequest(_message.Message):
-    __slots__ = ("shard_id", "first_sequence")
+    __slots__ = ("shard_id", "first_sequence", "object")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    OBJECT_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     first_sequence: int
-    def __init__(self, shard_id: _Optional[int] = ..., first_sequence: _Optional[int] = ...) -> None: ...
+    object: str
+    def __init__(self, shard_id: _Optional[int] = ..., first_sequence: _Optional[int] = ..., object: _Optional[str] = ...) -> None: ...
 
 class AcceptLossResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class VerifyTierRequest(_message.Message):
+    __slots__ = ("shard_id", "sequence")
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    shard_id: int
+    sequence: int
+    def __init__(self, shard_id: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
+
+class VerifyTierResponse(_message.Message):
+    __slots__ = ("next", "verified_bytes", "percent", "damaged")
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PERCENT_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    next: VerifyTierRequest
+    verified_bytes: int
+    percent: int
+    damaged: _containers.RepeatedCompositeFieldContainer[DamagedBatch]
+    def __init__(self, next: _Optional[_Union[VerifyTierRequest, _Mapping]] = ..., verified_bytes: _Optional[int] = ..., percent: _Optional[int] = ..., damaged: _Optional[_Iterable[_Union[DamagedBatch, _Mapping]]] = ...) -> None: ...

@@ -24,6 +24,11 @@ class IntegrityServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_integrity__pb2.AcceptLossRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_integrity__pb2.AcceptLossResponse.FromString,
                 )
+        self.VerifyTier = channel.unary_unary(
+                '/mainstem.v1.IntegrityService/VerifyTier',
+                request_serializer=mainstem_dot_v1_dot_integrity__pb2.VerifyTierRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_integrity__pb2.VerifyTierResponse.FromString,
+                )
 
 
 class IntegrityServiceServicer(object):
@@ -44,6 +49,13 @@ class IntegrityServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def VerifyTier(self, request, context):
+        """Downloads and verifies the next part of the offloaded messages. Requires `operate`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_IntegrityServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -56,6 +68,11 @@ def add_IntegrityServiceServicer_to_server(servicer, server):
                     servicer.AcceptLoss,
                     request_deserializer=mainstem_dot_v1_dot_integrity__pb2.AcceptLossRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_integrity__pb2.AcceptLossResponse.SerializeToString,
+            ),
+            'VerifyTier': grpc.unary_unary_rpc_method_handler(
+                    servicer.VerifyTier,
+                    request_deserializer=mainstem_dot_v1_dot_integrity__pb2.VerifyTierRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_integrity__pb2.VerifyTierResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -98,5 +115,22 @@ class IntegrityService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.IntegrityService/AcceptLoss',
             mainstem_dot_v1_dot_integrity__pb2.AcceptLossRequest.SerializeToString,
             mainstem_dot_v1_dot_integrity__pb2.AcceptLossResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def VerifyTier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.IntegrityService/VerifyTier',
+            mainstem_dot_v1_dot_integrity__pb2.VerifyTierRequest.SerializeToString,
+            mainstem_dot_v1_dot_integrity__pb2.VerifyTierResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

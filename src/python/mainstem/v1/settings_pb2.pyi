@@ -41,3 +41,37 @@ class SetSettingsResponse(_message.Message):
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     settings: SettingValues
     def __init__(self, settings: _Optional[_Union[SettingValues, _Mapping]] = ...) -> None: ...
+
+class Tier(_message.Message):
+    __slots__ = ("location", "delete_after_us")
+    LOCATION_FIELD_NUMBER: _ClassVar[int]
+    DELETE_AFTER_US_FIELD_NUMBER: _ClassVar[int]
+    location: str
+    delete_after_us: int
+    def __init__(self, location: _Optional[str] = ..., delete_after_us: _Optional[int] = ...) -> None: ...
+
+class GetTierRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetTierResponse(_message.Message):
+    __slots__ = ("tier",)
+    TIER_FIELD_NUMBER: _ClassVar[int]
+    tier: Tier
+    def __init__(self, tier: _Optional[_Union[Tier, _Mapping]] = ...) -> None: ...
+
+class SetTierRequest(_message.Message):
+    __slots__ = ("location", "delete_after_us", "claim")
+    LOCATION_FIELD_NUMBER: _ClassVar[int]
+    DELETE_AFTER_US_FIELD_NUMBER: _ClassVar[int]
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    location: str
+    delete_after_us: int
+    claim: bool
+    def __init__(self, location: _Optional[str] = ..., delete_after_us: _Optional[int] = ..., claim: bool = ...) -> None: ...
+
+class SetTierResponse(_message.Message):
+    __slots__ = ("tier",)
+    TIER_FIELD_NUMBER: _ClassVar[int]
+    tier: Tier
+    def __init__(self, tier: _Optional[_Union[Tier, _Mapping]] = ...) -> None: ...

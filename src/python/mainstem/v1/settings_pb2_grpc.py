@@ -24,6 +24,16 @@ class SettingsServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_settings__pb2.SetSettingsRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_settings__pb2.SetSettingsResponse.FromString,
                 )
+        self.GetTier = channel.unary_unary(
+                '/mainstem.v1.SettingsService/GetTier',
+                request_serializer=mainstem_dot_v1_dot_settings__pb2.GetTierRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_settings__pb2.GetTierResponse.FromString,
+                )
+        self.SetTier = channel.unary_unary(
+                '/mainstem.v1.SettingsService/SetTier',
+                request_serializer=mainstem_dot_v1_dot_settings__pb2.SetTierRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_settings__pb2.SetTierResponse.FromString,
+                )
 
 
 class SettingsServiceServicer(object):
@@ -42,6 +52,20 @@ class SettingsServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetTier(self, request, context):
+        """Requires `operate`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetTier(self, request, context):
+        """Sets the store for offloaded messages, after every node has probed it. Requires the role `admin` and cluster version 5.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SettingsServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -54,6 +78,16 @@ def add_SettingsServiceServicer_to_server(servicer, server):
                     servicer.SetSettings,
                     request_deserializer=mainstem_dot_v1_dot_settings__pb2.SetSettingsRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_settings__pb2.SetSettingsResponse.SerializeToString,
+            ),
+            'GetTier': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTier,
+                    request_deserializer=mainstem_dot_v1_dot_settings__pb2.GetTierRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_settings__pb2.GetTierResponse.SerializeToString,
+            ),
+            'SetTier': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetTier,
+                    request_deserializer=mainstem_dot_v1_dot_settings__pb2.SetTierRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_settings__pb2.SetTierResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -96,5 +130,39 @@ class SettingsService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.SettingsService/SetSettings',
             mainstem_dot_v1_dot_settings__pb2.SetSettingsRequest.SerializeToString,
             mainstem_dot_v1_dot_settings__pb2.SetSettingsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def GetTier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.SettingsService/GetTier',
+            mainstem_dot_v1_dot_settings__pb2.GetTierRequest.SerializeToString,
+            mainstem_dot_v1_dot_settings__pb2.GetTierResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def SetTier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.SettingsService/SetTier',
+            mainstem_dot_v1_dot_settings__pb2.SetTierRequest.SerializeToString,
+            mainstem_dot_v1_dot_settings__pb2.SetTierResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

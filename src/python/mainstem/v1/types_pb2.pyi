@@ -38,6 +38,13 @@ class Consistency(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CONSISTENCY_LINEARIZABLE: _ClassVar[Consistency]
     CONSISTENCY_LOCAL: _ClassVar[Consistency]
     CONSISTENCY_WRITER: _ClassVar[Consistency]
+
+class Compression(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    COMPRESSION_UNSPECIFIED: _ClassVar[Compression]
+    COMPRESSION_NONE: _ClassVar[Compression]
+    COMPRESSION_LZ4: _ClassVar[Compression]
+    COMPRESSION_ZSTD: _ClassVar[Compression]
 DISCARD_POLICY_UNSPECIFIED: DiscardPolicy
 DISCARD_POLICY_OLD: DiscardPolicy
 DISCARD_POLICY_NEW: DiscardPolicy
@@ -56,6 +63,10 @@ CONSISTENCY_UNSPECIFIED: Consistency
 CONSISTENCY_LINEARIZABLE: Consistency
 CONSISTENCY_LOCAL: Consistency
 CONSISTENCY_WRITER: Consistency
+COMPRESSION_UNSPECIFIED: Compression
+COMPRESSION_NONE: Compression
+COMPRESSION_LZ4: Compression
+COMPRESSION_ZSTD: Compression
 
 class Partitioning(_message.Message):
     __slots__ = ("subject", "subject_tokens", "key")
@@ -96,7 +107,7 @@ class Limits(_message.Message):
     def __init__(self, max_age_us: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_messages: _Optional[int] = ..., max_message_bytes: _Optional[int] = ..., discard: _Optional[_Union[DiscardPolicy, str]] = ...) -> None: ...
 
 class StreamSpec(_message.Message):
-    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish", "standby")
+    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish", "standby", "compression", "local_age_us", "local_bytes")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -135,6 +146,9 @@ class StreamSpec(_message.Message):
     JETSTREAM_FIELD_NUMBER: _ClassVar[int]
     REPUBLISH_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
+    COMPRESSION_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_AGE_US_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     description: str
@@ -166,7 +180,10 @@ class StreamSpec(_message.Message):
     jetstream: JetStreamSettings
     republish: Republish
     standby: str
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ..., standby: _Optional[str] = ...) -> None: ...
+    compression: Compression
+    local_age_us: int
+    local_bytes: int
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ..., standby: _Optional[str] = ..., compression: _Optional[_Union[Compression, str]] = ..., local_age_us: _Optional[int] = ..., local_bytes: _Optional[int] = ...) -> None: ...
 
 class JetStreamSettings(_message.Message):
     __slots__ = ("mirror", "starts")
@@ -284,7 +301,7 @@ class SlotRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("index", "shard_id", "group_id", "leader_node", "term", "floor", "tail", "messages", "bytes", "first_time_us", "last_time_us", "replicas", "message_ids", "message_ids_max")
+    __slots__ = ("index", "shard_id", "group_id", "leader_node", "term", "floor", "tail", "messages", "bytes", "first_time_us", "last_time_us", "replicas", "message_ids", "message_ids_max", "offloaded_bytes", "waiting_bytes")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
@@ -299,6 +316,8 @@ class Shard(_message.Message):
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_IDS_MAX_FIELD_NUMBER: _ClassVar[int]
+    OFFLOADED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WAITING_BYTES_FIELD_NUMBER: _ClassVar[int]
     index: int
     shard_id: int
     group_id: int
@@ -313,7 +332,9 @@ class Shard(_message.Message):
     replicas: _containers.RepeatedCompositeFieldContainer[Replica]
     message_ids: int
     message_ids_max: int
-    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., group_id: _Optional[int] = ..., leader_node: _Optional[int] = ..., term: _Optional[int] = ..., floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., first_time_us: _Optional[int] = ..., last_time_us: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., message_ids: _Optional[int] = ..., message_ids_max: _Optional[int] = ...) -> None: ...
+    offloaded_bytes: int
+    waiting_bytes: int
+    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., group_id: _Optional[int] = ..., leader_node: _Optional[int] = ..., term: _Optional[int] = ..., floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., first_time_us: _Optional[int] = ..., last_time_us: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., message_ids: _Optional[int] = ..., message_ids_max: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., waiting_bytes: _Optional[int] = ...) -> None: ...
 
 class Replica(_message.Message):
     __slots__ = ("replica_id", "node_id", "leader", "state", "lag_entries", "lag_bytes", "lag_us", "node_name", "learner")

@@ -187,7 +187,9 @@ pub(super) async fn scan(
         .next()
         .filter(|only| counters.len() == 1 && !only.is_empty());
     let filters = only.and_then(|filters| FilterSet::parse(filters.iter()).ok());
-    let mut reader = ShardReader::new(replicas, source, tail, filters).skip_scheduled();
+    let mut reader = ShardReader::new(replicas, source, tail, filters)
+        .skip_scheduled()
+        .without_payloads();
     reader.read_ranges(&ranges);
     let end = ranges.last().map_or(Sequence::FIRST, |(_, end)| *end);
     let (started, mut found, mut first_match, mut unscanned) = (Instant::now(), 0, u64::MAX, u64::MAX);

@@ -55,7 +55,8 @@ impl KeyReader {
         Some(Self {
             stream,
             reader: ShardReader::new(&consumers.replicas, source, Sequence::new(consumer.next), filters)
-                .skip_scheduled(),
+                .skip_scheduled()
+                .without_payloads(),
         })
     }
 

@@ -50,7 +50,7 @@ impl Replay {
         let mut last = None;
         if consumer.delivered > 0 && consumer.next > 1 {
             let before = Sequence::new(consumer.next - 1);
-            let mut reader = ShardReader::new(&consumers.replicas, source(), before, None);
+            let mut reader = ShardReader::new(&consumers.replicas, source(), before, None).without_payloads();
             reader.read_range(before, next);
             if let Step::Deliver(delivery) = reader.step(1, READ_BYTES_MAX).await? {
                 // Credit the time that has passed since the last delivery. Otherwise the delay would restart with each
@@ -63,7 +63,7 @@ impl Replay {
             }
         }
         Ok(Self {
-            reader: ShardReader::new(&consumers.replicas, source(), next, filters),
+            reader: ShardReader::new(&consumers.replicas, source(), next, filters).without_payloads(),
             until: next,
             ahead: None,
             last,

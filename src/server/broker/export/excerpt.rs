@@ -13,6 +13,7 @@ use crate::model::Sequence;
 use crate::read::reader::{FILL_BYTES, damaged, storage};
 use crate::storage::ShardSnapshot;
 use crate::wire::internal as pb;
+use crate::wire::outline;
 use crate::{Broker, Consistency, ShardAccess};
 
 /// Maximum number of batches and of records whose deletions are in one excerpt.
@@ -60,10 +61,21 @@ pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<p
         }
         Some(Part::Batches(range)) => {
             let found = snapshot.batches(Sequence::new(range.from), FILL_BYTES.min(range.bytes_max as usize));
-            let found = found.map_err(storage)?.into_iter();
-            excerpt.batches = found
-                .map(|(batch, deleted)| pb::MirroredBatch::new(batch, deleted))
-                .collect();
+            for (record, deleted) in found.map_err(storage)? {
+                if !outline::is_outline(&record.batch) {
+                    excerpt.batches.push(pb::MirroredBatch::new(record, deleted));
+                    continue;
+                }
+                for (mut batch, deleted) in
+                    outline::split_holes(&outline::skeletons(&record).map_err(damaged)?, &deleted)
+                {
+                    if batch.end().get() > range.from {
+                        batch.batch = Bytes::new();
+                        excerpt.batches.push(pb::MirroredBatch::new(batch, deleted));
+                    }
+                }
+                excerpt.outlines.push(pb::MirroredBatch::new(record, deleted));
+            }
             excerpt.ids = deleted_ids(snapshot, record.floor, &mut excerpt.batches)?;
         }
         Some(Part::TrimmedIdsFrom(from)) => excerpt.ids = trimmed_ids(snapshot, from, record.floor)?,
@@ -129,8 +141,15 @@ fn trimmed_ids(snapshot: &ShardSnapshot<'_>, from: u64, floor: u64) -> Result<Op
         if page.ids.is_empty() {
             return Ok(None);
         }
-        let first = snapshot.batches(Sequence::new(floor), 1).map_err(storage)?;
-        page.upto = first.first().map_or(floor, |(batch, _)| floor.min(batch.base.get()));
+        let first = read(
+            snapshot,
+            Some(Part::Batches(pb::ExportBatches {
+                from: floor,
+                bytes_max: 1,
+            })),
+        )?
+        .batches;
+        page.upto = first.first().map_or(floor, |batch| floor.min(batch.base));
     }
     Ok((page.upto > from).then_some(page))
 }

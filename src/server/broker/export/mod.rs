@@ -154,6 +154,30 @@ impl Exports {
         snapshot: pb::ExportSnapshot,
         part: Option<Part>,
     ) -> Result<pb::ShardExcerpt, ReadError> {
+        let mut excerpt = self.read_pinned(shard, snapshot, part).await?;
+        let outlines = Vec::from_iter(
+            excerpt
+                .outlines
+                .drain(..)
+                .map(|record| (record.to_stored(), record.deleted)),
+        );
+        for (batch, _) in self.replicas.frames.expand(shard, outlines).await? {
+            if let Ok(at) = excerpt
+                .batches
+                .binary_search_by_key(&batch.base.get(), |listed| listed.base)
+            {
+                excerpt.batches[at].batch = batch.batch;
+            }
+        }
+        Ok(excerpt)
+    }
+
+    async fn read_pinned(
+        &self,
+        shard: ShardId,
+        snapshot: pb::ExportSnapshot,
+        part: Option<Part>,
+    ) -> Result<pb::ShardExcerpt, ReadError> {
         let node = NodeId::new(snapshot.node_id);
         let peers = match &self.router.peers {
             Some(peers) if node != self.node => peers,

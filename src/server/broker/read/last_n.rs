@@ -89,7 +89,7 @@ fn scan_backwards(
             return Ok(Sequence::new(at.get().saturating_sub(left)));
         };
         let Some(batch) = batch else { return Ok(Sequence::FIRST) };
-        let Some(deleted) = state.deleted_offsets(shard, batch.base)? else {
+        let Some(deleted) = state.deleted_in(shard, &batch)? else {
             // This batch and all earlier ones are being trimmed.
             return Ok(batch.end());
         };

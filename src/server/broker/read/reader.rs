@@ -9,6 +9,7 @@ mod delivery;
 mod end;
 mod fill;
 mod history;
+mod offloaded;
 mod scan;
 mod scheduled;
 mod slice;
@@ -153,6 +154,7 @@ pub struct ShardReader {
     /// The sequence since which every read has continued the previous one.
     sequential_from: Sequence,
     scan: Scan,
+    downloads: offloaded::Downloads,
     /// Identifies the deletions that had happened when the read-ahead was fetched from another node. After further
     /// deletions, the batches are fetched again.
     ahead_as_of: DeletionVersion,
@@ -191,6 +193,7 @@ impl ShardReader {
             read_to: next,
             sequential_from: next,
             scan: Scan::default(),
+            downloads: offloaded::Downloads::new(replicas.frames.clone()),
             ahead_as_of: DeletionVersion::default(),
             fill_bytes: FILL_BYTES,
             no_read_ahead: false,
@@ -395,6 +398,14 @@ impl ShardReader {
             }
             if let Err(error) = self.fill().await {
                 return Box::pin(self.read_elsewhere(error)).await.map(|()| Step::Skipped);
+            }
+            if self.is_at_outline() {
+                Box::pin(self.expand_outline()).await?;
+                // Messages may have been deleted during the download.
+                let was_deleted = self.positions().last_deletion > at.last_deletion && self.is_read_ahead_stale();
+                if was_deleted || self.next < self.positions().floor {
+                    return Ok(Step::Skipped);
+                }
             }
             let found = self.examine_next(&at, messages.max(1), bytes)?;
             if self.needs_other_replica() {

@@ -18,6 +18,7 @@ use crate::model::subject::FilterSet;
 use crate::model::{GroupId, LogIndex, NodeId, Sequence, ShardId};
 use crate::raft::{BarrierError, Freshness, Group, Groups, ShardHandle};
 use crate::router::{READ_RETRY_DELAY, READ_TIMEOUT, Router};
+use crate::tier::Frames;
 use crate::{ShardAccess, ShardSource};
 
 /// Maximum number of shard moves that one read barrier follows.
@@ -57,6 +58,7 @@ pub struct Replicas {
     router: Arc<Router>,
     alarms: Alarms,
     tasks: Tasks,
+    pub(crate) frames: Arc<Frames>,
     /// Shards that readers on this node read from another node.
     remotes: Mutex<HashMap<ShardId, Weak<RemoteShard>>>,
     /// Shards whose local replica has corrupt data.
@@ -69,6 +71,7 @@ impl Replicas {
     pub(crate) fn new(node: NodeId, router: Arc<Router>, alarms: Alarms, tasks: Tasks) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
+            frames: Frames::new(router.view.clone(), tasks.clone()),
             node,
             view: router.view.clone(),
             groups: router.groups.clone(),

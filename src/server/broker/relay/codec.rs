@@ -330,6 +330,7 @@ pub(crate) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
 pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
     pb::RelayPositions {
         floor: at.floor.get(),
+        offloaded: Some(at.offloaded).filter(|range| range.end > 0),
         tail: at.tail.get(),
         term: at.term.get(),
         messages: at.messages,
@@ -375,6 +376,7 @@ pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         removed: at.removed,
         last_deletion: 0,
         ids: 0,
+        offloaded: at.offloaded.unwrap_or_default(),
         ids_purged: at.ids_purged,
         watch_version: at.watch_version,
         has_schedules: at.has_schedules,

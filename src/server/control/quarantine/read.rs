@@ -36,12 +36,16 @@ pub fn read_page(
             detail: error.to_string(),
         };
         page.next_sequence = Some(batch.end().get()).filter(|end| *end < copy.tail);
-        let deleted = state
-            .deleted_offsets(shard, batch.base)
-            .map_err(|error| unreadable(&error))?;
+        let deleted = state.deleted_in(shard, &batch).map_err(|error| unreadable(&error))?;
         let Some(deleted) = deleted.filter(|deleted| (deleted.len() as u64) < batch.stored_count()) else {
             continue;
         };
+        if let Ok(outline) = crate::wire::outline::parse(&batch) {
+            return Err(unreadable(&format_args!(
+                "it is offloaded to object {}",
+                outline.object
+            )));
+        }
         let view = BatchView::trusted(batch.batch.clone()).map_err(|error| unreadable(&error))?;
         let mut stored = 0u32;
         for record in view.records() {

@@ -32,7 +32,7 @@ impl GroupBytes {
         }
         let mut bytes: HashMap<u64, u64> = HashMap::new();
         for shard in directory.all() {
-            *bytes.entry(shard.group().get()).or_default() += shard.positions().bytes;
+            *bytes.entry(shard.group().get()).or_default() += shard.positions().local_bytes();
         }
         let bytes = Arc::new(bytes);
         *self.counted.lock() = Some((Instant::now(), bytes.clone()));

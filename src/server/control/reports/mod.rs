@@ -104,7 +104,7 @@ impl Reporter {
         let mut consumer_budget = consumers::ReportBudget::default();
         for shard in handles {
             let at = shard.positions();
-            report.bytes += at.bytes;
+            report.bytes += at.local_bytes();
             if call.shards && is_wanted(shard.group().get()) && !at.removed {
                 let consumers = if call.consumers {
                     consumer_budget.positions(&shard, &at)
@@ -121,6 +121,8 @@ impl Reporter {
                     // A restored or mirrored shard can have a tail without ever having stored a batch.
                     last_time_us: at.last_time.map(|t| t.get()).filter(|us| *us != 0),
                     message_ids: Some(at.ids),
+                    offloaded_bytes: at.offloaded.bytes,
+                    waiting_bytes: shard.waiting_bytes(),
                     revision: at.revision.get(),
                     consumers_omitted: consumers.is_none(),
                     consumers: consumers.unwrap_or_default(),
@@ -158,7 +160,7 @@ impl Reporter {
 
     fn bytes_of(&self, group: GroupId) -> u64 {
         let shards = self.groups.directory().of_group(group);
-        shards.iter().map(|shard| shard.positions().bytes).sum()
+        shards.iter().map(|shard| shard.positions().local_bytes()).sum()
     }
 }
 

@@ -66,6 +66,8 @@ pub struct StreamView {
     pub rescued_revision: u64,
     /// Set while mirrored durability is lowered: the earliest time at which it is restored.
     pub lowered_until_us: Option<u64>,
+    /// Whether the tier may have objects of this stream.
+    pub uses_tier: bool,
     /// Cancelled when the stream is removed, which ends long-running reads.
     pub removal: CancellationToken,
     /// Cancelled when the stream fails over to another cluster, so that this cluster no longer accepts publishes to it.
@@ -154,6 +156,7 @@ impl StreamView {
             copy_revision: Revision::new(record.copy_revision),
             rescued_revision: record.rescued_revision,
             lowered_until_us: record.lowered_until_us,
+            uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),
         })

@@ -234,6 +234,8 @@ grpc!(GatewayService {
 grpc!(SettingsService {
     cluster.get_settings: GetSettingsRequest -> GetSettingsResponse;
     cluster.set_settings: SetSettingsRequest -> SetSettingsResponse;
+    integrity.get_tier: GetTierRequest -> GetTierResponse;
+    integrity.set_tier: SetTierRequest -> SetTierResponse;
 });
 
 grpc!(LinkPolicyService {
@@ -277,6 +279,7 @@ grpc!(SharedUserService {
 grpc!(IntegrityService {
     integrity.verify_data: VerifyDataRequest -> VerifyDataResponse;
     integrity.accept_loss: AcceptLossRequest -> AcceptLossResponse;
+    integrity.verify_tier: VerifyTierRequest -> VerifyTierResponse;
 });
 
 grpc!(QuarantineService {

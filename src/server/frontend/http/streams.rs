@@ -17,6 +17,8 @@ fn stream_value(metric: &str, sample: &StreamSample) -> Option<f64> {
         names::STREAM_LED_SHARDS => Some(sample.led_shards as f64),
         names::STREAM_STORED_MESSAGES => Some(sample.messages as f64),
         names::STREAM_STORED_BYTES => Some(sample.bytes as f64),
+        names::STREAM_OFFLOADED_BYTES => sample.stream.uses_tier.then_some(sample.offloaded_bytes as f64),
+        names::STREAM_OFFLOAD_WAITING_BYTES => sample.stream.uses_tier.then_some(sample.waiting_bytes as f64),
         names::STREAM_LIMIT_MESSAGES => limits.max_messages.map(of_led_shards),
         names::STREAM_LIMIT_BYTES => limits.max_bytes.map(of_led_shards),
         names::STREAM_MAX_AGE_SECONDS => limits.max_age_us.map(|us| us as f64 / 1e6),

@@ -66,8 +66,8 @@ impl IndexEntry {
         }
         self.index
             .bytes
-            .fetch_add(at.bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
-        (self.deadline, self.bytes) = (deadline, at.bytes);
+            .fetch_add(at.local_bytes().wrapping_sub(self.bytes), Ordering::Relaxed);
+        (self.deadline, self.bytes) = (deadline, at.local_bytes());
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use crate::machine::{Confirmations, ConsumerStatus, Epochs, ExpiryDeadlines, ShardMachine};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
-use crate::wire::internal::SourceStamp;
+use crate::wire::internal::{Offloaded, SourceStamp};
 use consumer_statuses::ConsumerStatuses;
 use id_budget::IdBudget;
 use in_flight::InFlightPublishes;
@@ -76,6 +76,7 @@ pub struct Positions {
     /// Whether a subject may have several messages. This stays set for a while after the limit was lowered to one.
     pub has_history: bool,
     pub standby: Confirmations,
+    pub offloaded: Offloaded,
 }
 
 impl Positions {
@@ -103,6 +104,11 @@ impl Positions {
             has_schedules: false,
             has_history: false,
             standby: Confirmations::NONE,
+            offloaded: Offloaded {
+                first: 0,
+                end: 0,
+                bytes: 0,
+            },
         }
     }
 
@@ -131,6 +137,7 @@ impl Positions {
             has_schedules: machine.has_schedules(),
             has_history: machine.has_history(),
             standby: machine.confirmations(),
+            offloaded: machine.offloaded(),
         };
         Self {
             last_deletion: positions.removed_messages(),
@@ -141,6 +148,11 @@ impl Positions {
     /// Returns the tail without the messages that wait for the standby's confirmation.
     pub fn visible_tail(&self) -> Sequence {
         self.standby.visible_tail(self.tail)
+    }
+
+    /// Returns the size of the retained messages that are not offloaded.
+    pub fn local_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.offloaded.bytes)
     }
 
     /// Returns the state as clients see it.
@@ -203,6 +215,7 @@ pub struct ShardHandle {
     target: AtomicU64,
     /// ID of the last shard move that the catalog is known to have aborted, or 0.
     aborted_move: AtomicU64,
+    waiting_bytes: AtomicU64,
     positions: watch::Sender<Positions>,
     /// The writer epochs of all messages that readers can see. A new epoch begins when another cluster becomes the
     /// stream's writer.
@@ -232,6 +245,7 @@ impl ShardHandle {
             former: AtomicU64::new(0),
             target: AtomicU64::new(0),
             aborted_move: AtomicU64::new(0),
+            waiting_bytes: AtomicU64::new(0),
             positions: watch::Sender::new(Positions::initial()),
             epochs: Mutex::default(),
             consumers: RwLock::default(),
@@ -323,6 +337,15 @@ impl ShardHandle {
     /// Returns the state as of the last applied entry.
     pub fn positions(&self) -> Positions {
         *self.positions.borrow()
+    }
+
+    /// Returns the estimated size of the messages that are due to be offloaded. Only the leader knows it.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.waiting_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn set_waiting_bytes(&self, bytes: u64) {
+        self.waiting_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns a lower bound of the time since a message was stored. It does not depend on any wall clock.
@@ -454,6 +477,10 @@ impl ShardHandle {
 
     /// Like [`recent_from`](Self::recent_from), but stops after the batch that reaches `until`.
     pub fn recent_between(&self, from: Sequence, until: Sequence, bytes_max: usize) -> Option<Vec<StoredBatch>> {
+        // Offloaded messages are read from the tier, so that a verification sees their outlines.
+        if from.get() < self.positions.borrow().offloaded.end {
+            return None;
+        }
         let recent = self.recent.lock();
         if recent.batches.front().is_none_or(|b| b.base > from) {
             return None;

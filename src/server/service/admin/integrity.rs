@@ -3,15 +3,18 @@
 use std::sync::Arc;
 
 use crate::admission::Admission;
+use crate::broker::tier::Tier;
 use crate::control::Control;
+use crate::model::{Sequence, ShardId};
 use crate::wire::v1;
 use crate::{AuditLog, Permission, RequestContext, ServiceError};
 
-/// Handles requests about damaged data.
+/// Handles requests about damaged data and about the tier.
 pub struct IntegrityHandler {
     pub(crate) control: Arc<Control>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) audit: Arc<AuditLog>,
+    pub(crate) tier: Arc<Tier>,
 }
 
 impl IntegrityHandler {
@@ -35,8 +38,16 @@ impl IntegrityHandler {
         self.audit
             .record(context, "shard.accept_loss", request.shard_id.to_string(), detail)
             .await?;
-        let accepted = self.control.integrity().accept_loss(request).await;
-        accepted.map_err(|error| ServiceError::new(error.reason(), error.to_string()))?;
+        if request.object.is_empty() {
+            let accepted = self.control.integrity().accept_loss(request).await;
+            accepted.map_err(|error| ServiceError::new(error.reason(), error.to_string()))?;
+        } else {
+            Box::pin(
+                self.tier
+                    .accept_loss(ShardId::new(request.shard_id), Sequence::new(request.first_sequence)),
+            )
+            .await?;
+        }
         Ok(v1::AcceptLossResponse::default())
     }
 }

@@ -16,4 +16,5 @@ mod specs;
 mod stream_access;
 mod stream_state;
 pub(super) mod streams;
+mod tier;
 pub(super) mod upgrade;

@@ -502,6 +502,8 @@ fn stream_of(
             shard.tail = at.tail;
             shard.messages = at.messages;
             shard.bytes = at.bytes;
+            shard.offloaded_bytes = at.offloaded_bytes;
+            shard.waiting_bytes = at.waiting_bytes;
             shard.first_time_us = at.first_time_us;
             shard.last_time_us = at.last_time_us;
             shard.message_ids = at.message_ids;

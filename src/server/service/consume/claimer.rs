@@ -460,9 +460,16 @@ impl Claimer {
             let ranges = self.next_ranges();
             let end = ranges.last().map_or(run.first, |(_, end)| *end);
             self.reader.read_ranges(&ranges);
+            self.reader
+                .set_download_timeout(self.scan_time_limit().saturating_sub(self.claimed_at.elapsed()));
             let step = self.reader.step(messages, bytes).await;
             let step = match step {
                 Ok(step) => step,
+                Err(error @ ReadError::Tier(_)) => {
+                    // If their ack wait expired, the unread messages would count as delivered.
+                    self.give_back().await?;
+                    return Err(error.into());
+                }
                 Err(error) => {
                     let error = self.broker.replicas().record_damage(self.reader.shard(), error);
                     if matches!(error, ReadError::Unreachable(_)) {

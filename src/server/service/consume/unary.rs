@@ -389,10 +389,18 @@ impl DeliveryHandler {
                 let used = page.claimed_at.map(|at| at.elapsed());
                 let left = used.map(|used| (ack_wait / 2).saturating_sub(used));
                 let filling = self.fill(&mut page, claimer, &resolved);
-                if let Ok(Err(error)) = tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
-                    // If this fails too, the messages are redelivered after the ack wait.
-                    let _ = claimer.give_back().await;
-                    failed = Some(resolved.shard_claim_error(claimer.access.place.index, error));
+                match tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(error)) => {
+                        // If this fails too, the messages are redelivered after the ack wait.
+                        let _ = claimer.give_back().await;
+                        failed = Some(resolved.shard_claim_error(claimer.access.place.index, error));
+                    }
+                    Err(_) => {
+                        // The shard may have assigned messages that it was too slow to read.
+                        let _ = tokio::time::timeout(ack_wait / 4, claimer.give_back()).await;
+                        break;
+                    }
                 }
             }
             if std::mem::take(&mut page.is_recovering) && page.deliveries.is_empty() {

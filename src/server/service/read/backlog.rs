@@ -78,7 +78,8 @@ impl Backlog {
         let mut reader = broker
             .replicas()
             .reader(access, from, self.filters.clone())
-            .skip_scheduled();
+            .skip_scheduled()
+            .without_payloads();
         reader.read_range(from, to);
         let (started, mut messages) = (Instant::now(), 0);
         while reader.next() < to && started.elapsed() < SCAN_TIMEOUT {

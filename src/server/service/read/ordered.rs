@@ -222,6 +222,7 @@ impl ReadHandler {
             .broker
             .replicas()
             .reader(access, floor, filters_of(filters)?)
+            .without_payloads()
             .skip_scheduled();
         reader.read_range(floor, end);
         while reader.next() < end {

@@ -83,7 +83,8 @@ impl ReadHandler {
             let mut reader = self
                 .broker
                 .replicas()
-                .reader(&shards[0], from, filters_of(&request.filters)?);
+                .reader(&shards[0], from, filters_of(&request.filters)?)
+                .without_payloads();
             reader.read_range(from, Sequence::new(to));
             while reader.next().get() < to {
                 match reader.step(u64::MAX, FILL_BYTES as u64).await? {

@@ -30,6 +30,8 @@ pub struct StreamSample {
     pub led_shards: u64,
     pub messages: u64,
     pub bytes: u64,
+    pub offloaded_bytes: u64,
+    pub waiting_bytes: u64,
     /// How much of its message or byte limit the fullest shard uses. `None` without such a limit.
     pub limit_usage: Option<f64>,
     pub published_total: u64,

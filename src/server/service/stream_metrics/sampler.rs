@@ -195,6 +195,8 @@ impl Sampler {
             let sample = samples.entry(shard.stream.id).or_insert_with(|| StreamSample {
                 stream: shard.stream.clone(),
                 led_shards: 0,
+                offloaded_bytes: 0,
+                waiting_bytes: 0,
                 messages: 0,
                 bytes: 0,
                 limit_usage: None,
@@ -207,6 +209,8 @@ impl Sampler {
             sample.led_shards += 1;
             sample.messages += shard.at.messages;
             sample.bytes += shard.at.bytes;
+            sample.offloaded_bytes += shard.at.offloaded.bytes;
+            sample.waiting_bytes += shard.handle.waiting_bytes();
             let limits = sample.limits();
             let usage = [
                 (shard.at.messages, limits.max_messages),

@@ -100,6 +100,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         | Op::ReplicaGone(_)
         | Op::PlanShardMove(_)
         | Op::SplitGroup(_)
+        | Op::UpdateTier(_)
         | Op::ShardSealed(_)
         | Op::ShardAdopted(_)
         | Op::ShardMoveDone(_)

@@ -290,6 +290,10 @@ pub(super) fn describe(
             ];
             event("backup.record", "", &backup.name, details)
         }
+        Op::UpdateTier(update) => {
+            let delay = update.delete_after_us.map(|us| us.to_string()).unwrap_or_default();
+            event("tier.set", "", update.location.as_ref()?, [("delete_after_us", delay)])
+        }
         Op::ForgetBackup(name) => event("backup.forget", "", name, []),
         Op::SetRemote(set) => link_set(set)?,
         Op::UpdateLink(update) if update.end_failover => event("region.adopt", "", &update.cluster, []),

@@ -38,6 +38,15 @@ impl ReadAhead {
         self.batches.back()
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = &Prefetched> {
+        self.batches.iter()
+    }
+
+    pub fn push_front(&mut self, first: Prefetched) {
+        self.bytes += first.batch.batch.len();
+        self.batches.push_front(first);
+    }
+
     pub fn pop_front(&mut self) -> Option<Prefetched> {
         let first = self.batches.pop_front()?;
         self.bytes -= first.batch.batch.len();

@@ -34,7 +34,7 @@ impl Intact {
         {
             return Ok(Some(Vec::new()));
         }
-        let look_up = || groups.state().deleted_offsets(shard, batch.base);
+        let look_up = || groups.state().deleted_in(shard, batch);
         groups.disk_reads().track(look_up).map_err(damaged)
     }
 }

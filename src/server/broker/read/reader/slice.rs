@@ -33,6 +33,9 @@ impl ShardReader {
         if selected.is_some_and(<[u32]>::is_empty) || holes.len() as u64 == batch.stored_count() {
             return Ok(None);
         }
+        if crate::wire::outline::is_outline(&batch.batch) {
+            return Err(ReadError::Storage("offloaded messages were not downloaded".into()));
+        }
         let from = self.next;
         let end = batch.end().min(self.until);
         let wanted = end.since(from);

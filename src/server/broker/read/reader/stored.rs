@@ -4,6 +4,7 @@ use super::{ShardReader, Source, replica_unavailable};
 use crate::error::ReadError;
 use crate::machine::Epochs;
 use crate::model::{Sequence, StoredBatch};
+use crate::wire::outline;
 
 impl ShardReader {
     /// Reads whole batches from the reader's position, or from the first retained sequence `floor` if that is later.
@@ -11,6 +12,25 @@ impl ShardReader {
     /// Returns the batches with the offsets of their deleted records, the shard's writer epochs, and the sequence up to
     /// which those epochs are known (exclusive).
     pub(crate) async fn read_stored(
+        &mut self,
+        floor: Sequence,
+    ) -> Result<(Vec<(StoredBatch, Vec<u32>)>, Epochs, Sequence), ReadError> {
+        let (mut records, epochs, below) = self.read_records(floor).await?;
+        if records.iter().any(|(record, _)| outline::is_outline(&record.batch)) {
+            let mut bytes = 0;
+            records.retain(|(record, _)| {
+                let has_room = bytes < self.fill_bytes;
+                bytes += outline::expanded_bytes(record);
+                has_room
+            });
+            records = self.downloads.frames.expand(self.shard(), records).await?;
+            records.retain(|(batch, _)| batch.end() > self.next);
+        }
+        Ok((records, epochs, below))
+    }
+
+    /// Like [`read_stored`](Self::read_stored), but returns the outlines of offloaded batches.
+    pub(crate) async fn read_records(
         &mut self,
         floor: Sequence,
     ) -> Result<(Vec<(StoredBatch, Vec<u32>)>, Epochs, Sequence), ReadError> {

@@ -172,6 +172,8 @@ pub async fn show(call: &Call) -> Outcome {
     let lines = [("Published", &stream.publish_rate), ("Acknowledged", &acknowledged)];
     let lines = &lines[..if consumers.is_empty() { 1 } else { 2 }];
     let oldest = stream.states().filter_map(|state| state.first_time_us).min();
+    let offloaded: u64 = stream.states().map(|state| state.offloaded_bytes).sum();
+    let waiting: u64 = stream.states().map(|state| state.waiting_bytes).sum();
     let newest = stream.states().filter_map(|state| state.last_time_us).max();
     let ago = |time: Option<u64>| format::optional(time, |time| format::ago(time, overview.time_us()));
     let (shards, pager) = paginate(call, &stream.shards)?;
@@ -191,6 +193,11 @@ pub async fn show(call: &Call) -> Outcome {
                 streams::total(stream, format::bytes(stream.bytes)),
                 format::plural(selected.spec().replicas.into(), "replica"),
             ))
+            @if selected.spec().is_tiered() || offloaded > 0 {
+                (ui::stat("Offloaded", streams::total(stream, format::bytes(offloaded)), html! {
+                    (format::bytes(stream.bytes.saturating_sub(offloaded))) " local, " (format::bytes(waiting)) " waiting"
+                }))
+            }
             (ui::stat("Publish rate", chart::rate(overview.timeline(), &stream.publish_rate), html! {
                 @if newest.is_some() { "last message " (ago(newest)) }
             }))

@@ -183,7 +183,7 @@ impl ServerInner {
             .all()
             .into_iter()
             .filter(|shard| shard.group() == group);
-        let frees_space = offer.bytes < local.map(|shard| shard.positions().bytes).sum::<u64>();
+        let frees_space = offer.bytes < local.map(|shard| shard.positions().local_bytes()).sum::<u64>();
         let admit = |bytes: u64| {
             let state = self.groups.state();
             let free_space = if has_local_data {

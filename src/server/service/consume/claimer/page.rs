@@ -52,7 +52,11 @@ impl Claimer {
         {
             let messages = if is_suspect { 1 } else { messages };
             let next = if P::MAY_WAIT || page.is_empty() {
-                self.next(messages, bytes).await?
+                match self.next(messages, bytes).await {
+                    // Send the messages that were read. The next page gets the error.
+                    Err(ClaimError::Read(ReadError::Tier(_))) if !page.is_empty() => return Ok(false),
+                    next => next?,
+                }
             } else {
                 self.next_ready(messages, bytes)?
             };
