@@ -293,3 +293,28 @@ fn every_damaged_byte_of_a_frame_is_detected() {
         );
     }
 }
+
+/// The files hold the segment of [`offloaded_replica`] in the format of cluster version 5. Never change them.
+#[test]
+fn golden_segment_is_readable() {
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/golden");
+    let [command, content] =
+        ["tier-offload.bin", "tier-segment.bin"].map(|name| Bytes::from(std::fs::read(folder.join(name)).unwrap()));
+    let command: pb::Offload = prost::Message::decode(command).unwrap();
+    let name = outline::parse(&command.outlines[0].to_stored()).unwrap().object;
+    assert_eq!(Segment::sequences(&name), Some(1..19));
+    let (mut replica, objects) = (replica(pb::ShardConfig::default()), BTreeMap::from([(name, content)]));
+    (1..=6).for_each(|time_us| replica.publish(3, time_us));
+    let expected = messages(&replica, &objects);
+    assert_eq!(
+        replica.apply(Op::Offload(command)),
+        GroupOutcome::Updated(UpdateOutcome::Applied)
+    );
+    replica.apply(Op::Purge(pb::Purge {
+        shard_id: SHARD.get(),
+        filter: "s.*".into(),
+        keep: Some(10),
+        ..Default::default()
+    }));
+    assert_eq!(messages(&replica, &objects), expected[8..]);
+}

@@ -87,6 +87,7 @@ dimensions! {
         AtomicBatches = "atomic-batches",
         Advisories = "advisories",
         Password = "password",
+        Tiered = "tiered",
     }
     event: Event {
         Restore = "restore",
@@ -117,7 +118,10 @@ impl Case {
         // The batches do not expire, so they would fill the stream.
         let no_space =
             self.feature == Feature::AtomicBatches && self.kind == Kind::Ttl && self.fill == Fill::NearlyFull;
-        !no_link && !no_policy && !no_quorum && !no_login && !no_space
+        // The events that damage a disk look for the payload of a message.
+        let no_tier = self.feature == Feature::Tiered
+            && (self.kind == Kind::Counters || matches!(self.event, Event::DamagedDisk | Event::DamagedTable));
+        !no_tier && !no_link && !no_policy && !no_quorum && !no_login && !no_space
     }
 
     pub fn is_mirrored(self) -> bool {

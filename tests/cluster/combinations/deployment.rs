@@ -71,7 +71,7 @@ pub struct Region {
     pub admin_route: Route,
     app_key: Option<ApiKey>,
     uses_password: bool,
-    dir: PathBuf,
+    pub dir: PathBuf,
 }
 
 impl Region {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use mainstem::client::{ConsumerConfig, Start, proto};
 
 use super::app::{App, CONSUMER, bounded};
-use super::case::{Entry, Event, Feature, Fill, Protocol};
+use super::case::{Entry, Event, Feature, Fill, Kind, Protocol};
 use super::deployment::eventually;
 use super::workload::{BYSTANDER, Workload};
 
@@ -18,6 +18,7 @@ pub async fn before_event(w: &mut Workload) {
         Feature::Edits => edit(w, "*").await,
         Feature::AtomicBatches => publish_batch(w).await,
         Feature::Advisories => queue_advisories(w).await,
+        Feature::Tiered => offload(w).await,
         Feature::Plain | Feature::LongSubjects | Feature::Password => {}
     }
 }
@@ -27,6 +28,7 @@ pub async fn after_event(w: &mut Workload) {
         Feature::Edits => edit(w, ">").await,
         Feature::AtomicBatches => publish_batch(w).await,
         Feature::Advisories => check_advisories(w).await,
+        Feature::Tiered => offload(w).await,
         Feature::Plain | Feature::LongSubjects | Feature::Password => {}
     }
 }
@@ -43,6 +45,35 @@ async fn edit(w: &mut Workload, wildcard: &str) {
             w.publish().await;
         }
         w.deployment.home.run(&history(1)).await;
+    }
+    w.read().await;
+}
+
+/// Compresses new messages, offloads all messages from now on, and reads them back.
+async fn offload(w: &mut Workload) {
+    let (home, stream) = (&w.deployment.home, w.case.stream());
+    home.run(&format!(
+        "cluster tier set {} --delete-after 5s",
+        home.dir.join("objects").display()
+    ))
+    .await;
+    home.run(&format!(
+        "stream edit {stream} --local-bytes 1 --compression zstd --yes"
+    ))
+    .await;
+    w.publish().await;
+    // A stream that deletes on ack, or whose messages expire, may have nothing to offload.
+    if matches!(w.case.kind, Kind::Limits | Kind::Bucket) {
+        let client = mainstem::client::current::Client::from(w.deployment.home.admin.clone());
+        eventually(async || {
+            let shards = client.get_stream(stream).await?.shards;
+            ensure!(
+                shards.iter().any(|shard| shard.offloaded_bytes > 0),
+                "nothing is offloaded"
+            );
+            Ok(())
+        })
+        .await;
     }
     w.read().await;
 }

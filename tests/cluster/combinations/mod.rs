@@ -84,3 +84,8 @@ async fn late_http_ack_in_a_recreated_stream() {
 async fn purge_during_decoded_sessions() {
     run("quorum,bucket,sharded,unlimited,stubs,open,standalone,plain,purge").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_of_a_tiered_bucket() {
+    run("quorum,bucket,one-shard,unlimited,nats,open,standalone,tiered,restore").await;
+}

@@ -2,6 +2,7 @@
 
 mod hung_reads;
 mod lost;
+mod tiering;
 
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;

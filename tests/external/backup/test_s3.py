@@ -1,4 +1,4 @@
-"""Runs `mainstem backup` against moto's S3 server on loopback. MAINSTEM_PROGRAM names the server binary.
+"""Runs backups and tiering against moto's S3 server on loopback. MAINSTEM_PROGRAM names the server binary.
 
 Every command gets static credentials and the loopback endpoint, so none contacts AWS or an instance metadata service.
 """
@@ -30,10 +30,10 @@ PROGRAM = str(Path(os.environ["MAINSTEM_PROGRAM"]).resolve())
 
 
 @contextlib.contextmanager
-def server(home: Path, name: str, *command: str) -> Iterator[str]:
+def server(home: Path, name: str, *command: str, **env: str) -> Iterator[str]:
     """Runs a server, and yields the first loopback address that it prints."""
     log = home / f"{name}.log"
-    env = {"PATH": os.environ["PATH"], "HOME": str(home), "AWS_EC2_METADATA_DISABLED": "true"}
+    env |= {"PATH": os.environ["PATH"], "HOME": str(home), "AWS_EC2_METADATA_DISABLED": "true"}
     with log.open("wb") as out:
         process = subprocess.Popen(command, cwd=home, env=env, stdout=out, stderr=out)
     try:
@@ -215,3 +215,67 @@ def test_stalled_upload_is_retried(site: Site) -> None:
         site.cli("backup run stalled --stream slow --to s3://stalled", AWS_ENDPOINT_URL=endpoint)
     assert not statuses
     site.cli("backup verify --from s3://stalled")
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.2)
+
+
+@contextlib.contextmanager
+def tiered(site: Site, home: Path, bucket: str, endpoint: str) -> Iterator[Site]:
+    """Yields a node whose stream `s` has offloaded 300 messages."""
+    site.s3("PUT", bucket)
+    env = {name: value for name, value in site.env.items() if name.startswith("AWS_")} | {"AWS_ENDPOINT_URL": endpoint}
+    dev = (PROGRAM, "dev", "--data-dir", "data", "--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0")
+    with server(home, "node", *dev, **env) as address:
+        node = Site(home, address, site.endpoint.removeprefix("http://"))
+        assert "cluster tier set" in node.cli("stream create s --local-bytes 1", code=2)
+        assert "NoSuchBucket" in node.cli("cluster tier set s3://absent", code=2)
+        node.cli(f"cluster tier set s3://{bucket}/prod --delete-after 1s")
+        node.cli("stream create s --local-bytes 1")
+        node.cli("pub s", stdin=random_lines(300))
+        wait_until(lambda: " 0 B local" in node.cli("stream info s"))
+        yield node
+
+
+def test_tier_downloads_and_deletes_only_what_it_must(site: Site, tmp_path: Path) -> None:
+    reads: list[str] = []
+
+    def record(request: http.server.BaseHTTPRequestHandler) -> None:
+        reads.extend([request.path] * ("Range" in request.headers))
+
+    with proxy(site, record) as endpoint, tiered(site, tmp_path, "reads", endpoint) as node:
+        reads.clear()
+        node.cli("consumer create s c --filter s")
+        assert node.json("consumer info s c")["backlog"] == 300
+        assert not node.cli("sub s --filter s.other --raw")
+        assert not reads
+        node.cli("stream get s 150")
+        assert len(reads) == 1
+        is_identical = node.cli("sub s --raw") == random_lines(300)
+        assert is_identical
+        assert "cannot change" in node.cli("cluster tier set s3://reads/other", code=2)
+
+        folder = reads[0].removeprefix("/reads/").rpartition("/")[0] + "/"
+        site.s3("PUT", f"reads/{folder}notes")
+        node.cli("stream rm s --now --yes")
+        wait_until(lambda: [key for key in site.keys("reads") if key.startswith(folder)] == [f"{folder}notes"])
+
+
+def test_hung_tier_causes_no_dead_letters(site: Site, tmp_path: Path) -> None:
+    responds = threading.Event()
+    responds.set()
+
+    def hang(_: http.server.BaseHTTPRequestHandler) -> None:
+        responds.wait(TIMEOUT_SECONDS)
+
+    with proxy(site, hang) as endpoint, tiered(site, tmp_path, "hung", endpoint) as node:
+        node.cli("consumer create s c --max-deliver 1 --ack-wait 4s")
+        responds.clear()
+        node.cli("pub s recent")
+        assert "recent" in node.cli("stream get s 301")
+        threading.Timer(OUTAGE_SECONDS, responds.set).start()
+        assert len(node.cli("consume s c --ack --follow --count 301 --raw").splitlines()) == 301
