@@ -1,5 +1,6 @@
 //! Offloads the batches that exceed a local limit, in the shards that this node leads.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,9 +8,10 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 use super::health::Activity;
-use super::{Tier, object_key};
+use super::{Tier, TierError, object_key};
 use crate::base::blocking::run_blocking;
 use crate::control::view::StreamView;
 use crate::error::ReadError;
@@ -22,8 +24,13 @@ use crate::wire::internal as pb;
 use crate::wire::outline::{SEGMENT_BYTES, Segment, SegmentBuilder};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// An age limit is checked this many times per its duration, and at least once in this many passes.
+/// An age limit is checked this many times per its duration.
 const AGE_CHECKS: u64 = 100;
+const AGE_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The delay after a failed turn doubles up to this limit, because each attempt can leave an unused object.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of shards that have a turn concurrently.
+const TURNS_MAX: usize = 16;
 /// Maximum time for which messages beyond the age limit wait for a full segment.
 const LINGER_MAX_US: u64 = 600_000_000;
 /// Maximum number of segments that a node holds in memory.
@@ -33,6 +40,35 @@ const TURN_SEGMENTS: usize = 16;
 
 /// A segment, with the permit to hold it in memory.
 type Built = (Segment, OwnedSemaphorePermit);
+
+/// The state of a shard's turns at offloading.
+#[derive(Default)]
+struct Turn {
+    /// Whether a turn is queued or running.
+    is_active: bool,
+    ended: Option<Instant>,
+    /// Zero unless the last turn has failed.
+    delay: Duration,
+    error: Option<TierError>,
+}
+
+impl Turn {
+    /// Records the result of a turn, and returns whether the next one follows immediately.
+    fn finish(&mut self, result: Result<bool, ReadError>) -> bool {
+        let delay = (self.delay * 2).clamp(CHECK_INTERVAL, RETRY_DELAY_MAX);
+        *self = Self {
+            ended: Some(Instant::now()),
+            delay,
+            ..Self::default()
+        };
+        match result {
+            Ok(has_more) => (self.is_active, self.delay) = (has_more, Duration::ZERO),
+            Err(ReadError::Tier(error)) => self.error = Some(error),
+            Err(error) => tracing::debug!(%error, "cannot offload messages; will retry"),
+        }
+        self.is_active
+    }
+}
 
 /// The messages that are due to be offloaded.
 #[derive(Debug, Clone, Copy)]
@@ -119,59 +155,75 @@ impl Due {
 }
 
 impl Tier {
+    /// Schedules each shard separately, so that a hung request delays no other shard.
     pub(super) async fn run_uploads(&self) {
-        let (mut is_behind, mut has_failed) = (false, false);
-        for pass in 0_u64.. {
-            let (mut running, mut results) = (FuturesUnordered::new(), Vec::new());
-            for (shard, stream, _) in self.shards().iter() {
-                let Some(handle) = self.broker.groups.directory().get(*shard) else {
-                    continue;
-                };
-                let (at, spec) = (handle.positions(), &stream.spec);
-                let is_too_large = spec.local_bytes.is_some_and(|limit| at.local_bytes() > limit);
-                let may_be_due = !at.closed && (is_too_large || spec.local_age_us.is_some());
-                let Some((_, group)) = self.led(*shard).filter(|_| may_be_due) else {
-                    handle.set_waiting_bytes(0);
-                    continue;
-                };
-                let passes =
-                    (spec.local_age_us() / AGE_CHECKS / CHECK_INTERVAL.as_micros() as u64).clamp(1, AGE_CHECKS);
-                let has_backlog = handle.waiting_bytes() >= SEGMENT_BYTES as u64;
-                if is_too_large || has_backlog || has_failed || (pass + shard.get()).is_multiple_of(passes) {
-                    let may_upload = !results.iter().any(|result| matches!(result, Err(ReadError::Tier(_))));
-                    running.push(self.offload(handle, group, stream.clone(), may_upload).boxed());
+        let (mut turns, mut running) = (BTreeMap::<ShardId, Turn>::new(), FuturesUnordered::new());
+        let (mut queue, mut tick) = (VecDeque::new(), tokio::time::interval(CHECK_INTERVAL));
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = tick.tick() => {
+                    let shards = self.shards();
+                    turns.retain(|shard, turn| turn.is_active || shards.binary_search_by_key(shard, |(id, ..)| *id).is_ok());
+                    for (shard, stream, _) in shards.iter() {
+                        let turn = turns.entry(*shard).or_default();
+                        if self.is_due(*shard, stream, turn) && !std::mem::replace(&mut turn.is_active, true) {
+                            queue.push_back(*shard);
+                        }
+                    }
+                    self.report(Activity::Upload, turns.values().find_map(|turn| turn.error.clone()));
                 }
-                if running.len() == SEGMENTS_MAX {
-                    results.extend(running.next().await);
+                Some((shard, result)) = running.next() => {
+                    if turns.entry(shard).or_default().finish(result) {
+                        queue.push_back(shard);
+                    }
                 }
             }
-            results.extend(running.collect::<Vec<_>>().await);
-            let mut failure = None;
-            for result in results {
-                match result {
-                    Ok(has_more) => is_behind |= has_more,
-                    Err(ReadError::Tier(error)) => failure = Some(error),
-                    Err(error) => tracing::debug!(%error, "cannot offload messages; will retry"),
-                }
-            }
-            has_failed = failure.is_some();
-            self.report(Activity::Upload, failure);
-            if !std::mem::take(&mut is_behind) {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+            while running.len() < TURNS_MAX
+                && let Some(shard) = queue.pop_front()
+            {
+                running.push(self.offload(shard).map(move |result| (shard, result)).boxed());
             }
         }
     }
 
+    /// Returns whether a shard needs a turn, and updates its waiting bytes as far as that needs no disk read.
+    fn is_due(&self, shard: ShardId, stream: &StreamView, turn: &mut Turn) -> bool {
+        let (led, spec) = (self.led(shard), &stream.spec);
+        let excess = |handle: &ShardHandle| {
+            handle
+                .positions()
+                .local_bytes()
+                .saturating_sub(spec.local_bytes.unwrap_or(u64::MAX))
+        };
+        let Some((handle, _)) =
+            led.filter(|(handle, _)| !handle.positions().closed && (excess(handle) > 0 || spec.local_age_us.is_some()))
+        else {
+            self.broker
+                .groups
+                .directory()
+                .get(shard)
+                .inspect(|handle| handle.set_waiting_bytes(0));
+            turn.error = None;
+            return false;
+        };
+        let excess = excess(&handle);
+        handle.set_waiting_bytes(handle.waiting_bytes().max(excess));
+        let interval = if excess > 0 || !turn.delay.is_zero() {
+            turn.delay
+        } else {
+            Duration::from_micros(spec.local_age_us() / AGE_CHECKS).min(AGE_INTERVAL_MAX)
+        };
+        turn.ended.is_none_or(|ended| ended.elapsed() >= interval)
+    }
+
     /// Gives a shard its turn. Returns whether it has made progress, and has more to offload.
-    async fn offload(
-        &self,
-        shard: Arc<ShardHandle>,
-        group: Group,
-        stream: Arc<StreamView>,
-        may_upload: bool,
-    ) -> Result<bool, ReadError> {
+    async fn offload(&self, shard: ShardId) -> Result<bool, ReadError> {
+        let Some(((shard, group), stream)) = self.led(shard).zip(self.broker.view.stream_of(shard)) else {
+            return Ok(false);
+        };
         let due = self.due(&shard, stream.clone()).await?;
-        if !due.is_ready || !may_upload {
+        if !due.is_ready {
             return Ok(false);
         }
         self.check_owners().await?;
@@ -179,7 +231,8 @@ impl Tier {
         let uploads = segments
             .take(TURN_SEGMENTS)
             .map_ok(|built| self.upload(due, built).boxed());
-        let mut commands = uploads.try_buffered(SEGMENTS_MAX).boxed();
+        // One segment is left for the other shards.
+        let mut commands = uploads.try_buffered(SEGMENTS_MAX - 1).boxed();
         while let Some(command) = commands.try_next().await? {
             // The object of a rejected or unconfirmed command is left to the sweep.
             if self.propose(&group, pb::group_command::Op::Offload(command)).await?
