@@ -19,6 +19,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -299,3 +300,21 @@ def test_hung_tier_upload_delays_no_other_stream(site: Site, tmp_path: Path) -> 
         assert " 0 B waiting" not in node.cli("stream info s")
         assert "tier_unavailable" not in (tmp_path / "node.log").read_text()
         released.set()
+
+
+def test_denied_tier_reads_raise_an_alarm(site: Site, tmp_path: Path) -> None:
+    denies = threading.Event()
+
+    def deny(request: http.server.BaseHTTPRequestHandler) -> int | None:
+        return 403 if denies.is_set() and "/0000" in request.path else None
+
+    with proxy(site, deny) as endpoint, tiered(site, tmp_path, "denied", endpoint) as node:
+        node.cli("consumer create s c --max-deliver 1")
+        denies.set()
+        with ThreadPoolExecutor() as pool:
+            consumed = pool.submit(node.cli, "consume s c --ack --follow --count 300 --raw")
+            wait_until(lambda: "tier_unavailable" in node.cli("info"))
+            assert node.json("consumer info s c")["backlog"] == 300
+            denies.clear()
+            assert len(consumed.result().splitlines()) == 300
+        wait_until(lambda: "tier_unavailable" not in node.cli("info"))

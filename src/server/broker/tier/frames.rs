@@ -25,6 +25,10 @@ const CACHE_AGE_MAX: Duration = Duration::from_secs(10);
 /// The decompressed size of the frames that are being downloaded.
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(8);
+/// Minimum time between the starts of two downloads of one frame.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A frame is stalled once it has been wanted in vain for this long.
+const STALL_TIME: Duration = Duration::from_secs(2);
 const DAMAGED_MAX: usize = 16;
 
 type Download = Shared<BoxFuture<'static, Result<Batches, TierError>>>;
@@ -33,8 +37,20 @@ struct Cached {
     id: (ShardId, Sequence),
     download: Download,
     bytes: usize,
+    /// The times of the first request, of the last download, and of the last request.
+    wanted: Instant,
+    started: Instant,
     touched: Instant,
+    /// The error of the previous download.
+    error: Option<TierError>,
     is_used: bool,
+}
+
+impl Cached {
+    fn is_stalled(&self) -> bool {
+        let is_answered = matches!(self.download.peek(), Some(Ok(_) | Err(TierError::Lost { .. })));
+        self.is_used && !is_answered && self.wanted.elapsed() >= STALL_TIME
+    }
 }
 
 /// The frames that a node has recently read from the tier.
@@ -103,10 +119,8 @@ impl Frames {
             .iter()
             .position(|frame| frame.id == id)
             .and_then(|at| cache.remove(at));
-        let known = known
-            .map(|frame| frame.download)
-            .filter(|download| !matches!(download.peek(), Some(Err(_))));
-        let download = known.unwrap_or_else(|| {
+        let now = Instant::now();
+        let start = || {
             // The task owns the download, so that the cache does not keep `self` alive.
             let (this, record, (sender, receiver)) = (self.clone(), record.clone(), tokio::sync::oneshot::channel());
             let stopped = |_| Err(TierError::Unavailable("the node is stopping".into()));
@@ -120,20 +134,54 @@ impl Frames {
                 let _ = completed.await;
             });
             download
-        });
+        };
         let bytes = outline::expanded_bytes(record);
+        let mut frame = known.unwrap_or_else(|| Cached {
+            id,
+            download: start(),
+            bytes,
+            wanted: now,
+            started: now,
+            touched: now,
+            error: None,
+            is_used,
+        });
+        if let Some(Err(error)) = frame.download.peek().cloned()
+            && now - frame.started >= RETRY_INTERVAL
+        {
+            (frame.download, frame.started, frame.error) = (start(), now, Some(error));
+        }
+        (frame.touched, frame.is_used) = (now, is_used);
+        let download = frame.download.clone();
         while bytes + cache.iter().map(|frame| frame.bytes).sum::<usize>() > CACHE_BYTES && !cache.is_empty() {
             let oldest = cache.iter().position(|frame| frame.is_used).unwrap_or(0);
             cache.remove(oldest);
         }
-        cache.push_back(Cached {
-            id,
-            download: download.clone(),
-            bytes,
-            touched: Instant::now(),
-            is_used,
-        });
+        cache.push_back(frame);
         download
+    }
+
+    /// Returns whether waiting for a frame is unlikely to help, because it is stalled, or another frame is and no later
+    /// download has succeeded.
+    pub fn is_stalled(&self, shard: ShardId, base: Sequence) -> bool {
+        let cache = self.cache.lock();
+        let succeeded = cache
+            .iter()
+            .filter(|frame| matches!(frame.download.peek(), Some(Ok(_))));
+        let last_success = succeeded.map(|frame| frame.started).max();
+        cache
+            .iter()
+            .any(|frame| frame.is_stalled() && (frame.id == (shard, base) || last_success < Some(frame.wanted)))
+    }
+
+    /// Returns the error of a frame that readers keep requesting in vain.
+    pub(super) fn failure(&self) -> Option<TierError> {
+        let cache = self.cache.lock();
+        let mut errors = cache
+            .iter()
+            .filter(|frame| frame.is_stalled())
+            .filter_map(|frame| frame.error.clone());
+        errors.find(|error| !matches!(error, TierError::Lost { .. }))
     }
 
     pub(super) fn free_idle(&self) {

@@ -21,6 +21,7 @@ const FIRST_UPDATE_DELAY: Duration = Duration::from_secs(10);
 pub(super) enum Activity {
     Check,
     Upload,
+    Download,
     Sweep,
 }
 
@@ -36,6 +37,7 @@ impl Tier {
         let (alarms, mut due) = (&self.broker.publishes.alarms, Instant::now());
         loop {
             self.frames.free_idle();
+            self.report(Activity::Download, self.frames.failure());
             let has_alarm = [AlarmKind::TierUnavailable, AlarmKind::TierShared]
                 .into_iter()
                 .any(|kind| alarms.is_on(kind));

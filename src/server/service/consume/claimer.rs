@@ -295,6 +295,15 @@ impl Claimer {
         if !self.unused.is_empty() {
             self.give_back().await?;
         }
+        // Claim no unreadable messages, because they could count as delivered if this node stopped.
+        if self.unconfirmed_claim.is_none()
+            && self.last_response.revision == self.claim_revision
+            && let Err(error) = self.reader.check_download()
+        {
+            // The call keeps the session alive, and reveals a reset.
+            self.wait(Duration::ZERO).await?;
+            return Err(error.into());
+        }
         // A failed claim is retried with the same number, so the shard returns the same result.
         let number = self.number + 1;
         let claim = pb::Claim {
@@ -466,6 +475,8 @@ impl Claimer {
             let step = match step {
                 Ok(step) => step,
                 Err(error @ ReadError::Tier(_)) => {
+                    // `next_ready` stops here, because it must not start a call.
+                    tokio::task::yield_now().await;
                     // If their ack wait expired, the unread messages would count as delivered.
                     self.give_back().await?;
                     return Err(error.into());

@@ -4,10 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+
 use super::{Prefetched, ShardReader, damaged};
 use crate::error::ReadError;
-use crate::model::Sequence;
 use crate::model::batch::BatchView;
+use crate::model::{Sequence, StoredBatch};
 use crate::tier::{Frames, TierError};
 use crate::wire::outline;
 
@@ -17,7 +19,9 @@ const WINDOW_MAX: usize = 32;
 pub(super) struct Downloads {
     pub frames: Arc<Frames>,
     needs_payloads: bool,
-    timeout: Duration,
+    timeout: Option<Duration>,
+    /// The outline whose download the last step gave up on, and the shard's `last_deletion` at that time.
+    awaited: Option<(StoredBatch, u64)>,
     /// The number of frames to download ahead. It starts at 0, so that a get makes one request.
     window: usize,
     /// The end of the last frame that was expanded, and of the last one that was considered for a download.
@@ -30,7 +34,8 @@ impl Downloads {
         Self {
             frames,
             needs_payloads: true,
-            timeout: Duration::MAX,
+            timeout: None,
+            awaited: None,
             window: 0,
             expanded_to: Sequence::new(0),
             requested_to: Sequence::new(0),
@@ -46,9 +51,26 @@ impl ShardReader {
         self
     }
 
-    /// Limits the time for which a step waits for the tier. The download continues afterwards.
+    /// Limits the time for which a step waits for the tier. It then does not wait for a stalled tier at all. The download
+    /// continues in either case.
     pub fn set_download_timeout(&mut self, timeout: Duration) {
-        self.downloads.timeout = timeout;
+        self.downloads.timeout = Some(timeout);
+    }
+
+    /// Fails while the frame that the last step gave up on is still needed and unavailable.
+    pub fn check_download(&mut self) -> Result<(), ReadError> {
+        if let Some((record, last_deletion)) = &self.downloads.awaited
+            && self.positions().floor < record.end()
+            && self.positions().last_deletion == *last_deletion
+        {
+            self.downloads
+                .frames
+                .get(self.shard(), record)
+                .now_or_never()
+                .ok_or(TierError::TimedOut)??;
+        }
+        self.downloads.awaited = None;
+        Ok(())
     }
 
     pub(super) fn is_at_outline(&self) -> bool {
@@ -63,8 +85,17 @@ impl ShardReader {
             None
         } else if self.downloads.needs_payloads {
             let download = self.downloads.frames.get(self.shard(), &first.batch);
-            let downloaded = tokio::time::timeout(self.downloads.timeout, download).await;
-            Some(downloaded.unwrap_or(Err(TierError::TimedOut))?)
+            let timeout = match self.downloads.timeout {
+                Some(_) if self.downloads.frames.is_stalled(self.shard(), first.batch.base) => Duration::ZERO,
+                timeout => timeout.unwrap_or(Duration::MAX),
+            };
+            let downloaded = tokio::time::timeout(timeout, download)
+                .await
+                .unwrap_or(Err(TierError::TimedOut));
+            self.downloads.awaited = downloaded
+                .is_err()
+                .then(|| (first.batch.clone(), self.positions().last_deletion));
+            Some(downloaded?)
         } else {
             Some(outline::skeletons(&first.batch).map_err(damaged)?)
         };

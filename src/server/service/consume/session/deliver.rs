@@ -105,8 +105,10 @@ impl Session {
                 {
                     return End::GoAway(OUT_OF_REACH);
                 }
-                // The other shards continue while this one has no leader.
-                Err(ClaimError::Read(error)) if error.retry_class() == RetryClass::DidNotHappen => {
+                // The other shards continue while this one has no leader, or waits for an object.
+                Err(ClaimError::Read(error))
+                    if matches!(error, ReadError::Tier(_)) || error.retry_class() == RetryClass::DidNotHappen =>
+                {
                     tracing::debug!(shard, %error, "a consumer's shard cannot be served now");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
