@@ -150,6 +150,8 @@ class Site:
         flags = f"dev --regions eu,us --nodes 3 --data-dir dev {FREE_PORTS}"
         self.wait_for_log(self.start("dev.log", self.program, *flags.split()), "dev.log", "\nCtrl-C")
         self.cli("eu1", "stream create orders --replicas 3 --shards 4 --max-messages 100000 --max-age 1day")
+        self.cli("eu1", f"cluster tier set {self.home}/objects")
+        self.cli("eu1", "stream edit orders --local-age 1h")
         self.cli("eu1", "consumer create orders billing")
         self.cli("eu1", "consumer create orders failing --filter orders.bad --max-deliver 2")
         self.cli("us1", "mirror create orders --from eu")
