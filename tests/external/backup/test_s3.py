@@ -311,6 +311,7 @@ def test_denied_tier_reads_raise_an_alarm(site: Site, tmp_path: Path) -> None:
     with proxy(site, deny) as endpoint, tiered(site, tmp_path, "denied", endpoint) as node:
         node.cli("consumer create s c --max-deliver 1")
         denies.set()
+        assert "TIER_UNAVAILABLE" in node.cli("sub s --retry-for 0s", code=4)
         with ThreadPoolExecutor() as pool:
             consumed = pool.submit(node.cli, "consume s c --ack --follow --count 300 --raw")
             wait_until(lambda: "tier_unavailable" in node.cli("info"))

@@ -27,7 +27,7 @@ const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(8);
 /// Minimum time between the starts of two downloads of one frame.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A frame is stalled once it has been wanted in vain for this long.
+/// A frame is stalled once its download has taken this long.
 const STALL_TIME: Duration = Duration::from_secs(2);
 const DAMAGED_MAX: usize = 16;
 
@@ -35,6 +35,7 @@ type Download = Shared<BoxFuture<'static, Result<Batches, TierError>>>;
 
 struct Cached {
     id: (ShardId, Sequence),
+    record: StoredBatch,
     download: Download,
     bytes: usize,
     /// The times of the first request, of the last download, and of the last request.
@@ -47,9 +48,18 @@ struct Cached {
 }
 
 impl Cached {
+    /// Returns the error of the last download that has ended, unless the store has reported the frame as lost.
+    fn outage(&self) -> Option<&TierError> {
+        let error = self
+            .download
+            .peek()
+            .map_or(self.error.as_ref(), |result| result.as_ref().err());
+        error.filter(|error| !matches!(error, TierError::Lost { .. }))
+    }
+
     fn is_stalled(&self) -> bool {
-        let is_answered = matches!(self.download.peek(), Some(Ok(_) | Err(TierError::Lost { .. })));
-        self.is_used && !is_answered && self.wanted.elapsed() >= STALL_TIME
+        let has_timed_out = self.outage() == Some(&TierError::TimedOut);
+        self.is_used && (has_timed_out || (self.download.peek().is_none() && self.started.elapsed() >= STALL_TIME))
     }
 }
 
@@ -138,6 +148,7 @@ impl Frames {
         let bytes = outline::expanded_bytes(record);
         let mut frame = known.unwrap_or_else(|| Cached {
             id,
+            record: record.clone(),
             download: start(),
             bytes,
             wanted: now,
@@ -174,14 +185,22 @@ impl Frames {
             .any(|frame| frame.is_stalled() && (frame.id == (shard, base) || last_success < Some(frame.wanted)))
     }
 
+    /// Returns the first outline from `sequence` on whose download has recently failed.
+    pub fn first_failed(&self, shard: ShardId, sequence: Sequence) -> Option<StoredBatch> {
+        let cache = self.cache.lock();
+        let failed = cache.iter().filter(|frame| {
+            frame.id.0 == shard && frame.is_used && frame.record.end() > sequence && frame.outage().is_some()
+        });
+        failed.min_by_key(|frame| frame.id).map(|frame| frame.record.clone())
+    }
+
     /// Returns the error of a frame that readers keep requesting in vain.
     pub(super) fn failure(&self) -> Option<TierError> {
         let cache = self.cache.lock();
-        let mut errors = cache
+        let mut retried = cache
             .iter()
-            .filter(|frame| frame.is_stalled())
-            .filter_map(|frame| frame.error.clone());
-        errors.find(|error| !matches!(error, TierError::Lost { .. }))
+            .filter(|frame| frame.is_used && frame.started - frame.wanted >= STALL_TIME);
+        retried.find_map(Cached::outage).cloned()
     }
 
     pub(super) fn free_idle(&self) {

@@ -46,6 +46,8 @@ pub enum TierError {
     Unavailable(String),
     #[error("the tier did not respond in time")]
     TimedOut,
+    #[error("the tier is unavailable: a download has failed or is slow, and the node is still trying")]
+    Retrying,
     #[error(
         "sequences {first} to {last} are offloaded to {object}, which is {state}; run `mainstem cluster tier verify`"
     )]
@@ -63,7 +65,7 @@ impl TierError {
     pub fn reason(&self) -> Reason {
         match self {
             Self::Invalid(_) => reason::BAD_SETTINGS,
-            Self::Unavailable(_) | Self::TimedOut => reason::TIER_UNAVAILABLE,
+            Self::Unavailable(_) | Self::TimedOut | Self::Retrying => reason::TIER_UNAVAILABLE,
             Self::Lost { .. } | Self::Outline(_) => reason::DAMAGED,
         }
     }

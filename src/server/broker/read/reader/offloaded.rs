@@ -15,12 +15,14 @@ use crate::wire::outline;
 
 /// Maximum number of frames that are downloaded ahead of one reader.
 const WINDOW_MAX: usize = 32;
+/// Time for which a new session waits to learn whether the tier has recovered.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Downloads {
     pub frames: Arc<Frames>,
     needs_payloads: bool,
     timeout: Option<Duration>,
-    /// The outline whose download the last step gave up on, and the shard's `last_deletion` at that time.
+    /// The outline that the last step failed to download, and the shard's `last_deletion` at that time.
     awaited: Option<(StoredBatch, u64)>,
     /// The number of frames to download ahead. It starts at 0, so that a get makes one request.
     window: usize,
@@ -57,7 +59,7 @@ impl ShardReader {
         self.downloads.timeout = Some(timeout);
     }
 
-    /// Fails while the frame that the last step gave up on is still needed and unavailable.
+    /// Fails while the frame that the last step failed to download is still needed and unavailable.
     pub fn check_download(&mut self) -> Result<(), ReadError> {
         if let Some((record, last_deletion)) = &self.downloads.awaited
             && self.positions().floor < record.end()
@@ -67,9 +69,22 @@ impl ShardReader {
                 .frames
                 .get(self.shard(), record)
                 .now_or_never()
-                .ok_or(TierError::TimedOut)??;
+                .ok_or(TierError::Retrying)??;
         }
         self.downloads.awaited = None;
+        Ok(())
+    }
+
+    /// Fails if the reader will need a frame that is known to be unavailable. Clients limit and pace only their attempts to
+    /// open a session, so a session that fails after it has opened would be reopened forever.
+    pub async fn check_tier(&mut self) -> Result<(), ReadError> {
+        let (frames, from) = (&self.downloads.frames, self.next.max(self.positions().floor));
+        if let Some(record) = frames.first_failed(self.shard(), from)
+            && self.has_match(&record.clone().into())?
+        {
+            let retry = tokio::time::timeout(RETRY_TIMEOUT, frames.get(self.shard(), &record));
+            retry.await.map_err(|_| TierError::Retrying)??;
+        }
         Ok(())
     }
 

@@ -53,7 +53,7 @@ pub(super) async fn open(
             Err(error) => handler.resolver.refresh_view_or_fail(error, &mut retries).await?,
         }
     };
-    let readers: Vec<(u32, ShardReader)> = accesses
+    let mut readers: Vec<(u32, ShardReader)> = accesses
         .iter()
         .zip(&starts)
         .map(|(access, next)| {
@@ -77,6 +77,9 @@ pub(super) async fn open(
             (access.place.index, reader.share_read_ahead(accesses.len()))
         })
         .collect();
+    for (_, reader) in &mut readers {
+        reader.check_tier().await.map_err(ServiceError::from)?;
+    }
     let credit = open.credit.unwrap_or_default();
     let session = Session {
         handler: handler.clone(),
