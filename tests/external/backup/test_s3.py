@@ -259,6 +259,7 @@ def test_tier_downloads_and_deletes_only_what_it_must(site: Site, tmp_path: Path
         is_identical = node.cli("sub s --raw") == random_lines(300)
         assert is_identical
         assert "cannot change" in node.cli("cluster tier set s3://reads/other", code=2)
+        assert all(key.startswith("prod/") for key in site.keys("reads"))
 
         folder = reads[0].removeprefix("/reads/").rpartition("/")[0] + "/"
         site.s3("PUT", f"reads/{folder}notes")

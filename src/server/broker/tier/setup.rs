@@ -15,6 +15,17 @@ impl Tier {
     pub async fn prepare(&self, location: &str) -> Result<String, TierError> {
         let cluster = self.cluster();
         let (store, nonce) = (Store::open(location, &cluster.cluster_id)?, rand::random());
+        let is_other = cluster
+            .tier
+            .as_ref()
+            .is_some_and(|tier| tier.location != store.location);
+        // The catalog checks this again, but a rejected location must get no marker.
+        if let Some((_, stream, _)) = self.shards().first().filter(|_| is_other) {
+            return Err(TierError::Invalid(format!(
+                "the location cannot change, because stream {:?} may have objects there",
+                stream.spec.name
+            )));
+        }
         let key = format!("{PROBES}/{nonce}");
         let written = tokio::time::timeout(CALL_TIMEOUT, store.write(&key, CONTENT)).await;
         written
