@@ -25,6 +25,8 @@ pub struct RestoreOptions {
     pub replicas: Option<u32>,
     /// Whether to drop the placement constraints.
     pub no_placement: bool,
+    /// Whether to drop the local limits.
+    pub no_tier: bool,
     /// Whether to keep the settings that delete or add messages as soon as the restore finishes.
     pub keep_settings: bool,
     /// Maximum number of bytes per second to send to the cluster.
@@ -41,6 +43,9 @@ impl RestoreOptions {
             spec.transform = None;
         }
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
+        if self.no_tier {
+            (spec.local_age_us, spec.local_bytes) = (None, None);
+        }
         if self.no_placement {
             spec.placement = None;
         }

@@ -52,6 +52,9 @@ pub(super) struct RestoreArgs {
     /// Drop the placement constraints, for a cluster with other zones or tags
     #[arg(long)]
     no_placement: bool,
+    /// Keep all messages of tiered streams on the disks, for a cluster without a tier
+    #[arg(long)]
+    no_tier: bool,
     /// Keep the maximum age, TTLs, schedules and sources. By default they are disabled if they could delete or add
     /// messages as soon as the restore finishes. A bucket always keeps its maximum age and TTLs
     #[arg(long)]
@@ -132,6 +135,7 @@ impl RestoreArgs {
         options.new_name = self.new_name;
         options.replicas = self.replicas;
         options.no_placement = self.no_placement;
+        options.no_tier = self.no_tier;
         options.keep_settings = self.keep_settings;
         options.rate = self.rate;
         let restorer = Restorer::new(&client, &store, options);

@@ -261,6 +261,11 @@ def test_tier_downloads_and_deletes_only_what_it_must(site: Site, tmp_path: Path
         assert "cannot change" in node.cli("cluster tier set s3://reads/other", code=2)
         assert all(key.startswith("prod/") for key in site.keys("reads"))
 
+        node.cli(f"backup run b --to {tmp_path}/vault")
+        site.cli(f"backup restore s --from {tmp_path}/vault --no-tier")
+        is_identical = site.cli("sub s --raw") == random_lines(300)
+        assert is_identical
+
         folder = reads[0].removeprefix("/reads/").rpartition("/")[0] + "/"
         site.s3("PUT", f"reads/{folder}notes")
         node.cli("stream rm s --now --yes")
