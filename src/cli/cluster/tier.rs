@@ -178,6 +178,11 @@ async fn accept_loss(client: &Client, shard: u64, yes: bool) -> Result<(), Failu
         .hint("`mainstem cluster tier verify` lists the affected shards"));
     }
     lines(&lost).for_each(output::status);
+    if lost.iter().any(|frame| frame.stream.starts_with("KV_")) {
+        output::warning(
+            "if the bucket keeps a history, the affected keys return to earlier values, even if they were deleted",
+        );
+    }
     confirm(yes, "Permanently delete these messages?")?;
     for frame in &lost {
         client.accept_loss(frame).await?;
