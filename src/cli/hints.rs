@@ -51,7 +51,11 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
         &["status", "health"],
         "use `mainstem cluster health` or `mainstem cluster info`",
     ),
-    ("", &["tail", "read"], "use `mainstem sub STREAM --last 10 --follow`"),
+    (
+        "",
+        &["tail", "read"],
+        "use `mainstem sub STREAM --from last-10 --follow`",
+    ),
     ("", &["produce", "send"], "use `mainstem pub SUBJECT MESSAGE`"),
     ("", &["topic", "topics"], "a topic is a stream; use `mainstem stream`"),
     (
