@@ -34,9 +34,11 @@ const TURNS_MAX: usize = 16;
 /// Maximum time for which messages beyond the age limit wait for a full segment.
 const LINGER_MAX_US: u64 = 600_000_000;
 /// Maximum number of segments that a node holds in memory.
-pub(super) const SEGMENTS_MAX: usize = 4;
+pub(super) const SEGMENTS_MAX: usize = 6;
 /// A shard yields to the others after this many segments.
-const TURN_SEGMENTS: usize = 16;
+const TURN_SEGMENTS: usize = 64;
+/// Maximum number of a shard's commands that are proposed but not applied.
+const PROPOSALS_MAX: usize = 8;
 
 /// A segment, with the permit to hold it in memory.
 type Built = (Segment, OwnedSemaphorePermit);
@@ -232,12 +234,14 @@ impl Tier {
             .take(TURN_SEGMENTS)
             .map_ok(|built| self.upload(due, built).boxed());
         // One segment is left for the other shards.
-        let mut commands = uploads.try_buffered(SEGMENTS_MAX - 1).boxed();
-        while let Some(command) = commands.try_next().await? {
+        let commands = uploads.try_buffered(SEGMENTS_MAX - 1).boxed();
+        // The uploads continue while a command waits behind publishes. The commands are proposed in order.
+        let proposals =
+            commands.map_ok(|command| self.propose(&group, pb::group_command::Op::Offload(command)).boxed());
+        let mut outcomes = proposals.try_buffered(PROPOSALS_MAX).boxed();
+        while let Some(outcome) = outcomes.try_next().await? {
             // The object of a rejected or unconfirmed command is left to the sweep.
-            if self.propose(&group, pb::group_command::Op::Offload(command)).await?
-                != GroupOutcome::Updated(UpdateOutcome::Applied)
-            {
+            if outcome != GroupOutcome::Updated(UpdateOutcome::Applied) {
                 tracing::debug!(shard = %due.shard, "a segment was not adopted");
             }
         }
