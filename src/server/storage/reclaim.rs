@@ -66,6 +66,8 @@ const LOW_SPACE_RATIO_MAX: f64 = 0.01;
 const LOW_SPACE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between passes while less than twice the required space is free.
 const SHORT_SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// While batches are being offloaded, a pass starts early after this many bytes have been written.
+const OFFLOADING_PASS_BYTES: u64 = 256 << 20;
 /// Time without writes after which the log counts as idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -154,7 +156,7 @@ impl Reclaim {
             } else {
                 self.interval()
             };
-            if self.stop.wait(interval) {
+            if self.wait(interval) {
                 return;
             }
             let files_before = is_low.then(|| self.data_files());
@@ -168,6 +170,27 @@ impl Reclaim {
                 let (blobs_now, payloads_now) = self.data_files();
                 !blobs.is_subset(&blobs_now) || !payloads.is_subset(&payloads_now)
             });
+        }
+    }
+
+    /// Waits for the next pass, and returns whether the store is closing. The disk of a tiered stream is sized for its local
+    /// limit, so the garbage must not grow with the write rate.
+    fn wait(&self, mut left: Duration) -> bool {
+        loop {
+            if self.stop.wait(left.min(SHORT_SPACE_INTERVAL)) {
+                return true;
+            }
+            left = left.saturating_sub(SHORT_SPACE_INTERVAL);
+            let written = self
+                .log
+                .0
+                .written
+                .load(Ordering::Relaxed)
+                .saturating_sub(self.last_step.0);
+            if left.is_zero() || (written >= OFFLOADING_PASS_BYTES && !self.state.0.garbage.replaced.lock().is_empty())
+            {
+                return false;
+            }
         }
     }
 
