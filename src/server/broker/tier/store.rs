@@ -98,8 +98,15 @@ impl Store {
                     max_retries: RETRIES_MAX,
                     ..RetryConfig::default()
                 };
-                let client = s3::builder(bucket).map_err(invalid)?.with_retry(retry).build();
-                let client = client.map_err(|error| TierError::Invalid(error.to_string()))?;
+                let mut builder = s3::builder(bucket).map_err(invalid)?.with_retry(retry);
+                // TLS already protects the body, and hashing a segment blocks a runtime thread for up to 25 ms.
+                if ["AWS_ALLOW_HTTP", "AWS_UNSIGNED_PAYLOAD"]
+                    .iter()
+                    .all(|name| std::env::var_os(name).is_none())
+                {
+                    builder = builder.with_unsigned_payload(true);
+                }
+                let client = builder.build().map_err(|error| TierError::Invalid(error.to_string()))?;
                 let inner = Path::from(prefix.as_str());
                 Backend::S3(PrefixStore::new(
                     client,
