@@ -6,6 +6,7 @@ use std::io::{self, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mainstem_backup::{Location, location};
 use serde::Deserialize;
 use toml::{Spanned, Value};
 
@@ -41,6 +42,7 @@ struct RegionEntry {
     aliases: Vec<Spanned<String>>,
     protect: Option<Vec<Spanned<String>>>,
     standby: Option<Vec<Spanned<String>>>,
+    tier: Option<Spanned<String>>,
     #[serde(default)]
     settings: Settings,
 }
@@ -69,6 +71,8 @@ pub(super) struct Region {
     /// Patterns of the streams that the standby regions mirror, as `NAMESPACE/STREAM`.
     pub protect: Vec<String>,
     pub standby: Vec<String>,
+    /// The location of the region's offloaded messages.
+    pub tier: Option<String>,
     pub settings: Settings,
 }
 
@@ -191,6 +195,13 @@ impl Source {
             standby = listed.into_iter().map(Spanned::into_inner).collect();
         }
         let alias = |host: &Spanned<String>| parse_host(host.get_ref()).map_err(|e| self.error(host.span().start, e));
+        let tier = |text: Spanned<String>| match location(text.get_ref()) {
+            Ok(Location::Directory(path)) if path.is_relative() => {
+                Err(self.error(text.span().start, "a tier's directory must have an absolute path"))
+            }
+            Ok(_) => Ok(text.into_inner()),
+            Err(error) => Err(self.error(text.span().start, error)),
+        };
         Ok(Region {
             name,
             nodes: entry
@@ -207,6 +218,7 @@ impl Source {
                 None => vec!["*/*".to_owned()],
             },
             standby,
+            tier: entry.tier.map(tier).transpose()?,
             settings: entry.settings,
         })
     }

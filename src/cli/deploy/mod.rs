@@ -269,6 +269,19 @@ impl Generator {
                 output::line(format!("  mainstem --context {context} {command}"))?;
             }
         }
+        for Region { name, tier, .. } in &self.deployment.regions {
+            let Some(tier) = tier else { continue };
+            let access = if tier.starts_with("s3://") {
+                format!("the AWS_* variables (with systemd, from {CONFIG_DIR}/environment)")
+            } else {
+                "the shared directory mounted".to_owned()
+            };
+            let (context, tier) = (contexts.get(name.as_str()).unwrap_or(name), output::shell_word(tier));
+            output::line(format!(
+                "\nWhen every node of {name} runs with {access}, set the tier:\n  \
+                 mainstem --context {context} cluster tier set {tier}"
+            ))?;
+        }
         output::line("\nTo check the result:")?;
         for name in contexts.values() {
             output::line(format!(

@@ -239,3 +239,19 @@ fn replaced_context_is_still_used() {
     home.deploy(US, 0, &[]);
     assert!(!home.path("mainstem/contexts/us-2.toml").exists());
 }
+
+#[test]
+fn tier_is_validated_and_its_command_is_printed() {
+    let home = Workstation::new();
+    home.deploy(format!("{EU}tier = 'objects'"), 2, &["shop.toml:3", "absolute path"]);
+    home.deploy(format!("{EU}tier = 's3://'"), 2, &["bucket name is missing"]);
+    home.deploy(
+        format!("{EU}tier = 's3://acme/prod'"),
+        0,
+        &[
+            "/etc/mainstem/environment",
+            "--context eu cluster tier set",
+            "s3://acme/prod",
+        ],
+    );
+}
