@@ -129,6 +129,26 @@ groups:
           description: No message was lost, but the disk may be failing.
           runbook_url: docs/operate/alerts.md#mainstemmessagesrepaired
 
+      - alert: MainstemTierFailing
+        expr: mainstem_node_alarm_state{alarm=~"tier_damaged|tier_unavailable"} > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.instance }} has had alarm {{ $labels.alarm }} for 5 minutes
+          description: '`mainstem cluster health` names the cause.'
+          runbook_url: docs/operate/alerts.md#mainstemtierfailing
+
+      - alert: MainstemOffloadBehind
+        expr: mainstem_stream_offload_waiting_bytes > 2^30
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Stream {{ $labels.stream }} has over 1 GiB waiting to be offloaded
+          description: These messages use disk space beyond the local limit.
+          runbook_url: docs/operate/alerts.md#mainstemoffloadbehind
+
       - alert: MainstemAlarm
         expr: mainstem_node_alarm_state{alarm!~"clock_jump|clock_off|damaged.*|disk_low|poisoned|replicas_differ"} > 0
         for: 1m

@@ -238,6 +238,42 @@ tests:
           - labels: '{cluster="a",instance="n1",severity="warning"}'
             value: 1
 
+  - name: MainstemTierFailing
+    interval: 1m
+    input_series:
+      - series: mainstem_node_alarm_state{cluster="a",instance="n1",alarm="tier_unavailable"}
+        values: 1x6
+      - series: mainstem_node_alarm_state{cluster="a",instance="n2",alarm="tier_shared"}
+        values: 1x6
+    alert_rule_test:
+      - alertname: MainstemTierFailing
+        eval_time: 4m
+        exp_alerts: []
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate) (ALERTS{alertname="MainstemTierFailing",alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - labels: '{cluster="a",instance="n1",alarm="tier_unavailable",severity="critical"}'
+            value: 1
+
+  - name: MainstemOffloadBehind
+    interval: 1m
+    input_series:
+      - series: mainstem_stream_offload_waiting_bytes{cluster="a",stream="events"}
+        values: 2000000000x16
+      - series: mainstem_stream_offload_waiting_bytes{cluster="a",stream="orders"}
+        values: 8000000x16
+    alert_rule_test:
+      - alertname: MainstemOffloadBehind
+        eval_time: 14m
+        exp_alerts: []
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate) (ALERTS{alertname="MainstemOffloadBehind",alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - labels: '{cluster="a",stream="events",severity="warning"}'
+            value: 1
+
   - name: MainstemAlarm
     interval: 1m
     input_series:
