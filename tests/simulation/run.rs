@@ -70,6 +70,9 @@ pub fn simulate(seed: u64, scenario: &'static str) -> Outcome {
         .args(["--exact", "the_child_process", "--nocapture"])
         .env(SCENARIO, format!("{scenario} {seed}"))
         .env(OUTCOME, &outcome)
+        .envs(mainstem_harness::bucket::environment(
+            crate::regions::tiering::store_address(),
+        ))
         .stdout(Stdio::null())
         .status()
         .expect("this program can be run");

@@ -21,6 +21,7 @@ mod rescue;
 mod retention;
 mod sessions;
 mod shutdown;
+pub mod tiering;
 mod users;
 mod world;
 
@@ -74,6 +75,8 @@ pub struct Scenario {
     forgets_producer: bool,
     /// A planted bug: the acks of mirrored streams do not wait for the standby.
     skips_standby: bool,
+    /// A planted bug: with each unused segment, the sweep also deletes the next one.
+    sweeps_too_far: bool,
     phases: fn(&mut World) -> crate::invariants::Verdict,
 }
 
@@ -93,6 +96,8 @@ impl Scenario {
             | "stalled_shutdown"
             | "damaged_log"
             | "damaged_log_without_parity"
+            | "tiering"
+            | "excessive_sweep"
             | "lost_batch" => ([3, 0], false, false),
             _ => return None,
         };
@@ -106,11 +111,13 @@ impl Scenario {
                 "damaged_files" | "lost_parity" => |world, _| world.damage_every_node(),
                 "damaged_log" | "damaged_log_without_parity" => World::damage_applied_entries,
                 "lost_batch" => World::lose_batch,
+                "tiering" | "excessive_sweep" => World::offload_with_faults,
                 _ => |world, _| world.inject_faults(world.scenario.chaos),
             },
             loses_parity: ["lost_parity", "damaged_log_without_parity"].contains(&name),
             forgets_producer: name == "forgotten_producer",
             skips_standby: name == "skipped_standby",
+            sweeps_too_far: name == "excessive_sweep",
             phases: match name {
                 "mirrored" | "replicated_mirrored" | "skipped_standby" => World::run_mirrored,
                 "stalled_shutdown" => World::run_stalled_shutdown,
@@ -217,4 +224,15 @@ fn replicated_mirrored() {
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn ack_without_standby_is_caught() {
     crate::assert_caught("skipped_standby", Some(mirrored::NO_LOSS));
+}
+
+#[test]
+fn tiering() {
+    crate::run_seeds("tiering", &seeds(10));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn deletion_of_a_needed_object_is_caught() {
+    crate::assert_caught("excessive_sweep", Some(tiering::INTACT));
 }

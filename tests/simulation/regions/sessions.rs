@@ -18,12 +18,12 @@ use crate::env::net::MS;
 use crate::env::sockets::address;
 use crate::invariants::{Verdict, Violation, violation};
 
-const STREAM: &str = "events";
+pub const STREAM: &str = "events";
 const CONSUMER: &str = "worker";
 const EXACTLY_ONCE: &str = "a publisher's messages are stored once and in order";
 const SURVIVES: &str = "a session survives the faults";
 /// Longer than any outage, so that no client times out.
-const RETRY_FOR: Duration = Duration::from_secs(600);
+pub const RETRY_FOR: Duration = Duration::from_secs(600);
 
 /// Maximum time for which a pause or a partition can hold back a delivery.
 const IN_FLIGHT_MAX: u64 = 10_000 * MS;
@@ -84,7 +84,10 @@ impl World {
         self.complete("check after a power failure", clients.converge())
     }
 
-    fn spawn_client(&mut self, client: impl Future<Output = Verdict> + Send + 'static) -> tokio::task::JoinHandle<()> {
+    pub fn spawn_client(
+        &mut self,
+        client: impl Future<Output = Verdict> + Send + 'static,
+    ) -> tokio::task::JoinHandle<()> {
         let api = self.api.clone();
         self.clients_deadline = Some(host::now());
         self.clients.spawn(async move {

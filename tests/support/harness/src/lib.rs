@@ -7,6 +7,7 @@
 pub mod access;
 pub mod api;
 pub mod batch;
+pub mod bucket;
 pub mod cli;
 pub mod cluster;
 pub mod copies;
