@@ -37,6 +37,10 @@ pub struct Lab {
     pub nats: Option<NatsBinary>,
     /// Path to the server binary.
     pub mainstem: PathBuf,
+    /// Further environment variables of Mainstem's nodes.
+    pub node_env: Vec<(&'static str, String)>,
+    /// The input of the compression benchmark.
+    pub log_lines: Option<PathBuf>,
     /// The same environment with the baseline as its server binary.
     baseline: Option<Box<Lab>>,
     /// Path to the preload library that slows down fsync.
@@ -60,6 +64,7 @@ pub struct Settings {
     pub baseline: Option<PathBuf>,
     pub faults: Option<PathBuf>,
     pub scratch: Option<PathBuf>,
+    pub log_lines: Option<PathBuf>,
 }
 
 impl Lab {
@@ -79,6 +84,8 @@ impl Lab {
             only: settings.only,
             nats: NatsBinary::find(settings.nats)?,
             mainstem: settings.mainstem.unwrap_or_else(|| binaries.join("mainstem")),
+            node_env: Vec::new(),
+            log_lines: settings.log_lines,
             baseline: None,
             faults: settings
                 .faults

@@ -76,6 +76,9 @@ struct Args {
     /// Directory for temporary data, on the disk to be measured. Default: the build directory.
     #[arg(long, env = "MAINSTEM_BENCH_DATA")]
     data: Option<PathBuf>,
+    /// A log file, whose lines `compression` publishes. Without it, that benchmark is skipped.
+    #[arg(long, env = "MAINSTEM_BENCH_LOG_LINES")]
+    log_lines: Option<PathBuf>,
     /// Path of the JSON report. Default: bench-report.json in Cargo's target directory.
     #[arg(long)]
     report: Option<PathBuf>,
@@ -141,6 +144,7 @@ fn run(args: Args) -> Result<bool> {
         baseline: args.baseline,
         faults: args.faults,
         scratch: args.data,
+        log_lines: args.log_lines,
     })?;
     for (name, value) in lab.conditions() {
         eprintln!("{name}: {value}");

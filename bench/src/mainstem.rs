@@ -163,8 +163,9 @@ impl Server {
 
     /// Restarts a node on its directory and returns the time until it was ready.
     pub async fn restart(&mut self, node: usize) -> Result<Duration> {
-        let begin = Instant::now();
         self.nodes[node].launch()?;
+        // The fork is excluded, because its duration depends on the memory of this process.
+        let begin = Instant::now();
         self.nodes[node].ready().await?;
         Ok(begin.elapsed())
     }

@@ -21,6 +21,7 @@ pub struct Node {
     ports: Option<Ports>,
     binary: PathBuf,
     flags: Vec<String>,
+    env: Vec<(&'static str, String)>,
     /// The preload library and the milliseconds it adds to each sync.
     slow_sync: Option<(PathBuf, u64)>,
     clean_exit: bool,
@@ -54,6 +55,7 @@ impl Node {
             ports: None,
             binary: lab.mainstem.clone(),
             flags,
+            env: lab.node_env.clone(),
             slow_sync: sync_ms.map(|ms| (lab.faults.clone(), ms)),
             clean_exit: lab.clean_exit,
             dir: lab.dir()?,
@@ -75,7 +77,10 @@ impl Node {
         let mut command = Command::new(&self.binary);
         // Keep the caller's environment from overriding the defaults.
         for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("MAINSTEM_") {
+            if ["MAINSTEM_", "AWS_"]
+                .iter()
+                .any(|prefix| name.to_string_lossy().starts_with(prefix))
+            {
                 command.env_remove(name);
             }
         }
@@ -90,7 +95,7 @@ impl Node {
                 command.arg(flag).arg("127.0.0.1:0");
             }
         }
-        command.args(&self.flags);
+        command.args(&self.flags).envs(self.env.clone());
         if let Some((library, sync_ms)) = &self.slow_sync {
             command
                 .env("LD_PRELOAD", library)

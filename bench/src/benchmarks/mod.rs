@@ -1,6 +1,7 @@
 //! The list of benchmarks and their targets.
 
 mod backup;
+mod compression;
 mod console;
 mod consume;
 mod create;
@@ -33,6 +34,7 @@ mod scrub;
 mod selective;
 mod shards;
 mod shared_names;
+mod tiering;
 mod unary;
 
 use std::time::Duration;
@@ -259,6 +261,30 @@ pub const ALL: &[Benchmark] = &[
         about: "publish latency during a backup at 20 MiB/s. Target: p99 at most 2 x that without a backup",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(backup::publish_latency(lab, name)),
+    },
+    Benchmark {
+        name: "tier-pub",
+        about: "publish while offloading. Target: 0.75 x the untiered rate; other streams within 3 % of the CPU time",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(tiering::publishing(lab, name)),
+    },
+    Benchmark {
+        name: "tier-read",
+        about: "read offloaded messages. Target: 100 MiB/s, one request per get, publish p99 at most doubled",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(tiering::reading(lab, name)),
+    },
+    Benchmark {
+        name: "tier-10g",
+        about: "ingest 10 GiB with 256 MiB local. Target: 1.5 GiB of disk, 512 MiB of memory, a node replaced in 15 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(tiering::ingesting(lab, name)),
+    },
+    Benchmark {
+        name: "compression",
+        about: "log lines in unary batches of 100. Target: a third of the disk space, and 0.7 x the rate",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(compression::log_lines(lab, name)),
     },
     Benchmark {
         name: "scrub",
