@@ -143,7 +143,7 @@ test-monitoring: $(if $(PROGRAM),,build-dev) ## Test the alert rules and the das
 	@deploy/build/deps.sh python monitoring
 	$(PYTEST) tests/external/monitoring
 
-test-backup: $(if $(PROGRAM),,build-dev) ## Test backups with a local S3 server
+test-backup: $(if $(PROGRAM),,build-dev) ## Test backups and tiering with a local S3 server; WEED=file uses SeaweedFS
 	@deploy/build/deps.sh python
 	$(PYTEST) tests/external/backup
 

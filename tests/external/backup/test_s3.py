@@ -1,4 +1,6 @@
-"""Runs backups and tiering against moto's S3 server on loopback. MAINSTEM_PROGRAM names the server binary.
+"""Runs backups and tiering against an S3 server on loopback. MAINSTEM_PROGRAM names Mainstem's binary.
+
+The S3 server is moto, or SeaweedFS if WEED names its binary.
 
 Every command gets static credentials and the loopback endpoint, so none contacts AWS or an instance metadata service.
 """
@@ -13,6 +15,7 @@ import os
 import random
 import re
 import shlex
+import socket
 import subprocess
 import sys
 import threading
@@ -28,6 +31,7 @@ import pytest
 OUTAGE_SECONDS = int(os.environ.get("MAINSTEM_TEST_OUTAGE_SECONDS", "6"))
 TIMEOUT_SECONDS = 90 + OUTAGE_SECONDS
 PROGRAM = str(Path(os.environ["MAINSTEM_PROGRAM"]).resolve())
+WEED = os.environ.get("WEED")
 
 
 @contextlib.contextmanager
@@ -81,7 +85,7 @@ class Site:
     def s3(self, method: str, path: str) -> str:
         # moto does not check signatures, but it treats a request without this header as anonymous.
         headers = {"Authorization": "AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request"}
-        request = urllib.request.Request(f"{self.endpoint}/{path}", method=method, headers=headers)
+        request = urllib.request.Request(f"{self.endpoint}/{path}", method=method, headers={} if WEED else headers)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
             body: bytes = response.read()
@@ -91,12 +95,34 @@ class Site:
         return re.findall(r"<Key>(.*?)</Key>", self.s3("GET", f"{bucket}?list-type=2"))
 
 
+@contextlib.contextmanager
+def seaweedfs(home: Path, binary: str) -> Iterator[str]:
+    """Runs a server that verifies Mainstem's signatures. The tests' own requests are anonymous."""
+    keys = [{"accessKey": "test", "secretKey": "test"}]
+    user = {"name": "test", "credentials": keys, "actions": ["Read", "Write", "List"]}
+    (home / "s3.json").write_text(json.dumps({"identities": [user, {"name": "anonymous", "actions": ["Admin"]}]}))
+    names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+    with contextlib.ExitStack() as held:
+        ports = {name: held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in names}
+    flags = "-ip=127.0.0.1 -dir=. -s3 -s3.config=s3.json -s3.port.iceberg=0 -master.telemetry=false -volume.max=200"
+    address = f"127.0.0.1:{ports['s3.port']}"
+
+    def is_ready() -> bool:
+        with contextlib.suppress(OSError):
+            return bool(Site(home, "", address).s3("GET", ""))
+        return False
+
+    with server(home, "s3", binary, "server", *flags.split(), *(f"-{name}={port}" for name, port in ports.items())):
+        wait_until(is_ready)
+        yield address
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     home = tmp_path_factory.mktemp("backup")
     moto = (sys.executable, "-m", "moto.server", "--host", "127.0.0.1", "--port", "0")
     dev = (PROGRAM, "dev", "--data-dir", "data", "--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0")
-    with server(home, "s3", *moto) as s3, server(home, "node", *dev) as node:
+    with seaweedfs(home, WEED) if WEED else server(home, "s3", *moto) as s3, server(home, "node", *dev) as node:
         yield Site(home, node, s3)
 
 
@@ -163,7 +189,8 @@ def proxy(site: Site, fault: Callable[[http.server.BaseHTTPRequestHandler], int 
                 response = upstream.getresponse()
                 self.send_response_only(response.status)
                 for name, value in response.getheaders():
-                    self.send_header(name, value)
+                    if name.lower() != "transfer-encoding":
+                        self.send_header(name, value)
                 self.end_headers()
                 self.wfile.write(response.read())
 
@@ -234,7 +261,7 @@ def tiered(site: Site, home: Path, bucket: str, endpoint: str) -> Iterator[Site]
     with server(home, "node", *dev, **env) as address:
         node = Site(home, address, site.endpoint.removeprefix("http://"))
         assert "cluster tier set" in node.cli("stream create s --local-bytes 1", code=2)
-        assert "NoSuchBucket" in node.cli("cluster tier set s3://absent", code=2)
+        assert ("AccessDenied" if WEED else "NoSuchBucket") in node.cli("cluster tier set s3://absent", code=2)
         node.cli(f"cluster tier set s3://{bucket}/prod --delete-after 1s")
         node.cli("stream create s --local-bytes 1")
         node.cli("pub s", stdin=random_lines(300))
