@@ -335,6 +335,21 @@ def test_hung_tier_upload_delays_no_other_stream(site: Site, tmp_path: Path) -> 
         released.set()
 
 
+def test_slow_tier_upload_is_not_abandoned(site: Site, tmp_path: Path) -> None:
+    armed = threading.Event()
+
+    def delay(request: http.server.BaseHTTPRequestHandler) -> None:
+        if armed.is_set() and int(request.headers.get("Content-Length", "0")) > 500_000:
+            time.sleep(61)
+
+    with proxy(site, delay) as endpoint, tiered(site, tmp_path, "slow", endpoint) as node:
+        armed.set()
+        node.cli("stream create large")
+        node.cli("pub large", stdin=random_lines(300))
+        node.cli("stream edit large --local-bytes 1 --yes")
+        wait_until(lambda: " 0 B local" in node.cli("stream info large"))
+
+
 def test_denied_tier_reads_raise_an_alarm(site: Site, tmp_path: Path) -> None:
     denies = threading.Event()
 

@@ -20,6 +20,8 @@ use crate::base::blocking::run_blocking;
 use crate::base::metric_names as names;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// A request gets one more second for each of this many bytes, because several segments can share a slow link.
+const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 const LISTING_TIMEOUT: Duration = Duration::from_secs(600);
 /// Callers repeat failed work, so the retries of a request only have to cover brief errors and throttling.
 const RETRIES_MAX: usize = 3;
@@ -136,6 +138,7 @@ impl Store {
     }
 
     pub async fn write(&self, key: &str, content: Bytes) -> Result<(), TierError> {
+        let timeout = transfer_timeout(content.len() as u64);
         let request = async {
             match &self.backend {
                 Backend::Directory(files) => {
@@ -146,11 +149,12 @@ impl Store {
                 Backend::S3(objects) => Ok(objects.put(&key.into(), content.into()).await.map(drop)?),
             }
         };
-        self.finish("write", REQUEST_TIMEOUT, request).await
+        self.finish("write", timeout, request).await
     }
 
     /// Returns `None` if the object does not exist, and fewer bytes if it ends before the range does.
     pub async fn read(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, TierError> {
+        let timeout = transfer_timeout(range.end - range.start);
         let request = async {
             match &self.backend {
                 Backend::Directory(files) => {
@@ -171,7 +175,7 @@ impl Store {
                 }
             }
         };
-        self.finish("read", REQUEST_TIMEOUT, request).await
+        self.finish("read", timeout, request).await
     }
 
     /// Writes an object, and reads it back.
@@ -222,6 +226,10 @@ impl Store {
         };
         self.finish("list", LISTING_TIMEOUT, request).await
     }
+}
+
+fn transfer_timeout(bytes: u64) -> Duration {
+    REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
 }
 
 fn read_file(path: &FilePath, range: Range<u64>) -> io::Result<Bytes> {
