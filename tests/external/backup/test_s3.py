@@ -350,6 +350,14 @@ def test_slow_tier_upload_is_not_abandoned(site: Site, tmp_path: Path) -> None:
         wait_until(lambda: " 0 B local" in node.cli("stream info large"))
 
 
+def test_tier_error_names_its_cause(site: Site, tmp_path: Path) -> None:
+    with contextlib.ExitStack() as running:
+        endpoint = running.enter_context(proxy(site, lambda _: None))
+        with tiered(site, tmp_path, "cause", endpoint) as node:
+            running.close()
+            assert "Connection refused" in node.cli("sub s --retry-for 0s", code=4)
+
+
 def test_denied_tier_reads_raise_an_alarm(site: Site, tmp_path: Path) -> None:
     denies = threading.Event()
 

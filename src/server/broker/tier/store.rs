@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 
 use super::TierError;
 use crate::base::blocking::run_blocking;
+use crate::base::error_chain;
 use crate::base::metric_names as names;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -134,7 +135,13 @@ impl Store {
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let outcome = if result.is_ok() { "ok" } else { "error" };
         metrics::counter!(names::STORAGE_TIER_REQUESTS_TOTAL, "action" => action, "result" => outcome).increment(1);
-        result.map_err(|error| TierError::Unavailable(format!("cannot {action} objects in {}: {error}", self.location)))
+        result.map_err(|error| {
+            TierError::Unavailable(format!(
+                "cannot {action} objects in {}: {}",
+                self.location,
+                error_chain(&error)
+            ))
+        })
     }
 
     pub async fn write(&self, key: &str, content: Bytes) -> Result<(), TierError> {
