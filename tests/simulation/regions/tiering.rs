@@ -201,7 +201,8 @@ impl Tiering {
         for name in [STREAM, TRIMMED] {
             let shard = client.get_stream(name).await?.shards.remove(0);
             // A frame stays local if retention reaches it during its upload, and one frame can hold all of `TRIMMED`.
-            if name == STREAM && shard.bytes - shard.offloaded_bytes > 2 * LOCAL_BYTES {
+            let exceeds_limit = name == STREAM && shard.bytes - shard.offloaded_bytes > 2 * LOCAL_BYTES;
+            if exceeds_limit || shard.waiting_bytes > LOCAL_BYTES {
                 return Err(violation("offloading resumes", format!("{shard:?}")));
             }
             let own = segments.remove(&shard.shard_id).unwrap_or_default();
