@@ -157,6 +157,7 @@ features! {
     ZeroFilledWal = 5, "The WAL is filled with zeros ahead of small writes.";
     Tiering = 5, "Tiered storage";
     StreamCompression = 5, "`stream create --compression`";
+    ExplicitShards = 5, "`stream create --explicit-shards`";
 }
 
 #[cfg(test)]

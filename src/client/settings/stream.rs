@@ -227,6 +227,8 @@ impl StreamConfig {
         "local_age_us": fn local_age(spec, age: impl Into<Option<Duration>>) { spec.local_age_us = age.into().map(micros); }
         /// Offloads the oldest messages beyond this size per shard to the cluster's tier.
         "local_bytes": fn local_bytes(spec, bytes: impl Into<Option<u64>>) { spec.local_bytes = bytes.into(); }
+        /// Lets producers choose the shard. Kafka producers need this if there are several shards.
+        "explicit_shards": fn explicit_shards(spec, explicit: bool) { spec.explicit_shards = explicit; }
         /// Forbids the removal of single messages. Cannot be undone.
         "deny_delete": fn deny_delete(spec) { spec.deny_delete = true; }
         /// Forbids purges. Cannot be undone.

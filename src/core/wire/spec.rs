@@ -485,7 +485,7 @@ pub fn shard_config(spec: &StreamSpec, stream_id: &str, epoch: u64, shard_index:
         producers_max: PRODUCERS_MAX,
         producer_idle_us: PRODUCER_IDLE_US,
         subject_in_one_shard: match partitioning {
-            Some(Ok(partitioning)) => partitioning.keeps_subject_together(),
+            Some(Ok(partitioning)) => partitioning.keeps_subject_together() && !spec.overrides_partitioning(),
             Some(Err(_)) => false,
             None => true,
         },

@@ -80,6 +80,8 @@ class StreamSettings(TypedDict, total=False):
     """The linked cluster for which mirrored acks wait. Default: the first one that mirrors the stream."""
     compression: Literal["none", "lz4", "zstd"]
     """Compresses the batches that nodes build. Readers need the extra of the same name."""
+    explicit_shards: bool
+    """Lets producers choose the shard. Kafka producers need this if there are several shards."""
     local_age: Span | None
     """Offloads older messages to the cluster's tier."""
     local_bytes: int | None
@@ -124,6 +126,7 @@ _PLAIN_STREAM_SETTINGS = {
     "deny_purge",
     "description",
     "duplicate_ids_max",
+    "explicit_shards",
     "first_sequence",
     "max_per_subject",
     "replicas",

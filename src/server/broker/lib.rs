@@ -277,9 +277,9 @@ impl Broker {
             return Ok(self.shard(stream, index)?);
         }
         validate_subject(subject).map_err(|e| ReadError::BadRequest(e.to_string()))?;
-        if !stream.partitioning.keeps_subject_together() {
+        if !stream.keeps_subject_together() {
             return Err(ReadError::BadRequest(format!(
-                "stream {:?} is partitioned by key, so a subject has no single last message; read by sequence or with a filter",
+                "stream {:?} is partitioned by key or by its producers, so a subject has no single last message; read by sequence or with a filter",
                 stream.spec.name
             )));
         }

@@ -41,7 +41,7 @@ pub(super) fn shard_of_filter(feature_level: u32, stream: &StreamView, filter: &
         });
     }
     let partitioning = &stream.partitioning;
-    if !partitioning.keeps_subject_together() {
+    if !stream.keeps_subject_together() {
         return Err(WildcardError::PartitionedByKey {
             stream: name.clone(),
             filter: text.to_owned(),

@@ -117,6 +117,16 @@ pub(super) async fn follow(
     }
     let access = broker.shard(&stream, request.shard)?;
     let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
+    if !request.gathers
+        && stream.spec.overrides_partitioning()
+        && !Feature::ExplicitShards.is_active(request.feature_level)
+    {
+        let why = format!(
+            "a mirror of stream {:?} needs cluster version 5; upgrade the mirroring cluster",
+            stream.spec.name
+        );
+        return Err(ServiceError::new(reason::MIRROR_FAILED, why));
+    }
     if request.probe {
         return Ok(futures_util::stream::empty().boxed());
     }

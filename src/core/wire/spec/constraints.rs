@@ -27,6 +27,20 @@ pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
         return Err(SpecError::new("counters", why));
     }
     check_transform(spec)?;
+    if spec.overrides_partitioning() {
+        let per_subject = [
+            (spec.max_per_subject > 0, "max_per_subject"),
+            (spec.counters, "counters"),
+            (spec.allow_rollup, "allow_rollup"),
+            (spec.allow_schedules, "allow_schedules"),
+            (spec.delete_marker_ttl_us.is_some(), "delete_marker_ttl_us"),
+        ];
+        exclude(
+            "explicit_shards",
+            &per_subject,
+            "a subject's messages can be in several shards",
+        )?;
+    }
     let is_limited = matches!(spec.retention(), RetentionPolicy::Unspecified | RetentionPolicy::Limits);
     if spec.sealed && !is_limited {
         let why = "a stream whose consumers delete messages (retention) cannot be sealed: use limits retention";
@@ -63,6 +77,14 @@ pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
         return Err(SpecError::new("sealed", why));
     }
     Ok(())
+}
+
+/// Rejects `field` if any of the `others` is set.
+fn exclude(field: &str, others: &[(bool, &str)], why: &str) -> Result<(), SpecError> {
+    match others.iter().find(|(is_set, _)| *is_set) {
+        Some((_, other)) => Err(SpecError::new(field, format!("cannot be combined with {other}: {why}"))),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a subject transform's filter overlaps the stream's subjects, and that the transformed subjects belong to

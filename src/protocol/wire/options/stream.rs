@@ -154,9 +154,20 @@ pub const STREAM: &[Row] = &[
         .help("Offload the oldest messages beyond this size per shard to the cluster's tier; `none` removes the limit")
         .slot(|s| Slot::Size(&mut s.local_bytes)).form(17, "Local size per shard", "The excess moves to the tier")
         .lines(&[line(InfoLimits, 6, "local bytes", "{} per shard"), line(ConsoleLimits, 5, "Local size per shard", "{}")]),
+    option!(explicit_shards).since(Feature::ExplicitShards).flag("explicit-shards")
+        .help("Let producers choose the shard. Kafka producers need this if there are several shards")
+        .lines(&[
+            line(InfoFeatures, 12, "shard of a message", "chosen by its producer"),
+            line(ConsolePublishing, 11, "Shard of a message", "chosen by its producer"),
+        ]),
 ];
 
 impl StreamSpec {
+    /// Returns whether a message can be in another shard than the one that its partitioning selects.
+    pub fn overrides_partitioning(&self) -> bool {
+        self.explicit_shards && self.shards > 1
+    }
+
     /// Returns whether the stream offloads messages to its cluster's tier.
     pub fn is_tiered(&self) -> bool {
         self.local_age_us.is_some() || self.local_bytes.is_some()

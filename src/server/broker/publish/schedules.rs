@@ -56,7 +56,7 @@ pub(crate) fn parse_schedule(
     let target = target_of(record, own)?;
     // With key partitioning, a subject spans several shards, so no shard can find and replace the subject's last
     // message.
-    let can_replace = stream.partitioning.keeps_subject_together();
+    let can_replace = stream.keeps_subject_together();
     let (at_us, after_us) = match when {
         When::At(us) => (Some(us), 0),
         When::In(us) => (None, us),

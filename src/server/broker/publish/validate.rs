@@ -96,7 +96,7 @@ pub fn validate_batch(
         Unvalidated::Built(batch) => (batch, BatchView::trusted(batch.clone())),
     };
     let view = parsed.map_err(|e| map_parse_error(batch, e))?;
-    let sharded = stream.shards.len() > 1;
+    let sharded = stream.shards.len() > 1 && !stream.spec.explicit_shards;
     let max = message_bytes_max(stream);
     let has_indirect_subjects = stream.spec.allow_rollup || stream.spec.allow_schedules;
     // Consecutive records usually share a subject, which needs to be checked only once.
@@ -237,9 +237,9 @@ pub fn check_expectation(stream: &StreamView, shard: u32, expect: &v1::Expectati
         )));
     }
     for subject in expect.subject.iter().chain(&expect.subjects) {
-        if !stream.partitioning.keeps_subject_together() {
+        if !stream.keeps_subject_together() {
             return Err(PublishError::BadExpectation(format!(
-                "stream {:?} is partitioned by key, so a subject has no single last sequence; expect the shard's last sequence instead",
+                "stream {:?} is partitioned by key or by its producers, so a subject has no single last sequence; expect the shard's last sequence instead",
                 stream.spec.name
             )));
         }

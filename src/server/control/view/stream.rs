@@ -236,6 +236,11 @@ impl StreamView {
         self.spec.max_per_subject > 0 || self.spec.allow_rollup || self.spec.allow_schedules
     }
 
+    /// Returns true if all messages of a subject are in one shard.
+    pub fn keeps_subject_together(&self) -> bool {
+        self.partitioning.keeps_subject_together() && !self.spec.overrides_partitioning()
+    }
+
     /// Returns the codec of the batches that a node builds for this stream.
     pub fn codec(&self) -> Codec {
         match self.spec.compression() {

@@ -23,8 +23,8 @@ pub(super) fn check_start(
     spec: &v1::ConsumerSpec,
     start: Option<&v1::StartPosition>,
 ) -> Result<(), ServiceError> {
-    if spec.last_per_subject && !stream.partitioning.keeps_subject_together() {
-        let what = "last_per_subject: the stream is partitioned by key, so a subject has no single last message";
+    if spec.last_per_subject && !stream.keeps_subject_together() {
+        let what = "last_per_subject: the stream is partitioned by key or by its producers, so a subject has no single last message";
         return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
     if spec.last_per_subject && start.is_some() {
