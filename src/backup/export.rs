@@ -88,7 +88,7 @@ impl Collector<'_> {
 
 /// Returns whether a new message can cause the deletion of an earlier one that it replaces.
 fn replaces_messages(spec: &StreamSpec) -> bool {
-    spec.max_per_subject > 0 || spec.allow_rollup || spec.allow_schedules || spec.delete_marker_ttl_us.is_some()
+    spec.replaces_messages() || spec.delete_marker_ttl_us.is_some()
 }
 
 /// Returns whether individually deleted messages, such as overwritten values, take up a third of the segments.

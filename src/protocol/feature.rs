@@ -158,6 +158,7 @@ features! {
     Tiering = 5, "Tiered storage";
     StreamCompression = 5, "`stream create --compression`";
     ExplicitShards = 5, "`stream create --explicit-shards`";
+    Compaction = 5, "`stream create --compact-after`";
 }
 
 #[cfg(test)]

@@ -229,6 +229,10 @@ impl StreamConfig {
         "local_bytes": fn local_bytes(spec, bytes: impl Into<Option<u64>>) { spec.local_bytes = bytes.into(); }
         /// Lets producers choose the shard. Kafka producers need this if there are several shards.
         "explicit_shards": fn explicit_shards(spec, explicit: bool) { spec.explicit_shards = explicit; }
+        /// Deletes the earlier messages of a subject once a newer one has this age. It cannot be enabled later.
+        "compact_after_us": fn compact_after(spec, age: impl Into<Option<Duration>>) { spec.compact_after_us = age.into().map(micros); }
+        /// Removes a delete marker this long after its compaction.
+        "tombstone_ttl_us": fn tombstone_ttl(spec, ttl: impl Into<Option<Duration>>) { spec.tombstone_ttl_us = ttl.into().map(micros); }
         /// Forbids the removal of single messages. Cannot be undone.
         "deny_delete": fn deny_delete(spec) { spec.deny_delete = true; }
         /// Forbids purges. Cannot be undone.

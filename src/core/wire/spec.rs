@@ -502,6 +502,8 @@ pub fn shard_config(spec: &StreamSpec, stream_id: &str, epoch: u64, shard_index:
         delete_marker_ttl_us: spec.delete_marker_ttl_us.unwrap_or(0),
         allow_rollup: spec.allow_rollup,
         allow_schedules: spec.allow_schedules,
+        compact_after_us: spec.compact_after_us,
+        tombstone_ttl_us: spec.tombstone_ttl_us,
         ..pb::ShardConfig::default()
     }
 }

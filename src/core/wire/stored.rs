@@ -13,6 +13,13 @@ impl From<ProducerNumber> for pb::ProducerStamp {
     }
 }
 
+impl pb::ShardConfig {
+    /// Returns whether the subject index may store the locations of messages, because later messages replace them.
+    pub fn locates_messages(&self) -> bool {
+        self.max_per_subject > 0 || self.allow_rollup || self.compact_after_us.is_some()
+    }
+}
+
 impl pb::MirroredBatch {
     /// `deleted` has the offsets of the deleted messages.
     pub fn new(batch: StoredBatch, deleted: Vec<u32>) -> Self {

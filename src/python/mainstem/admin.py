@@ -82,6 +82,10 @@ class StreamSettings(TypedDict, total=False):
     """Compresses the batches that nodes build. Readers need the extra of the same name."""
     explicit_shards: bool
     """Lets producers choose the shard. Kafka producers need this if there are several shards."""
+    compact_after: Span | None
+    """Deletes the earlier messages of a subject once a newer one has this age. It cannot be enabled later."""
+    tombstone_ttl: Span | None
+    """Removes a delete marker this long after its compaction."""
     local_age: Span | None
     """Offloads older messages to the cluster's tier."""
     local_bytes: int | None
@@ -192,7 +196,7 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
         elif setting == "duplicate_window":
             path = "duplicate_window_us"
             spec.duplicate_window_us = span_us(value, setting)
-        elif setting in ("delete_marker_ttl", "local_age"):
+        elif setting in ("compact_after", "delete_marker_ttl", "local_age", "tombstone_ttl"):
             path = f"{setting}_us"
             if value is not None:
                 setattr(spec, path, span_us(value, setting))

@@ -117,10 +117,10 @@ pub(super) async fn follow(
     }
     let access = broker.shard(&stream, request.shard)?;
     let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
-    if !request.gathers
-        && stream.spec.overrides_partitioning()
-        && !Feature::ExplicitShards.is_active(request.feature_level)
-    {
+    // An older cluster would drop these settings, and they cannot be added later.
+    let spec = &stream.spec;
+    let is_newer = spec.explicit_shards || spec.compact_after_us.is_some();
+    if !request.gathers && is_newer && !Feature::ExplicitShards.is_active(request.feature_level) {
         let why = format!(
             "a mirror of stream {:?} needs cluster version 5; upgrade the mirroring cluster",
             stream.spec.name
@@ -275,7 +275,7 @@ impl Feed {
     /// confirm a put although it has neither that value nor a newer one.
     async fn track_replacements(&mut self, part: &mut ShardChunk) {
         if part.at.standby.required_from.is_none()
-            || !self.standby_of().is_some_and(|stream| stream.replaces_messages())
+            || !self.standby_of().is_some_and(|stream| stream.spec.replaces_messages())
         {
             return;
         }

@@ -20,7 +20,7 @@ const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
 pub struct ExpiryDeadlines {
     /// When messages must next be deleted because of the age limit or a size limit.
     pub messages: Option<TimeUs>,
-    /// When the next TTL expires or the next scheduled message is due.
+    /// When the next TTL expires, or the next scheduled message or compaction is due.
     pub timed: Option<TimeUs>,
     pub ids: Option<TimeUs>,
     pub producers: Option<TimeUs>,
@@ -54,9 +54,19 @@ impl ShardMachine {
         let has_work = self.retention.has_pending_work(&self.store, self.mirror.epoch_start());
         let over = has_work.then_some(self.clock);
         let delivery = self.schedules.due_for_delivery(&self.config);
+        let compaction = self
+            .retention
+            .pending_compactions(&self.store)
+            .map(|(time, delay)| slack(time, delay));
         ExpiryDeadlines {
             messages: age.into_iter().chain(over).min(),
-            timed: self.retention.due_by_ttl().into_iter().chain(delivery).min(),
+            timed: self
+                .retention
+                .due_by_ttl()
+                .into_iter()
+                .chain(delivery)
+                .chain(compaction)
+                .min(),
             ids: self
                 .dedup
                 .ids()
@@ -114,6 +124,12 @@ impl ShardMachine {
                 shard
                     .retention
                     .expire_ttls(view, sink, &mut shard.store, expire, &mut work, &mut emptied)
+            })?;
+        let more_timed = more_timed
+            || self.at_level(level, |shard| {
+                shard
+                    .retention
+                    .compact(view, sink, &mut shard.store, TimeUs::new(expire.due_us))
             })?;
         self.retention
             .finish_markers(view, sink, &mut self.store, level, &emptied)?;

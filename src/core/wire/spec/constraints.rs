@@ -47,6 +47,29 @@ pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
         return Err(SpecError::new("sealed", why));
     }
     let is_by_key = matches!(spec.partitioning.as_ref().and_then(|p| p.by.as_ref()), Some(By::Key(_)));
+    match spec.compact_after_us {
+        None if spec.tombstone_ttl_us.is_some() => {
+            return Err(SpecError::new("tombstone_ttl_us", "it requires compact_after_us"));
+        }
+        None => {}
+        Some(..1_000_000) => return Err(SpecError::new("compact_after_us", "at least one second is needed")),
+        Some(_) => {
+            let others = [
+                (spec.max_per_subject > 0, "max_per_subject"),
+                (spec.allow_ttl, "allow_ttl"),
+                (spec.allow_schedules, "allow_schedules"),
+                (spec.allow_rollup, "allow_rollup"),
+                (spec.counters, "counters"),
+                (!is_limited, "this retention policy"),
+                (is_by_key, "partitioning by key"),
+            ];
+            exclude(
+                "compact_after_us",
+                &others,
+                "it also affects the last message of a subject",
+            )?;
+        }
+    }
     let conflicts = [
         (
             !is_limited,
@@ -140,6 +163,10 @@ pub fn permanent_setting_error(old: &StreamSpec, new: &StreamSpec) -> Option<Spe
     ];
     if let Some((_, field, instead)) = once_set.into_iter().find(|(is_reverted, _, _)| *is_reverted) {
         return Some(SpecError::new(field, format!("it cannot be unset: {instead}")));
+    }
+    if old.compact_after_us.is_none() && new.compact_after_us.is_some() {
+        let why = "compaction cannot be enabled for an existing stream, whose subjects may not be keys: create another stream";
+        return Some(SpecError::new("compact_after_us", why));
     }
     let retention_fields = [
         ("limits", old.limits != new.limits),

@@ -160,12 +160,27 @@ pub const STREAM: &[Row] = &[
             line(InfoFeatures, 12, "shard of a message", "chosen by its producer"),
             line(ConsolePublishing, 11, "Shard of a message", "chosen by its producer"),
         ]),
+    option!(compact_after_us, |s| optional(s.compact_after_us, Micros))
+        .since(Feature::Compaction).editable().flag("compact-after")
+        .help("Delete the earlier messages of a subject once a newer one has this age. Cannot be enabled later")
+        .slot(|s| Slot::Duration(&mut s.compact_after_us))
+        .lines(&[line(InfoFeatures, 13, "compaction", "after {}"), line(ConsoleLimits, 6, "Compaction after", "{}")]),
+    option!(tombstone_ttl_us, |s| optional(s.tombstone_ttl_us, Micros))
+        .since(Feature::Compaction).editable().flag("tombstone-ttl")
+        .help("With --compact-after, remove a delete marker after this further time; `none` keeps it")
+        .slot(|s| Slot::Duration(&mut s.tombstone_ttl_us))
+        .lines(&[line(InfoFeatures, 14, "tombstones", "kept for {}"), line(ConsoleLimits, 7, "Tombstone TTL", "{}")]),
 ];
 
 impl StreamSpec {
     /// Returns whether a message can be in another shard than the one that its partitioning selects.
     pub fn overrides_partitioning(&self) -> bool {
         self.explicit_shards && self.shards > 1
+    }
+
+    /// Returns whether a newer message can cause the deletion of an earlier one.
+    pub fn replaces_messages(&self) -> bool {
+        self.max_per_subject > 0 || self.allow_rollup || self.allow_schedules || self.compact_after_us.is_some()
     }
 
     /// Returns whether the stream offloads messages to its cluster's tier.

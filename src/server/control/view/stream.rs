@@ -231,11 +231,6 @@ impl StreamView {
         self.lowered_until_us.is_some() && self.written_elsewhere().is_none()
     }
 
-    /// Returns true if a publish can delete an earlier message in order to replace it.
-    pub fn replaces_messages(&self) -> bool {
-        self.spec.max_per_subject > 0 || self.spec.allow_rollup || self.spec.allow_schedules
-    }
-
     /// Returns true if all messages of a subject are in one shard.
     pub fn keeps_subject_together(&self) -> bool {
         self.partitioning.keeps_subject_together() && !self.spec.overrides_partitioning()

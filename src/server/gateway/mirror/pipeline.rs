@@ -98,7 +98,7 @@ impl<'a> Pipeline<'a> {
         let tail = self.writer.shard.positions().tail.get();
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
         // Keep messages that the new ones may supersede, unless the origin is empty.
-        let supersedes = stream.is_none_or(|stream| stream.replaces_messages());
+        let supersedes = stream.is_none_or(|stream| stream.spec.replaces_messages());
         if supersedes && frame.floor < frame.tail {
             return Ok(());
         }

@@ -12,6 +12,8 @@ pub(super) fn settings(spec: &v1::StreamSpec) -> v1::StreamSpec {
     v1::StreamSpec {
         limits: spec.limits,
         max_per_subject: spec.max_per_subject,
+        compact_after_us: spec.compact_after_us,
+        tombstone_ttl_us: spec.tombstone_ttl_us,
         retention: spec.retention,
         allow_ttl: spec.allow_ttl,
         duplicate_window_us: spec.duplicate_window_us,

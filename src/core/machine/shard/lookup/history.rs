@@ -71,7 +71,7 @@ pub(crate) fn newest_of_subject(
         walk(
             view,
             place,
-            subject,
+            (subject, None),
             written,
             |_| (),
             |message| {
@@ -105,7 +105,7 @@ pub(crate) fn all_of_subject(
     walk(
         view,
         place,
-        subject,
+        (subject, None),
         written,
         |posting| postings.push(posting),
         |message| {
@@ -129,15 +129,22 @@ pub fn messages_of_subject(
     written: Option<&BTreeMap<Sequence, Vec<u32>>>,
     mut each: impl FnMut(Sequence) -> bool,
 ) -> Result<(), ViewError> {
-    walk(view, place, subject, written, |_| (), |found| each(found.sequence))
+    walk(
+        view,
+        place,
+        (subject, None),
+        written,
+        |_| (),
+        |found| each(found.sequence),
+    )
 }
 
 /// Calls `pass` for each visited subject index entry and `each` for each retained message, newest first, until `each`
-/// returns false.
-fn walk(
+/// returns false. Entries that start at or after `end` are skipped.
+pub(crate) fn walk(
     view: &dyn ShardView,
     (shard, floor): (ShardId, Sequence),
-    subject: &str,
+    (subject, end): (&str, Option<Sequence>),
     written: Option<&BTreeMap<Sequence, Vec<u32>>>,
     mut pass: impl FnMut(Sequence),
     mut each: impl FnMut(SubjectMessage) -> bool,
@@ -146,7 +153,7 @@ fn walk(
     // The walk goes from newer to older messages, so a batch's list of deleted messages can be reused until the walk
     // passes that batch's first sequence.
     let mut holes: Option<Holes> = written.is_none().then(|| none.clone());
-    let mut posting = view.posting(shard, subject, None)?;
+    let mut posting = view.posting(shard, subject, end)?;
     while let Some(Posting {
         base: posting_base,
         offsets,

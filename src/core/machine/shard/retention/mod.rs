@@ -4,6 +4,7 @@
 //! messages from another writer.
 
 mod cleanup;
+mod compaction;
 mod history;
 pub(super) mod markers;
 mod ttl;
@@ -34,6 +35,8 @@ pub(super) struct Bounds {
     may_delete: bool,
     expires_by_ttl: bool,
     has_delete_markers: bool,
+    compact_after_us: Option<u64>,
+    tombstone_ttl_us: Option<u64>,
 }
 
 impl Bounds {
@@ -60,6 +63,8 @@ impl Bounds {
             may_delete,
             expires_by_ttl: config.allow_ttl && !config.sealed,
             has_delete_markers: config.delete_marker_ttl_us != 0,
+            compact_after_us: if may_delete { config.compact_after_us } else { None },
+            tombstone_ttl_us: config.tombstone_ttl_us,
         }
     }
 }
@@ -76,6 +81,8 @@ pub(super) struct Retention {
     expired_marker: u64,
     /// The earliest TTL deadline. Its messages may already have been deleted for another reason.
     next_ttl: Option<TimeUs>,
+    /// The cursors of the [`compaction`] scans.
+    cursors: [Option<pb::CompactionCursor>; 2],
     /// The messages with a TTL that the current log entry has stored, as ascending sequence ranges. They are grouped by
     /// append time and TTL.
     pending_ttls: BTreeMap<(TimeUs, u64), Vec<Range<u64>>>,
@@ -92,6 +99,7 @@ impl Retention {
             },
             expired_marker: record.expired_marker,
             next_ttl: record.next_due_us.map(TimeUs::new),
+            cursors: [record.compaction, record.tombstones],
             pending_ttls: BTreeMap::new(),
         }
     }
@@ -102,6 +110,7 @@ impl Retention {
         record.surplus_messages = self.surplus.messages;
         record.surplus_bytes = self.surplus.bytes;
         record.expired_marker = self.expired_marker;
+        [record.compaction, record.tombstones] = self.cursors;
         record.next_due_us = self.next_ttl.map(TimeUs::get);
     }
 

@@ -8,7 +8,7 @@ use super::MessageStore;
 use crate::machine::port::{Location, ShardSink, ShardView, ViewError};
 use crate::machine::shard::lookup::cache::MessageLocation;
 use crate::machine::shard::lookup::history::{
-    SubjectHistory, SubjectMessage, all_of_subject, last_of_subject, newest_of_subject,
+    SubjectHistory, SubjectMessage, all_of_subject, last_of_subject, newest_of_subject, walk,
 };
 use crate::machine::shard::publish::subjects::Subjects;
 use crate::model::Sequence;
@@ -46,6 +46,25 @@ impl MessageStore {
         max: usize,
     ) -> Result<Option<SubjectHistory>, ViewError> {
         all_of_subject(view, (self.shard, self.floor), subject, self.pending_holes(), max)
+    }
+
+    /// Calls `each` with the retained messages of `subject` before `end`, newest first, until it returns false.
+    pub fn walk_before(
+        &self,
+        view: &dyn ShardView,
+        subject: &str,
+        end: Sequence,
+        mut each: impl FnMut(SubjectMessage) -> bool,
+    ) -> Result<(), ViewError> {
+        let each = |found: SubjectMessage| found.sequence >= end || each(found);
+        walk(
+            view,
+            (self.shard, self.floor),
+            (subject, Some(end)),
+            self.pending_holes(),
+            |_| (),
+            each,
+        )
     }
 
     /// Returns the deletions of the current log entry, or `None` if the shard has no holes at all.
@@ -117,7 +136,7 @@ impl MessageStore {
         size: u32,
     ) -> Option<Location> {
         // Counter streams are excluded, because the stored size of their messages differs from the size that was sent.
-        let is_replaceable = (config.max_per_subject > 0 || config.allow_rollup) && !config.counters;
+        let is_replaceable = config.locates_messages() && !config.counters;
         if !Feature::SubjectLocations.is_active(self.written.level)
             || !is_replaceable
             || offsets.len() > POSTING_OFFSETS_MAX

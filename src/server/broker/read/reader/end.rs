@@ -19,7 +19,7 @@ pub(super) struct End {
 impl ShardReader {
     /// Makes the reader stop at the shard's current tail.
     pub fn stop_at_tail(&mut self, stream: &StreamView) {
-        self.set_end(stream.replaces_messages());
+        self.set_end(stream.spec.replaces_messages());
     }
 
     /// Returns `true` if the reader is at the shard's tail, or at the tail at which it stops.

@@ -14,7 +14,7 @@ use crate::raft::Positions;
 impl ShardReader {
     /// Makes the reader stop before unconfirmed messages, if the stream permits that.
     pub fn hide_unconfirmed(&mut self, stream: &StreamView) {
-        self.hides_unconfirmed = !stream.replaces_messages() && self.watch.is_none();
+        self.hides_unconfirmed = !stream.spec.replaces_messages() && self.watch.is_none();
     }
 
     /// Returns a future that must succeed before the deliveries so far are sent to a client.

@@ -42,7 +42,7 @@ fn end_of(batch: &pb::MirroredBatch) -> u64 {
 
 /// Returns whether a new message can cause the deletion of an earlier one that it replaces.
 fn replaces_messages(spec: &v1::StreamSpec) -> bool {
-    spec.max_per_subject > 0 || spec.allow_rollup || spec.allow_schedules || spec.delete_marker_ttl_us.is_some()
+    spec.replaces_messages() || spec.delete_marker_ttl_us.is_some()
 }
 
 /// One call of an export.

@@ -175,7 +175,7 @@ impl StateDb {
             })?;
         }
         let config = record.config.as_ref();
-        let has_locations = config.is_none_or(|config| config.max_per_subject > 0 || config.allow_rollup);
+        let has_locations = config.is_none_or(|config| config.locates_messages());
         if has_locations && gaps.iter().any(|gap| gap.end - gap.start > 1) {
             self.scan(keys::postings_of(shard, b""), |key, payload| {
                 if let Some(Key::Posting(_, _, first)) = Key::decode(key)

@@ -1,0 +1,127 @@
+//! Delayed compaction: two scans follow the tail of the shard.
+//!
+//! The first deletes the predecessors of each message that it passes, so a subject has at most one message behind it.
+//! The second deletes delete markers. It never overtakes the first, because the value before a marker would reappear.
+//! A mirror runs neither, and starts at its oldest message after a promotion.
+
+use std::collections::BTreeMap;
+
+use super::Retention;
+use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::machine::shard::budget::SubjectQuota;
+use crate::machine::shard::store::{MessageStore, single};
+use crate::model::instruction::is_removal;
+use crate::model::{Sequence, TimeUs};
+use crate::wire::internal::v1 as pb;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Target {
+    Predecessors,
+    Markers,
+}
+
+const TARGETS: [Target; 2] = [Target::Predecessors, Target::Markers];
+
+/// A scan that has not reached its `end`.
+struct Scan {
+    cursor: pb::CompactionCursor,
+    end: u64,
+    delay_us: u64,
+}
+
+impl Scan {
+    fn is_due(&self, now: TimeUs) -> bool {
+        self.cursor.next < self.end && self.cursor.time_us.saturating_add(self.delay_us) <= now.get()
+    }
+}
+
+impl Retention {
+    fn scan(&self, store: &MessageStore, target: Target) -> Option<Scan> {
+        let delay_us = self.bounds.compact_after_us?;
+        let (end, delay_us) = match target {
+            Target::Predecessors => (store.tail().get(), delay_us),
+            Target::Markers => (
+                self.cursors[Target::Predecessors as usize]?.next,
+                delay_us.saturating_add(self.bounds.tombstone_ttl_us?),
+            ),
+        };
+        let mut cursor = self.cursors[target as usize].unwrap_or_default();
+        cursor.next = cursor.next.max(store.floor().get());
+        (cursor.next < end && store.messages() > 0).then_some(Scan { cursor, end, delay_us })
+    }
+
+    /// Returns the earliest append time and the delay of each scan that has messages left.
+    pub fn pending_compactions(&self, store: &MessageStore) -> impl Iterator<Item = (TimeUs, u64)> {
+        let scans = TARGETS.into_iter().filter_map(|target| self.scan(store, target));
+        scans.map(|scan| (TimeUs::new(scan.cursor.time_us), scan.delay_us))
+    }
+
+    /// Advances the scans, each with its own work budget. Returns whether more messages may be due.
+    pub fn compact(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        store: &mut MessageStore,
+        now: TimeUs,
+    ) -> Result<bool, ViewError> {
+        let mut more = false;
+        for target in TARGETS {
+            let Some(mut scan) = self.scan(store, target) else {
+                continue;
+            };
+            let start = scan.cursor.next;
+            let (mut gone, mut located) = (Vec::new(), Vec::new());
+            for (subject, newest) in advance(view, store, &mut scan, target, now)? {
+                let end = match target {
+                    Target::Predecessors => newest,
+                    Target::Markers => {
+                        self.follow_expired_marker(newest.get());
+                        newest.plus(1)
+                    }
+                };
+                store.walk_before(view, &subject, end, |message| {
+                    gone.push(single(message.sequence));
+                    located.extend(message.located);
+                    if message.is_last {
+                        sink.drop_posting(store.shard(), &subject, message.posting);
+                    }
+                    target == Target::Predecessors && message.sequence.get() >= start
+                })?;
+            }
+            store.delete_replaced(view, sink, gone, located)?;
+            self.cursors[target as usize] = Some(scan.cursor);
+            more |= scan.is_due(now);
+        }
+        Ok(more)
+    }
+}
+
+/// Moves a scan past the messages that are due, and returns the newest relevant one of each subject.
+fn advance(
+    view: &dyn ShardView,
+    store: &MessageStore,
+    scan: &mut Scan,
+    target: Target,
+    now: TimeUs,
+) -> Result<BTreeMap<String, Sequence>, ViewError> {
+    let (mut newest, mut work) = (BTreeMap::new(), store.budget(store.level()));
+    while scan.is_due(now) && !work.is_spent() {
+        let batch = store.batch_at(view, Sequence::new(scan.cursor.next))?;
+        scan.cursor.time_us = batch.append_time.get();
+        if !scan.is_due(now) {
+            break;
+        }
+        let (range, mut quota) = (
+            scan.cursor.next..batch.end().get().min(scan.end),
+            SubjectQuota::new(&work),
+        );
+        store.each_record(view, std::slice::from_ref(&range), &mut work, |sequence, record| {
+            if (target == Target::Predecessors || is_removal(record.headers)) && quota.admits(sequence, record.subject)
+            {
+                newest.insert(record.subject.to_owned(), sequence);
+            }
+        })?;
+        scan.cursor.next = quota.finish(&mut work).map_or(range.end, Sequence::get);
+    }
+    Ok(newest)
+}
