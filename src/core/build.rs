@@ -20,6 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
+        .type_attribute(".mainstem.internal.v1.KafkaPartition", "#[derive(PartialOrd, Ord)]")
         .extern_path(".mainstem.v1", "::mainstem_protocol::wire::v1")
         .compile_fds(protox::compile(files, ["../../proto"])?)?;
     Ok(())

@@ -159,6 +159,7 @@ features! {
     StreamCompression = 5, "`stream create --compression`";
     ExplicitShards = 5, "`stream create --explicit-shards`";
     Compaction = 5, "`stream create --compact-after`";
+    Kafka = 5, "The Kafka listener";
 }
 
 #[cfg(test)]

@@ -233,6 +233,8 @@ impl StreamConfig {
         "compact_after_us": fn compact_after(spec, age: impl Into<Option<Duration>>) { spec.compact_after_us = age.into().map(micros); }
         /// Removes a delete marker this long after its compaction.
         "tombstone_ttl_us": fn tombstone_ttl(spec, ttl: impl Into<Option<Duration>>) { spec.tombstone_ttl_us = ttl.into().map(micros); }
+        /// Sets the name for Kafka clients, which has dots in place of some underscores of the stream's name.
+        "kafka_topic": fn kafka_topic(spec, topic: impl Into<String>) { spec.kafka_topic = topic.into(); }
         /// Forbids the removal of single messages. Cannot be undone.
         "deny_delete": fn deny_delete(spec) { spec.deny_delete = true; }
         /// Forbids purges. Cannot be undone.

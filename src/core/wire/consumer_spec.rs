@@ -121,14 +121,44 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
             "without acks, messages are never redelivered, so ack_wait_us, backoff_us and max_deliver have no effect";
         return Err(SpecError::new("ack", why.to_owned()));
     }
-    Ok(ConsumerSpec {
+    let spec = ConsumerSpec {
         namespace: namespace(&spec.namespace)?,
         filters,
         ack: ack.into(),
         sharing: sharing.into(),
         replay: replay.into(),
         ..spec.clone()
-    })
+    };
+    check_kafka_group(&spec)?;
+    Ok(spec)
+}
+
+/// Rejects delivery settings for the consumer of a Kafka group, on which they would have no effect.
+fn check_kafka_group(spec: &ConsumerSpec) -> Result<(), SpecError> {
+    let group = &spec.kafka_group;
+    if group.is_empty() {
+        return Ok(());
+    }
+    if group.len() > super::kafka::GROUP_BYTES_MAX || spec.name != super::kafka::consumer_name(group) {
+        return Err(SpecError::new(
+            "kafka_group",
+            "it is too long, or does not match the consumer's name",
+        ));
+    }
+    let plain = normalise(&ConsumerSpec {
+        name: spec.name.clone(),
+        ..ConsumerSpec::default()
+    })?;
+    let (names, _) = differing(&plain, spec, |name| {
+        !["description", "start", "metadata", "kafka_group"].contains(&name)
+    });
+    match names.first() {
+        Some(name) => Err(SpecError::new(
+            name,
+            "it does not apply to the consumer of a Kafka group, which only stores offsets",
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Returns each user-visible setting as text. An absent setting is formatted as its default.

@@ -6,6 +6,7 @@ pub mod access;
 pub mod ancestor;
 pub mod consumer_spec;
 pub mod jetstream;
+pub mod kafka;
 pub mod outline;
 pub mod raised_limits;
 pub mod settled;

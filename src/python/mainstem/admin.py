@@ -86,6 +86,8 @@ class StreamSettings(TypedDict, total=False):
     """Deletes the earlier messages of a subject once a newer one has this age. It cannot be enabled later."""
     tombstone_ttl: Span | None
     """Removes a delete marker this long after its compaction."""
+    kafka_topic: str
+    """The name for Kafka clients, which has dots in place of some underscores of the stream's name."""
     local_age: Span | None
     """Offloads older messages to the cluster's tier."""
     local_bytes: int | None
@@ -132,6 +134,7 @@ _PLAIN_STREAM_SETTINGS = {
     "duplicate_ids_max",
     "explicit_shards",
     "first_sequence",
+    "kafka_topic",
     "max_per_subject",
     "replicas",
     "sealed",

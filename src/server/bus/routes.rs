@@ -19,17 +19,22 @@ use crate::wire::internal::NodeState;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Bus {
+    /// A Kafka listener learns the addresses of the reachable brokers from the routes.
+    fn needs_routes(&self) -> bool {
+        self.hello.has_listener || !self.hello.kafka_address.is_empty()
+    }
+
     pub fn start_routes(self: &Arc<Self>, peers: Peers, view: Arc<View>, tasks: &Tasks) {
         let (bus, route_tasks) = (self.clone(), tasks.clone());
         peers.serve_tunnels(move |node, input| {
-            if bus.hello.has_listener && bus.hello.node_id < node.get() {
+            if bus.needs_routes() && bus.hello.node_id < node.get() {
                 return None;
             }
             let ((output, receiver), cluster) = (bus.open_link(LinkKind::Route), bus.hello.cluster.clone());
             route_tasks.spawn_cancellable("route", async move { receiver.run(&cluster, input).await });
             Some(output)
         });
-        if self.hello.has_listener {
+        if self.needs_routes() {
             tasks.spawn_cancellable("routes", self.clone().open_routes(peers, view));
         }
     }

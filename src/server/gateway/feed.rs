@@ -119,7 +119,7 @@ pub(super) async fn follow(
     let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
     // An older cluster would drop these settings, and they cannot be added later.
     let spec = &stream.spec;
-    let is_newer = spec.explicit_shards || spec.compact_after_us.is_some();
+    let is_newer = spec.explicit_shards || spec.compact_after_us.is_some() || !spec.kafka_topic.is_empty();
     if !request.gathers && is_newer && !Feature::ExplicitShards.is_active(request.feature_level) {
         let why = format!(
             "a mirror of stream {:?} needs cluster version 5; upgrade the mirroring cluster",

@@ -96,6 +96,7 @@ pub(super) fn new_bus(context: &Context, node_id: u64) -> Arc<Bus> {
         name: config.node.name.clone(),
         server_id: nkeys::KeyPair::new_server().public_key(),
         has_listener: address.is_some(),
+        kafka_address: String::new(),
         nats_address: advertised(config, config.nats.advertise.as_ref(), address).unwrap_or_default(),
         websocket_address: advertised(
             config,

@@ -21,6 +21,7 @@ pub mod events;
 mod fencing_epoch;
 pub mod grpc_errors;
 mod input;
+pub mod kafka;
 mod kv;
 mod link_rights;
 mod local_view;

@@ -7,6 +7,7 @@ use crate::support::catalog::node;
 
 fn ensure(id: u128, unreachable_nodes: &[u64]) -> Op {
     Op::EnsureAuditStream(pb::EnsureAuditStream {
+        kafka_groups: false,
         stream_id: StreamId::new(id).to_string(),
         unreachable_nodes: unreachable_nodes.to_vec(),
         ended_replicas: Vec::new(),

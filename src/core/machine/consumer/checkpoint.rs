@@ -175,6 +175,10 @@ impl ConsumerState {
             add(&fields_of(run));
         }
         add(&self.deferred.to_numbers());
+        if let Some(committed) = &self.committed {
+            add(&[committed.next]);
+            hash.update(committed.metadata.as_bytes());
+        }
         for (sequence, reason) in self.reasons.by_sequence().iter() {
             hash.update(&sequence.to_le_bytes());
             hash.update(reason.as_bytes());
@@ -188,6 +192,7 @@ impl ConsumerState {
         let mut part = pb::ConsumerCheckpoint {
             consumer: Some(self.consumer.clone()),
             digest: self.digest_with(&runs),
+            committed: self.committed.clone(),
             next: self.next,
             delivered: self.delivered,
             acknowledged: self.acknowledged,
@@ -258,6 +263,7 @@ impl ConsumerState {
         }
         deferred.cap(self.next);
         self.deferred = deferred;
+        self.committed = super::offsets::imported(source, self.next);
         if self.runs.take_dead_changed() {
             self.refresh_dead_letters();
         }

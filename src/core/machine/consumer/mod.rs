@@ -14,6 +14,7 @@ mod deferred;
 mod edit;
 mod keys;
 mod lost;
+mod offsets;
 mod reasons;
 mod runs;
 mod settle;
@@ -173,6 +174,7 @@ pub struct ConsumerState {
     standby: bool,
     imported: ImportProgress,
     shadowed: Option<pb::ShadowedConsumer>,
+    committed: Option<pb::CommittedOffset>,
 }
 
 /// Parses a consumer's filters. An empty list matches all messages.
@@ -185,6 +187,7 @@ impl ConsumerState {
     pub fn new(consumer: pb::ConsumerRecord, next: Sequence) -> Self {
         Self {
             filters: filters_of(&consumer),
+            committed: offsets::initial(&consumer, next),
             consumer,
             next: next.get(),
             runs: Runs::default(),
@@ -258,6 +261,7 @@ impl ConsumerState {
                     upto: state.import_upto,
                 },
                 shadowed: state.shadowed,
+                committed: state.committed,
             });
         }
         let loaded = loaded.ok_or_else(|| fail("its state is missing".into()))?;
@@ -304,6 +308,7 @@ impl ConsumerState {
             standby: self.standby,
             import_digest: self.imported.digest,
             import_upto: self.imported.upto,
+            committed: self.committed.clone(),
             shadowed: self.shadowed,
         }
     }
@@ -387,6 +392,7 @@ impl ConsumerState {
             has_imported_time: self.has_imported_time,
             advanced: self.advanced,
             has_capacity: self.can_read_more(),
+            committed: self.committed.clone(),
             standby: self.standby,
             shadowed: self.shadowed,
         }

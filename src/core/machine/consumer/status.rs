@@ -58,6 +58,8 @@ pub struct ConsumerStatus {
     pub standby: bool,
     /// The origin's consumer that is not imported because it has the same name as this local consumer.
     pub shadowed: Option<pb::ShadowedConsumer>,
+    /// The offset of a Kafka group.
+    pub committed: Option<pb::CommittedOffset>,
 }
 
 impl ConsumerStatus {

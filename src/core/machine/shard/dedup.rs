@@ -145,6 +145,7 @@ impl Deduplication {
         config: &pb::ShardConfig,
         level: u32,
         stamp: &pb::ProducerStamp,
+        item: &pb::PublishItem,
         digest: Digest,
     ) -> Check {
         let limits = ProducerLimits {
@@ -153,16 +154,37 @@ impl Deduplication {
             idle_us: config.producer_idle_us,
             slowest: self.window,
         };
+        if Feature::Kafka.is_active(level) && crate::wire::kafka::counts_records(stamp.epoch) {
+            let count = crate::model::batch::BatchHeader::peek(&item.batch).map_or(0, |header| header.count);
+            return self
+                .producers
+                .check_records(stamp, (count.into(), item.earlier_settled), self.stamped, limits);
+        }
         self.producers.check(stamp, digest, self.stamped, limits)
     }
 
     /// Remembers the response to a producer's batch, so that a retry gets the same response.
-    pub fn record_response(&mut self, producer: u64, response: BatchResponse, digest: Digest) {
-        self.producers.record_response(producer, self.stamped, response, digest);
-    }
-
-    pub fn forget_responses(&mut self, producer: u64) {
-        self.producers.forget_responses(producer);
+    pub fn record_response(
+        &mut self,
+        level: u32,
+        stamp: &pb::ProducerStamp,
+        item: &pb::PublishItem,
+        response: BatchResponse,
+        digest: Digest,
+    ) {
+        if Feature::Kafka.is_active(level) && crate::wire::kafka::counts_records(stamp.epoch) {
+            // A rejection consumes no record sequences. The check has already enforced the limit on producers.
+            if matches!(response, BatchResponse::Stored { .. }) {
+                self.producers
+                    .follow(stamp, self.stamped, response, digest, (level, u32::MAX));
+            }
+            return;
+        }
+        if Feature::SettledResponses.is_active(level) && item.earlier_settled {
+            self.producers.forget_responses(stamp.producer_id);
+        }
+        self.producers
+            .record_response(stamp.producer_id, self.stamped, response, digest);
     }
 
     pub fn close_producer(&mut self, stamp: &pb::ProducerStamp) {
@@ -324,6 +346,7 @@ impl Deduplication {
         &mut self,
         sink: &mut dyn ShardSink,
         config: &pb::ShardConfig,
+        level: u32,
         page: &pb::DedupPage,
         ids: &DeletedIds,
         gap: Range<u64>,
@@ -346,7 +369,7 @@ impl Deduplication {
                 .forget(TimeUs::new(batch.time_us), config.producer_idle_us, |id| {
                     sink.drop_producer(shard, id)
                 });
-            self.producers.follow_trimmed(batch, config.producers_max);
+            self.producers.follow_trimmed(batch, level, config.producers_max);
         }
         self.write_producers(sink, Sequence::new(gap.end), Term::new(0));
     }
@@ -356,6 +379,7 @@ impl Deduplication {
         &mut self,
         sink: &mut dyn ShardSink,
         config: &pb::ShardConfig,
+        level: u32,
         number: ProducerNumber,
         batch: &StoredBatch,
         deleted: &[u32],
@@ -385,7 +409,8 @@ impl Deduplication {
         self.producers
             .forget(batch.append_time, idle_us, |id| sink.drop_producer(shard, id));
         let max = config.producers_max;
-        self.producers.follow(&stamp, batch.append_time, response, digest, max);
+        self.producers
+            .follow(&stamp, batch.append_time, response, digest, (level, max));
     }
 
     /// Periodically removes expired IDs and producers from memory and from disk.

@@ -27,6 +27,10 @@ pub(super) fn check_combinations(spec: &StreamSpec) -> Result<(), SpecError> {
         return Err(SpecError::new("counters", why));
     }
     check_transform(spec)?;
+    if !spec.kafka_topic.is_empty() {
+        let name = crate::wire::kafka::stream_name(&spec.kafka_topic);
+        super::check_word("kafka_topic", &name, crate::model::limits::NAME_BYTES_MAX)?;
+    }
     if spec.overrides_partitioning() {
         let per_subject = [
             (spec.max_per_subject > 0, "max_per_subject"),

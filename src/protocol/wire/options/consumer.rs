@@ -79,4 +79,9 @@ pub const CONSUMER: &[Row] = &[
             line(InfoFeatures, 5, "order", "kept across retries"),
             line(ConsoleDelivery, 9, "Order", "kept across retries"),
         ]),
+    // Set by the Kafka listener.
+    option!(kafka_group, |s| Value::Text(&s.kafka_group)).since(Feature::Kafka).lines(&[
+        line(InfoFeatures, 6, "Kafka group", "{}"),
+        line(ConsoleDelivery, 10, "Kafka group", "{}"),
+    ]),
 ];

@@ -170,6 +170,10 @@ pub const STREAM: &[Row] = &[
         .help("With --compact-after, remove a delete marker after this further time; `none` keeps it")
         .slot(|s| Slot::Duration(&mut s.tombstone_ttl_us))
         .lines(&[line(InfoFeatures, 14, "tombstones", "kept for {}"), line(ConsoleLimits, 7, "Tombstone TTL", "{}")]),
+    option!(kafka_topic, |s| Value::Text(&s.kafka_topic)).since(Feature::Kafka).flag("kafka-topic")
+        .help("Name for Kafka clients, which has dots in place of some underscores [default: the stream's name]")
+        .slot(|s| Slot::Text(&mut s.kafka_topic))
+        .lines(&[line(InfoFeatures, 15, "Kafka topic", "{}"), line(ConsolePublishing, 12, "Kafka topic", "{}")]),
 ];
 
 impl StreamSpec {

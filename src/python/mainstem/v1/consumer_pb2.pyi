@@ -55,7 +55,7 @@ ACK_KIND_DEAD: AckKind
 ACK_KIND_UNUSED: AckKind
 
 class ConsumerSpec(_message.Message):
-    __slots__ = ("namespace", "stream", "name", "description", "start", "filters", "ack", "ack_wait_us", "backoff_us", "max_deliver", "max_ack_pending", "sharing", "headers_only", "inactive_us", "paused_until_us", "metadata", "last_per_subject", "bytes_per_second", "replay", "independent_ack_wait", "strict_order")
+    __slots__ = ("namespace", "stream", "name", "description", "start", "filters", "ack", "ack_wait_us", "backoff_us", "max_deliver", "max_ack_pending", "sharing", "headers_only", "inactive_us", "paused_until_us", "metadata", "last_per_subject", "bytes_per_second", "replay", "independent_ack_wait", "strict_order", "kafka_group")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +84,7 @@ class ConsumerSpec(_message.Message):
     REPLAY_FIELD_NUMBER: _ClassVar[int]
     INDEPENDENT_ACK_WAIT_FIELD_NUMBER: _ClassVar[int]
     STRICT_ORDER_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_GROUP_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     stream: str
     name: str
@@ -105,7 +106,8 @@ class ConsumerSpec(_message.Message):
     replay: ReplayPolicy
     independent_ack_wait: bool
     strict_order: bool
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., start: _Optional[_Union[_read_pb2.StartPosition, _Mapping]] = ..., filters: _Optional[_Iterable[str]] = ..., ack: _Optional[_Union[AckPolicy, str]] = ..., ack_wait_us: _Optional[int] = ..., backoff_us: _Optional[_Iterable[int]] = ..., max_deliver: _Optional[int] = ..., max_ack_pending: _Optional[int] = ..., sharing: _Optional[_Union[ConsumerSharing, str]] = ..., headers_only: bool = ..., inactive_us: _Optional[int] = ..., paused_until_us: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., last_per_subject: bool = ..., bytes_per_second: _Optional[int] = ..., replay: _Optional[_Union[ReplayPolicy, str]] = ..., independent_ack_wait: bool = ..., strict_order: bool = ...) -> None: ...
+    kafka_group: str
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., start: _Optional[_Union[_read_pb2.StartPosition, _Mapping]] = ..., filters: _Optional[_Iterable[str]] = ..., ack: _Optional[_Union[AckPolicy, str]] = ..., ack_wait_us: _Optional[int] = ..., backoff_us: _Optional[_Iterable[int]] = ..., max_deliver: _Optional[int] = ..., max_ack_pending: _Optional[int] = ..., sharing: _Optional[_Union[ConsumerSharing, str]] = ..., headers_only: bool = ..., inactive_us: _Optional[int] = ..., paused_until_us: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., last_per_subject: bool = ..., bytes_per_second: _Optional[int] = ..., replay: _Optional[_Union[ReplayPolicy, str]] = ..., independent_ack_wait: bool = ..., strict_order: bool = ..., kafka_group: _Optional[str] = ...) -> None: ...
 
 class Consumer(_message.Message):
     __slots__ = ("spec", "id", "revision", "created_us", "shards", "reset_revision")

@@ -538,6 +538,7 @@ impl Dispatcher {
         };
         let now = self.now();
         let consume = pb::Consume {
+            commit: None,
             keys,
             unmatched,
             deferred_keys,

@@ -279,6 +279,20 @@ impl Consumers {
                     .await
                     .map_or_else(elsewhere, Ok);
             }
+            What::Consume(pb::RelayConsume {
+                consumer,
+                commit: commit @ Some(_),
+                ..
+            }) => {
+                let op = pb::group_command::Op::Consume(pb::Consume {
+                    shard_id: shard.get(),
+                    time_us: self.clock.delivery_now_us(),
+                    consumer,
+                    commit,
+                    ..pb::Consume::default()
+                });
+                self.change_consumer(&group, shard, consumer, op).await
+            }
             What::Consume(consume) => self.claim(group, shared, consume).await,
             What::Look(look) => match group.read_barrier().await {
                 // The stream was removed, and a new stream may have taken its name.
@@ -393,7 +407,13 @@ impl Consumers {
             Applied::Command(GroupOutcome::ConsumerRemoved { existed }) => {
                 Ok(ConsumerResponse::Removed(pb::RelayConsumerRemoved { existed }))
             }
-            Applied::Command(GroupOutcome::NoShard) => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
+            Applied::Command(GroupOutcome::Consumed(consumed)) => Ok(ConsumerResponse::Consumed(pb::RelayConsumed {
+                settled: consumed.settled.iter().sum(),
+                ..pb::RelayConsumed::default()
+            })),
+            Applied::Command(GroupOutcome::NoShard | GroupOutcome::NoConsumer) => {
+                Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {}))
+            }
             Applied::Command(GroupOutcome::Standby) => Ok(standby()),
             // The shard has moved.
             Applied::Command(_) | Applied::Done => Err(not_here),

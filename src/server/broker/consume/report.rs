@@ -95,5 +95,6 @@ fn consumer_report(
         }),
         unused_us: 0,
         standby: status.standby,
+        committed: status.committed.clone(),
     }
 }

@@ -90,12 +90,15 @@ struct PendingBatch {
 
 impl PendingBatch {
     /// Returns the producer ID, epoch and sequence of a batch that a client sent to this node. Returns `None` for
-    /// batches forwarded by another node and for producer queries.
+    /// batches forwarded by another node and for producer queries. Kafka's producers need no ordering of acks.
     fn stamp(&self) -> Option<&pb::ProducerStamp> {
         if self.relayed || self.is_query {
             return None;
         }
-        self.item.producer.as_ref()
+        self.item
+            .producer
+            .as_ref()
+            .filter(|stamp| !crate::wire::kafka::counts_records(stamp.epoch))
     }
 
     /// Returns `true` if no caller is waiting for the batch and no attempt can have stored it.

@@ -177,7 +177,7 @@ impl StreamHandler {
     }
 
     /// Returns the first `count` streams of a list that the caller may see.
-    pub(super) fn visible_streams(
+    pub(crate) fn visible_streams(
         &self,
         context: &RequestContext,
         request: &v1::ListStreamsRequest,

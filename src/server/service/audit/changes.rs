@@ -83,14 +83,14 @@ impl AuditLog {
         }
     }
 
-    /// Creates the audit stream and adjusts its replicas while this node leads the catalog. This is separate from
+    /// Creates a system stream and adjusts its replicas while this node leads the catalog. This is separate from
     /// writing, because the stream accepts events even if its replicas cannot be changed.
-    pub(super) async fn maintain_stream(&self) {
+    pub(super) async fn maintain_stream(&self, name: &str, is_needed: impl Fn() -> bool) {
         let view = self.control.view();
-        let (mut changes, mut retries) = (view.watch(), Retries::new("cannot set up the audit stream"));
+        let (mut changes, mut retries) = (view.watch(), Retries::new("cannot set up a system stream"));
         loop {
-            self.leader_has_work(&mut changes, || view.access().is_audited()).await;
-            match self.control.streams().ensure_audit_stream().await {
+            self.leader_has_work(&mut changes, &is_needed).await;
+            match self.control.streams().ensure_system_stream(name).await {
                 Ok(_) => {
                     retries.reset();
                     tokio::time::sleep(LEADER_CHECK_INTERVAL).await;

@@ -20,6 +20,8 @@ use super::{RequestContext, ServiceError};
 use crate::base::{Backoff, RetryClass, reason};
 use crate::broker::Broker;
 use crate::control::Control;
+use crate::model::access::{AUDIT_STREAM, SYSTEM_NAMESPACE};
+use crate::wire::kafka::GROUPS_STREAM;
 
 /// Minimum and maximum backoff after a failed write.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -83,7 +85,14 @@ impl AuditLog {
 
     /// Writes events to the audit stream until cancelled.
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
-        let write = async { tokio::join!(self.maintain_stream(), self.write_changes(), self.write_counts()) };
+        let view = self.control.view();
+        // The futures are large enough to overflow the stack of an unoptimised build.
+        let write = futures_util::future::join4(
+            Box::pin(self.maintain_stream(AUDIT_STREAM, || view.access().is_audited())),
+            Box::pin(self.maintain_stream(GROUPS_STREAM, || view.stream(SYSTEM_NAMESPACE, GROUPS_STREAM).is_some())),
+            Box::pin(self.write_changes()),
+            Box::pin(self.write_counts()),
+        );
         token.run_until_cancelled(write).await;
     }
 }

@@ -126,6 +126,21 @@ impl ConsumerDirectory {
         }
     }
 
+    /// Rejects a request for the messages of a consumer that delivers none here.
+    pub fn check_delivers(&self, resolved: &ResolvedConsumer) -> Result<(), ServiceError> {
+        if resolved
+            .record
+            .spec
+            .as_ref()
+            .is_some_and(|spec| !spec.kafka_group.is_empty())
+        {
+            let why =
+                "the consumer stores the offsets of a Kafka group, and delivers no messages; use another consumer";
+            return Err(ServiceError::new(reason::BAD_CONSUMER, why));
+        }
+        self.check_active(resolved)
+    }
+
     /// Copies a consumer from the first shard to another shard. It is looked up again, because a `listed` record has no
     /// start positions.
     pub async fn copy_to_shard(

@@ -10,6 +10,7 @@ mod dead_letters;
 pub(super) mod directory;
 mod flow;
 mod headers_only;
+pub(super) mod offsets;
 pub(super) mod pull;
 mod reconcile;
 mod session;

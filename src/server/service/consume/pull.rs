@@ -54,7 +54,7 @@ impl DeliveryHandler {
         context.require(resolved.consume_permission())?;
         require_one_shard(&resolved.stream)?;
         self.resolver.check_current(&resolved.stream)?;
-        self.directory.check_active(&resolved)?;
+        self.directory.check_delivers(&resolved)?;
         Ok(BoundConsumer {
             handler: self.clone(),
             context,

@@ -27,6 +27,9 @@ pub(super) fn check_start(
         let what = "last_per_subject: the stream is partitioned by key or by its producers, so a subject has no single last message";
         return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
+    if !spec.kafka_group.is_empty() {
+        crate::kafka::check_retention(stream)?;
+    }
     if spec.last_per_subject && start.is_some() {
         let what = "start: the consumer starts with the last message of each subject; leave it out";
         return Err(ServiceError::new(reason::BAD_CONSUMER, what));

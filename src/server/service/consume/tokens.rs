@@ -113,7 +113,7 @@ impl DeliveryHandler {
         let resolved = resume::find_namesake(self, (namespace, stream, name), &tokens[0].resume_token).await?;
         context.require(resolved.consume_permission())?;
         self.resolver.check_current(&resolved.stream)?;
-        self.directory.check_active(&resolved)?;
+        self.directory.check_delivers(&resolved)?;
         let current = self.check_tokens(&resolved, &tokens).await?;
 
         let mut by_request: BTreeMap<u64, Vec<v1::Ack>> = BTreeMap::new();

@@ -326,7 +326,7 @@ impl DeliveryHandler {
         // Only a copy that serves the consumer may filter or confirm acks. Any other copy would drop the acks of
         // messages that it does not have, and report success without a redirect to the writer.
         self.resolver.check_current(&resolved.stream)?;
-        self.directory.check_active(&resolved)?;
+        self.directory.check_delivers(&resolved)?;
         let mut resumed = resume::prepare_call(self, &resolved, &mut request).await;
         let settled = acks_by_shard(request.acks, resolved.shards.len())?;
         if self.commit_acks(&resolved, settled).await?.is_none() {

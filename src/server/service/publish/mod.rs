@@ -3,6 +3,7 @@
 mod acks;
 pub(super) mod appender;
 mod claims;
+pub(super) mod partition;
 mod producer_usage;
 mod retry;
 mod rights;

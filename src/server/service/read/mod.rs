@@ -6,6 +6,7 @@ pub(super) mod decode;
 mod get;
 mod memory_alarm;
 pub(super) mod ordered;
+pub(super) mod partition;
 pub(super) mod session;
 mod subjects;
 mod tail;

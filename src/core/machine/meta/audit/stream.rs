@@ -1,4 +1,4 @@
-//! Creates the audit stream, and protects the system namespace from other commands.
+//! Creates the streams of the system namespace, and protects them from other commands.
 
 use mainstem_protocol::feature::Feature;
 
@@ -14,8 +14,9 @@ use crate::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::model::GroupId;
 use crate::model::access::{AUDIT_STREAM, SYSTEM_NAMESPACE};
 use crate::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
+use crate::wire::kafka::GROUPS_STREAM;
 use crate::wire::spec;
-use crate::wire::v1::{Limits, StreamSpec};
+use crate::wire::v1::{DiscardPolicy, Limits, StreamSpec};
 
 /// The deduplication window of the audit stream (1 day).
 const DUPLICATE_WINDOW_US: u64 = 86_400_000_000;
@@ -47,23 +48,46 @@ pub fn audit_replicas_due<'a>(
     (wanted != replicas).then_some(wanted)
 }
 
-fn initial_spec(replicas: u32) -> Result<StreamSpec, MetaRejection> {
-    let spec = spec::normalise(&StreamSpec {
-        namespace: SYSTEM_NAMESPACE.to_owned(),
+fn groups_spec(time_us: u64) -> StreamSpec {
+    StreamSpec {
+        name: GROUPS_STREAM.to_owned(),
+        description: "The members of Kafka consumer groups".to_owned(),
+        limits: Some(Limits {
+            max_bytes: Some(256 << 20),
+            discard: DiscardPolicy::New.into(),
+            ..Limits::default()
+        }),
+        max_per_subject: 1,
+        allow_ttl: true,
+        // The sequences fence offset commits, so they must keep increasing if a lost stream is replaced.
+        first_sequence: time_us.min(crate::model::limits::FIRST_SEQUENCE_MAX),
+        ..StreamSpec::default()
+    }
+}
+
+fn audit_spec() -> StreamSpec {
+    StreamSpec {
         name: AUDIT_STREAM.to_owned(),
         description: "The audit log of the cluster".to_owned(),
         subjects: vec![format!("{AUDIT_STREAM}.>")],
-        replicas,
         limits: Some(Limits {
             max_age_us: Some(MAX_AGE_US),
             ..Limits::default()
         }),
         duplicate_window_us: Some(DUPLICATE_WINDOW_US),
+        ..StreamSpec::default()
+    }
+}
+
+fn initial_spec(base: StreamSpec, replicas: u32) -> Result<StreamSpec, MetaRejection> {
+    let spec = spec::normalise(&StreamSpec {
+        namespace: SYSTEM_NAMESPACE.to_owned(),
+        replicas,
         // A dedicated group changes its replica count without a shard move, and shares no apply loop with busy streams.
         dedicated: true,
         deny_delete: true,
         deny_purge: true,
-        ..StreamSpec::default()
+        ..base
     });
     spec.map_err(|error| MetaRejection::BadSpec { why: error.to_string() })
 }
@@ -113,12 +137,17 @@ impl MetaMachine {
         time_us: u64,
         ensure: &pb::EnsureAuditStream,
     ) -> Applied {
-        if !self.access.view().is_audited() {
+        if !ensure.kafka_groups && !self.access.view().is_audited() {
             return Err(protected(
                 "the audit stream is created when the access mode leaves open",
             ));
         }
-        let current = self.streams.named(SYSTEM_NAMESPACE, AUDIT_STREAM).cloned();
+        let base = if ensure.kafka_groups {
+            groups_spec(time_us)
+        } else {
+            audit_spec()
+        };
+        let current = self.streams.named(SYSTEM_NAMESPACE, &base.name).cloned();
         let nodes = self.nodes.iter().map(|node| &**node);
         let due = audit_replicas_due(current.as_deref().map(spec_of), nodes, &ensure.unreachable_nodes);
         match (current, due) {
@@ -126,7 +155,7 @@ impl MetaMachine {
             (Some(stream), Some(replicas)) => {
                 let update = pb::UpdateStream {
                     namespace: SYSTEM_NAMESPACE.to_owned(),
-                    name: AUDIT_STREAM.to_owned(),
+                    name: base.name,
                     spec: Some(StreamSpec {
                         replicas,
                         ..spec_of(&stream).clone()
@@ -141,7 +170,7 @@ impl MetaMachine {
             (None, replicas) => {
                 let create = pb::CreateStream {
                     stream_id: ensure.stream_id.clone(),
-                    spec: Some(initial_spec(replicas.unwrap_or(1))?),
+                    spec: Some(initial_spec(base, replicas.unwrap_or(1))?),
                     unreachable_nodes: ensure.unreachable_nodes.clone(),
                     ended_replicas: ensure.ended_replicas.clone(),
                     copy: None,

@@ -171,6 +171,11 @@ impl ShardMachine {
         let Some(state) = self.consumers.get_mut(consume.consumer) else {
             return Ok(None);
         };
+        if let Some(commit) = &consume.commit {
+            let consumed = state.commit(commit, crate::model::TimeUs::new(consume.time_us), tail);
+            self.write_consumer(sink, consume.consumer);
+            return Ok(Some(consumed));
+        }
         let consume = state.without_stale_matches(consume);
         let (consumed, done) = state.consume(level, &consume, floor, tail);
         // Consumers also skip scheduled messages, which must not be reported as deleted before delivery. Nothing is

@@ -61,7 +61,7 @@ impl MirrorApplier<'_> {
                 && start > tail
             {
                 self.dedup
-                    .follow_gap(sink, self.config, page, &self.deleted_ids, tail..start);
+                    .follow_gap(sink, self.config, level, page, &self.deleted_ids, tail..start);
             }
         }
         let known = self.dedup.follow_ids(sink, mirror.ids.as_ref());
@@ -220,7 +220,8 @@ impl MirrorApplier<'_> {
         if let Some(number) = batch.producer.filter(|number| number.epoch == OF_SOURCE) {
             self.sources.advance(number.producer, number.sequence);
         } else if let Some(number) = batch.producer.filter(|number| number.epoch != OF_SCHEDULE) {
-            self.dedup.follow_producer(sink, self.config, number, &batch, deleted);
+            self.dedup
+                .follow_producer(sink, self.config, self.store.level(), number, &batch, deleted);
         }
         self.store.append_mirrored(sink, batch, deleted, messages, bytes);
         Ok(Some(()))

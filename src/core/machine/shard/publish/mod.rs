@@ -261,7 +261,10 @@ impl ShardMachine {
             return Ok(outcome);
         };
         let digest = Digest::of(entry.level, item);
-        match self.dedup.check_producer(&self.config, entry.level, stamp, digest) {
+        match self
+            .dedup
+            .check_producer(&self.config, entry.level, stamp, item, digest)
+        {
             Check::Next => {
                 if let Some(rejection) = changed {
                     return Ok(ItemOutcome::Rejected(rejection));
@@ -285,10 +288,7 @@ impl ShardMachine {
             },
         };
         if let Some(response) = response {
-            if Feature::SettledResponses.is_active(entry.level) && item.earlier_settled {
-                self.dedup.forget_responses(stamp.producer_id);
-            }
-            self.dedup.record_response(stamp.producer_id, response, digest);
+            self.dedup.record_response(entry.level, stamp, item, response, digest);
         }
         Ok(outcome)
     }

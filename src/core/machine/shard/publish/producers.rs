@@ -3,6 +3,8 @@
 //! A retried batch gets the original response, provided that its bytes are identical. A different batch with the same
 //! producer sequence is rejected.
 
+mod records;
+
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use mainstem_protocol::feature::Feature;
@@ -14,6 +16,7 @@ use crate::machine::outcome::PublishRejection;
 use crate::model::limits::{PRODUCER_ANSWERS_MAX, PRODUCER_IDLE_PARTS};
 use crate::model::{Sequence, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
+use crate::wire::kafka::counts_records;
 
 /// The stored response to a producer's batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -260,7 +263,7 @@ impl Producers {
         time: TimeUs,
         response: BatchResponse,
         digest: Digest,
-        max: u32,
+        (level, max): (u32, u32),
     ) {
         let id = stamp.producer_id;
         while !self.known.contains_key(&id) && self.known.len() >= max.max(1) as usize {
@@ -277,6 +280,9 @@ impl Producers {
                 dirty: false,
             }
         });
+        if Feature::Kafka.is_active(level) && counts_records(stamp.epoch) {
+            return self.add_records(stamp, time, response);
+        }
         // Each batch is mirrored only once, so this is never a retry. If its producer sequence was already consumed
         // here, the origin has accepted that sequence again for a new batch.
         if stamp.epoch < producer.epoch || stamp.sequence == 0 {
@@ -294,7 +300,12 @@ impl Producers {
     pub fn stored_in(&self, range: std::ops::Range<u64>) -> Vec<pb::TrimmedBatch> {
         let mut batches = Vec::new();
         for (&producer_id, producer) in &self.known {
-            for (sequence, (response, digest)) in (1..=producer.sequence).rev().zip(&producer.responses) {
+            let sequences: &mut dyn Iterator<Item = u64> = if counts_records(producer.epoch) {
+                &mut producer.record_sequences()
+            } else {
+                &mut (1..=producer.sequence).rev()
+            };
+            for (sequence, (response, digest)) in sequences.zip(&producer.responses) {
                 if let BatchResponse::Stored {
                     first,
                     count,
@@ -324,7 +335,7 @@ impl Producers {
     }
 
     /// Like [`follow`](Self::follow), for a batch that the origin trimmed before it was mirrored.
-    pub fn follow_trimmed(&mut self, batch: &pb::TrimmedBatch, max: u32) {
+    pub fn follow_trimmed(&mut self, batch: &pb::TrimmedBatch, level: u32, max: u32) {
         let Some(stamp) = &batch.producer else { return };
         let time = TimeUs::new(batch.time_us);
         let response = BatchResponse::Stored {
@@ -333,7 +344,7 @@ impl Producers {
             time,
             term: Term::new(batch.term),
         };
-        self.follow(stamp, time, response, Digest(batch.digest), max);
+        self.follow(stamp, time, response, Digest(batch.digest), (level, max));
     }
 
     fn forget_oldest(&mut self) {

@@ -34,7 +34,7 @@ pub(super) async fn open(
     context.require(resolved.consume_permission())?;
     context.keep(resolved.consume_permission());
     handler.resolver.check_current(&resolved.stream)?;
-    handler.directory.check_active(&resolved)?;
+    handler.directory.check_delivers(&resolved)?;
     Ok((resolved, open))
 }
 

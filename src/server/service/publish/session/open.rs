@@ -47,6 +47,12 @@ pub(super) async fn open(
             "a producer id must be 1 or more; omit it to have one assigned",
         ));
     }
+    if open.producer_epoch.is_some_and(crate::wire::kafka::counts_records) {
+        return Err(ServiceError::new(
+            reason::BAD_PRODUCER,
+            "this producer epoch is reserved for Kafka clients",
+        ));
+    }
     // IDs are random, so that different nodes do not assign the same one.
     let producer = open
         .producer_id

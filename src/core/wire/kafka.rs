@@ -1,0 +1,65 @@
+//! The names and producer stamps with which Kafka's topics, groups and producers are stored.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::internal as pb;
+use super::spec::check_name;
+use super::v1::StreamSpec;
+
+/// The stream in the system namespace that stores the members of groups.
+pub const GROUPS_STREAM: &str = "kafka-groups";
+/// Maximum length of a group ID.
+pub const GROUP_BYTES_MAX: usize = 1_024;
+/// Record sequences wrap to 0 at this value.
+pub const SEQUENCES: u64 = 1 << 31;
+/// The first of 65,536 reserved producer epochs. It is part of the disk format.
+const FIRST_EPOCH: u64 = 0xFF4B_4146_4B41_0000;
+
+/// Returns the name of the stream that stores a topic.
+pub fn stream_name(topic: &str) -> String {
+    topic.replace('.', "_")
+}
+
+/// Returns the name under which Kafka clients see a stream, which may have been renamed by a restore.
+pub fn topic_name(spec: &StreamSpec) -> &str {
+    let stored = spec
+        .kafka_topic
+        .bytes()
+        .map(|byte| if byte == b'.' { b'_' } else { byte });
+    if stored.eq(spec.name.bytes()) {
+        &spec.kafka_topic
+    } else {
+        &spec.name
+    }
+}
+
+/// Returns the name of the consumers that store a group's offsets.
+pub fn consumer_name(group: &str) -> String {
+    if check_name(group).is_ok() {
+        return group.to_owned();
+    }
+    let readable = group
+        .chars()
+        .take(200)
+        .map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' });
+    format!("{}-{:016x}", String::from_iter(readable), xxh3_64(group.as_bytes()))
+}
+
+/// Returns whether a producer with this epoch numbers its records instead of its batches.
+pub fn counts_records(epoch: u64) -> bool {
+    epoch >> 16 == FIRST_EPOCH >> 16
+}
+
+/// Returns the stamp of a batch. Its sequence is that of the first record plus 1, because 0 is invalid.
+pub fn stamp(producer_id: u64, epoch: u16, first_sequence: u32) -> pb::ProducerStamp {
+    pb::ProducerStamp {
+        producer_id,
+        epoch: FIRST_EPOCH | u64::from(epoch),
+        sequence: u64::from(first_sequence) + 1,
+    }
+}
+
+/// Returns the sequence of the stamp that follows a batch of `count` records.
+pub fn sequence_after(sequence: u64, count: u64) -> u64 {
+    sequence.wrapping_sub(1).wrapping_add(count) % SEQUENCES + 1
+}

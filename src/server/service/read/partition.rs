@@ -1,0 +1,179 @@
+//! Reads one shard for a client that polls with its own position.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::{FETCH_SCAN_LIMIT, ReadHandler};
+use crate::access::Rate;
+use crate::base::budget::BytePermit;
+use crate::base::reason;
+use crate::broker::ShardAccess;
+use crate::broker::error::ReadError;
+use crate::broker::read::lookup::{Consistency, Start};
+use crate::broker::read::reader::{ShardReader, Step};
+use crate::control::view::ShardPlace;
+use crate::model::{RecordView, Sequence, TimeUs};
+use crate::wire::v1::Action;
+use crate::{Permission, RequestContext, ServiceError, StreamView, Subjects};
+
+/// A client that reads many shards has a reader for each, so each gets a part of the usual read-ahead.
+const READ_AHEAD_SHARES: usize = 4;
+
+/// Returns the permission to read whole shards. `consume` is enough, because a new consumer can start anywhere.
+pub fn partition_permission<'a>(context: &RequestContext, stream: &'a StreamView) -> Permission<'a> {
+    let on = |action| Permission::on(action, &stream.spec.namespace, &stream.spec.name, Subjects::All);
+    on(if context.is_granted(on(Action::Read)) {
+        Action::Read
+    } else {
+        Action::Consume
+    })
+}
+
+/// A cursor over one shard.
+pub struct PartitionReader {
+    handler: Arc<ReadHandler>,
+    context: RequestContext,
+    stream: Arc<StreamView>,
+    place: ShardPlace,
+    reader: ShardReader,
+    read_ahead: Option<BytePermit>,
+}
+
+impl ReadHandler {
+    async fn ready_shard(&self, stream: &StreamView, shard: u32) -> Result<ShardAccess, ServiceError> {
+        self.resolver.check_current(stream)?;
+        let access = self.broker.shard(stream, shard)?;
+        Ok(self.broker.replicas().ready(&access, Consistency::Linearizable).await?)
+    }
+
+    /// Returns the sequences that a shard retains, without those that were appended before `since`.
+    pub async fn retained(
+        &self,
+        context: &RequestContext,
+        stream: &StreamView,
+        shard: u32,
+        since: Option<TimeUs>,
+    ) -> Result<Range<Sequence>, ServiceError> {
+        self.admission
+            .ensure_accepting(context, Permission::visible(&stream.spec.namespace, &stream.spec.name))?;
+        let access = self.ready_shard(stream, shard).await?;
+        let start = since.map_or(Start::Beginning, Start::Time);
+        let first = self
+            .broker
+            .lookups()
+            .start_of(&access, start, Consistency::Linearizable)
+            .await?;
+        let tail = access.positions().visible().tail;
+        Ok(first.min(tail)..tail)
+    }
+
+    /// Opens a reader at `next`. Fails with `NOT_RETAINED` only if the stream's writer does not have that position.
+    pub async fn open_partition(
+        self: Arc<Self>,
+        context: RequestContext,
+        stream: Arc<StreamView>,
+        shard: u32,
+        next: Sequence,
+    ) -> Result<PartitionReader, ServiceError> {
+        self.admission
+            .ensure_accepting(&context, partition_permission(&context, &stream))?;
+        crate::kafka::check_retention(&stream)?;
+        let access = self.ready_shard(&stream, shard).await?;
+        if next > access.positions().tail || next < Sequence::FIRST {
+            self.resolver.check_writes(&stream)?;
+            return Err(not_retained(next));
+        }
+        let reader = self.broker.replicas().reader(&access, next, None);
+        let mut reader = reader.decoding().skip_scheduled().share_read_ahead(READ_AHEAD_SHARES);
+        reader.hide_unconfirmed(&stream);
+        Ok(PartitionReader {
+            handler: self,
+            context,
+            stream,
+            place: access.place,
+            reader,
+            read_ahead: None,
+        })
+    }
+}
+
+fn not_retained(sequence: Sequence) -> ServiceError {
+    ServiceError::new(
+        reason::NOT_RETAINED,
+        format!("the shard does not have sequence {sequence}"),
+    )
+}
+
+impl PartitionReader {
+    /// Returns the next sequence to read.
+    pub fn next(&self) -> Sequence {
+        self.reader.next()
+    }
+
+    /// Returns the sequences that the shard retains.
+    pub fn retained(&self) -> Range<Sequence> {
+        let at = self.reader.positions().visible();
+        at.floor..at.tail.max(self.next())
+    }
+
+    /// Returns whether [`read`](Self::read) would make progress or fail.
+    pub fn has_more(&self) -> bool {
+        self.reader.has_more() || self.is_stale()
+    }
+
+    fn is_stale(&self) -> bool {
+        let is_current = |access| !self.handler.broker.replicas().may_be_stale(&access);
+        self.stream.takeover.is_cancelled() || !self.reader.access(self.place).is_ok_and(is_current)
+    }
+
+    /// Waits until the shard changes. Cancel safe.
+    pub async fn changed(&mut self) {
+        self.reader.changed().await;
+    }
+
+    /// Calls `each` with the sequence, append time and record of about `bytes_max` bytes of messages. It returns the
+    /// memory that it has used, which the permit covers. After an error, discard the records and the reader.
+    pub async fn read(
+        &mut self,
+        bytes_max: usize,
+        mut each: impl FnMut(Sequence, TimeUs, &RecordView<'_>) -> usize + Send,
+    ) -> Result<BytePermit, ServiceError> {
+        let (admission, broker) = (&self.handler.admission, &self.handler.broker);
+        let bytes_max = (bytes_max as u64).min(self.context.pace_read().await);
+        self.read_ahead = None;
+        let mut memory = admission.reserve_memory(bytes_max as usize)?;
+        let (started, mut messages, mut used) = (Instant::now(), 0, 0);
+        // Stop early, because the last step would split a batch for a few bytes.
+        while used as u64 <= bytes_max - bytes_max / 4 && started.elapsed() < FETCH_SCAN_LIMIT {
+            let step = self.reader.step(u64::MAX, bytes_max - used as u64).await;
+            match step.map_err(|error| broker.replicas().record_damage(self.reader.shard(), error))? {
+                Step::Deliver(delivery) => {
+                    messages += delivery.messages;
+                    delivery.visit(|sequence, record| used += each(sequence, delivery.append_time, record))?;
+                }
+                // Replacements also move the first retained sequence. A reset would skip the current values.
+                Step::Truncated { .. } if self.stream.spec.replaces_messages() || self.stream.spec.allow_ttl => {}
+                Step::Truncated { from, .. } => return Err(not_retained(from)),
+                Step::Skipped => tokio::task::consume_budget().await,
+                Step::AtTail(_) if messages == 0 && self.is_stale() => return Err(ReadError::ReplicaUnavailable.into()),
+                Step::AtTail(_) => break,
+            }
+        }
+        if let Some(confirmation) = self.reader.confirmation() {
+            confirmation.await?;
+        }
+        admission.resize_permit(&mut memory, used)?;
+        // Read-ahead must not displace responses.
+        if admission.read_memory.free() > admission.read_memory.limit() / 2 {
+            self.read_ahead = admission.read_memory.try_acquire(self.reader.ahead_bytes());
+        }
+        if self.read_ahead.is_none() {
+            self.reader.drop_read_ahead();
+        }
+        broker.metrics().record_read(messages, used as u64);
+        self.context.charge_session(Rate::Read, used as u64);
+        Ok(memory)
+    }
+}
