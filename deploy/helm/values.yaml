@@ -35,6 +35,10 @@ service:
 nats:
   enabled: true
 
+# Accepts Kafka clients on port 9092. Each pod advertises its own DNS name.
+kafka:
+  enabled: false
+
 gateway:
   # An existing Secret with tls.crt, tls.key and ca.crt for links to other clusters. Enables the gateway port.
   secret: ""

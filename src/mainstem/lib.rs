@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`node`] | Configuration, startup and shutdown |
 //! | [`frontend`], [`gateway`] | The gRPC and HTTP APIs; links to other clusters |
+//! | [`kafka`] | The Kafka listener |
 //! | [`nats`] | The NATS and JetStream listener |
 //! | [`service`] | Client operations, independent of the protocol |
 //! | [`broker`] | Data plane: routing, publishing, reading and consumers |
@@ -32,6 +33,7 @@ pub use mainstem_control as control;
 pub use mainstem_core::{base, machine};
 pub use mainstem_frontend as frontend;
 pub use mainstem_gateway as gateway;
+pub use mainstem_kafka as kafka;
 pub use mainstem_nats as nats;
 pub use mainstem_node as node;
 pub use mainstem_protocol as protocol;

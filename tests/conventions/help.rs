@@ -61,7 +61,7 @@ fn dev_help_starts_with_valid_examples_and_is_short() {
     }
     assert_eq!(
         entries(&help, "Options").join(" "),
-        "--nodes --regions --nats --ephemeral --data-dir --listen --monitor-listen --log-level -h,"
+        "--nodes --regions --nats --kafka --ephemeral --data-dir --listen --monitor-listen --log-level -h,"
     );
     assert!(
         help.lines().count() < 40 && help.contains("mainstem server --help"),

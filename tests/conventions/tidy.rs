@@ -14,7 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["control"],
     &["broker", "bus"],
     &["service"],
-    &["nats"],
+    &["kafka", "nats"],
     &["frontend", "gateway"],
     &["node"],
 ];
@@ -371,6 +371,10 @@ fn every_task_has_an_owner() {
 fn feature_levels_are_named() {
     let mut found = Vec::new();
     for s in sources() {
+        // The versions that the Kafka listener compares are those of Kafka's requests.
+        if s.path.starts_with("src/server/kafka/") {
+            continue;
+        }
         for (number, line) in s.code.iter().filter(|(n, _)| *n < s.tests_from) {
             if has_literal_level(line) {
                 found.push(format!("{}:{number}: {}", s.path, line.trim()));

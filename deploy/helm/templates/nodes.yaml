@@ -29,6 +29,10 @@
 {{- if .Values.nats.enabled }}
 {{- $env = set $env "MAINSTEM_NATS_LISTEN" "0.0.0.0:4222" }}
 {{- end }}
+{{- if .Values.kafka.enabled }}
+{{- $env = set $env "MAINSTEM_KAFKA_LISTEN" "0.0.0.0:9092" }}
+{{- $env = set $env "MAINSTEM_KAFKA_ADVERTISE" (print $host ":9092") }}
+{{- end }}
 {{- if .Values.gateway.secret }}
 {{- $env = merge $env (dict
   "MAINSTEM_GATEWAY_LISTEN" "0.0.0.0:7414"
@@ -139,6 +143,9 @@ spec:
             {{- end }}
             {{- if .Values.nats.enabled }}
             - { name: nats, containerPort: 4222 }
+            {{- end }}
+            {{- if .Values.kafka.enabled }}
+            - { name: kafka, containerPort: 9092 }
             {{- end }}
           # A restarted node is ready once its replicas have caught up, which paces rolling updates and evictions.
           readinessProbe:

@@ -27,6 +27,9 @@ spec:
     {{- if .Values.nats.enabled }}
     - { name: nats, port: 4222 }
     {{- end }}
+    {{- if .Values.kafka.enabled }}
+    - { name: kafka, port: 9092 }
+    {{- end }}
 {{- if .Values.gateway.secret }}
 ---
 apiVersion: v1

@@ -15,6 +15,8 @@ pub(super) enum Listener {
     Monitor = 2,
     Gateway = 3,
     Nats = 4,
+    /// 9092 for the default client port.
+    Kafka = 1_681,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -110,7 +112,10 @@ impl Address {
         if listener == Listener::Nats && self.client_port == CLIENT_PORT_DEFAULT {
             NATS_PORT_DEFAULT
         } else {
-            self.client_port + listener as u16
+            let offset = listener as u16;
+            self.client_port
+                .checked_add(offset)
+                .unwrap_or_else(|| self.client_port - offset)
         }
     }
 

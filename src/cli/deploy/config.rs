@@ -183,6 +183,10 @@ impl Config {
         config.set("listen", "advertise_peer", address.advertised(Listener::Peer));
         config.set("listen", "monitor", address.bound(Listener::Monitor));
         config.set("nats", "listen", address.bound(Listener::Nats));
+        if region.kafka {
+            config.set("kafka", "listen", address.bound(Listener::Kafka));
+            config.set("kafka", "advertise", address.advertised(Listener::Kafka));
+        }
         config.set("tls", "cert", file(NODE_CERTIFICATE_FILE));
         config.set("tls", "key", file(NODE_KEY_FILE));
         config.set("tls", "peer_ca", file(CERTIFICATE_FILE));

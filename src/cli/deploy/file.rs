@@ -44,6 +44,8 @@ struct RegionEntry {
     standby: Option<Vec<Spanned<String>>>,
     tier: Option<Spanned<String>>,
     #[serde(default)]
+    kafka: bool,
+    #[serde(default)]
     settings: Settings,
 }
 
@@ -73,6 +75,8 @@ pub(super) struct Region {
     pub standby: Vec<String>,
     /// The location of the region's offloaded messages.
     pub tier: Option<String>,
+    /// Whether the nodes accept Kafka clients.
+    pub kafka: bool,
     pub settings: Settings,
 }
 
@@ -209,6 +213,7 @@ impl Source {
                 .iter()
                 .map(|node| self.node(node))
                 .collect::<Result<_, _>>()?,
+            kafka: entry.kafka,
             aliases: entry.aliases.iter().map(alias).collect::<Result<_, _>>()?,
             protect: match &entry.protect {
                 Some(patterns) => patterns

@@ -143,6 +143,12 @@ metric_table! {
         "Snapshots sent by this node that the receiver installed.";
     RAFT_SNAPSHOT_FAILURES_TOTAL = "raft_snapshot_failures_total", Counter, "failures", [],
         "Snapshots that failed during transfer or installation.";
+    KAFKA_OPEN_CONNECTIONS = "kafka_open_connections", Gauge, "connections", [],
+        "Connected Kafka clients.";
+    KAFKA_REJECTED_CONNECTIONS_TOTAL = "kafka_rejected_connections_total", Counter, "connections", [],
+        "Kafka connections that were closed because of `kafka.connections_max`.";
+    KAFKA_ERRORS_TOTAL = "kafka_errors_total", Counter, "errors", ["error"],
+        "Failures of Kafka producers and consumers, by Kafka's error name. Rebalances and unknown topics are not counted.";
     NATS_OPEN_CONNECTIONS = "nats_open_connections", Gauge, "connections", [],
         "Connected NATS clients.";
     NATS_SLOW_CONSUMERS_TOTAL = "nats_slow_consumers_total", Counter, "consumers", [],
@@ -478,9 +484,9 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    const AREAS: [&str; 17] = [
-        "access", "api", "audit", "base", "broker", "console", "consumer", "control", "gateway", "machine", "monitor",
-        "nats", "node", "quota", "raft", "storage", "stream",
+    const AREAS: [&str; 18] = [
+        "access", "api", "audit", "base", "broker", "console", "consumer", "control", "gateway", "kafka", "machine",
+        "monitor", "nats", "node", "quota", "raft", "storage", "stream",
     ];
 
     /// Released metric names that are exempt from the naming convention, which requires a unit.

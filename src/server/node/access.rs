@@ -21,6 +21,7 @@ pub(super) fn is_exposed(config: &Config, control: &Control) -> bool {
         .current_access()
         .is_some_and(|access| access.mode() != AccessMode::Closed);
     let is_local = is_loopback(config.listen.client)
+        && config.kafka.listen.is_none_or(is_loopback)
         && config.nats.listen.is_none_or(is_loopback)
         && config.nats.websocket.is_none_or(is_loopback);
     is_open && !is_local && config.tls.client_auth != ClientAuth::Required

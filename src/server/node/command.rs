@@ -56,6 +56,10 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
         preset("log", "level", "warn"),
         preset("node", "drain_timeout", "3s"),
         preset("cluster", "upgrade_delay", "0s"),
+        preset("kafka", "auto_create", "true"),
+        args.kafka
+            .then(|| preset("kafka", "listen", dev_cluster::KAFKA_ADDRESS))
+            .flatten(),
         args.nats
             .then(|| preset("nats", "listen", dev_cluster::NATS_ADDRESS))
             .flatten(),
@@ -126,7 +130,7 @@ fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> Stri
         "Mainstem {version} is ready.\n\n\
          {console}\
          \x20 clients   {client}\n\
-         {nats}\
+         {nats}{kafka}\
          \x20 monitor   http://{monitor}/v1/status\n\
          \x20 metrics   http://{metrics}/metrics\n\
          \x20 data      {data}{kept}\n\n\
@@ -140,6 +144,9 @@ fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> Stri
         nats = ports
             .nats
             .map_or_else(String::new, |address| format!("  NATS      nats://{address}\n")),
+        kafka = ports
+            .kafka
+            .map_or_else(String::new, |address| format!("  Kafka     {address}\n")),
         client = ports.client,
         monitor = ports.monitor,
         metrics = ports.prometheus.unwrap_or(ports.monitor),

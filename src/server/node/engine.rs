@@ -49,6 +49,7 @@ pub struct Context {
     /// The gateway listener and its bound address, if one is configured.
     pub gateway_listener: Option<(GatewayListener, SocketAddr)>,
     pub nats: Arc<super::nats::NatsListeners>,
+    pub kafka: Arc<super::kafka::KafkaListener>,
     /// Set by the engine while it waits to join a cluster.
     pub wait_reason: WaitReason,
     /// Cancelled when the node is asked to stop, including during startup.

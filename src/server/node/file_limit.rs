@@ -33,6 +33,7 @@ pub(super) fn apply(config: &mut Config) {
     }
     config.limits.connections_max = config.limits.connections_max.min(cap);
     config.nats.connections_max = config.nats.connections_max.min(cap);
+    config.kafka.connections_max = config.kafka.connections_max.min(cap);
 }
 
 /// Returns the maximum number of connections for any one listener, or `usize::MAX` if their own limits fit.
@@ -40,6 +41,7 @@ pub(super) fn connections_cap(config: &Config) -> usize {
     let limits = [
         Some(config.limits.connections_max as usize),
         config.nats.listen.map(|_| config.nats.connections_max as usize),
+        config.kafka.listen.map(|_| config.kafka.connections_max as usize),
         config.listen.peer.map(|_| PEER_CONNECTIONS_MAX),
         config.gateway.listen.map(|_| gateway::CONNECTIONS_MAX),
     ];

@@ -19,6 +19,7 @@ mod file_limit;
 pub mod gateway;
 mod health;
 mod inflate;
+mod kafka;
 mod listener;
 pub mod logging;
 mod nats;

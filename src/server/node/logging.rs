@@ -38,8 +38,8 @@ fn wants_colour(env: impl Fn(&str) -> Option<OsString>) -> bool {
 }
 
 /// Layers that are crates of their own. Log filters name them as the `mainstem` crate re-exports them.
-const LAYER_CRATES: [&str; 10] = [
-    "broker", "bus", "control", "frontend", "gateway", "nats", "node", "raft", "service", "storage",
+const LAYER_CRATES: [&str; 11] = [
+    "broker", "bus", "control", "frontend", "gateway", "kafka", "nats", "node", "raft", "service", "storage",
 ];
 
 /// Rewrites a log filter directive for `mainstem::MODULE` to use the path at which the module is defined.

@@ -96,7 +96,7 @@ pub(super) fn new_bus(context: &Context, node_id: u64) -> Arc<Bus> {
         name: config.node.name.clone(),
         server_id: nkeys::KeyPair::new_server().public_key(),
         has_listener: address.is_some(),
-        kafka_address: String::new(),
+        kafka_address: advertised(config, config.kafka.advertise.as_ref(), context.kafka.address).unwrap_or_default(),
         nats_address: advertised(config, config.nats.advertise.as_ref(), address).unwrap_or_default(),
         websocket_address: advertised(
             config,
@@ -112,7 +112,7 @@ pub(super) fn new_bus(context: &Context, node_id: u64) -> Arc<Bus> {
     )
 }
 
-fn tls_upgrade(acceptor: Acceptor) -> TlsUpgrade {
+pub(super) fn tls_upgrade(acceptor: Acceptor) -> TlsUpgrade {
     let failures = Arc::new(FailureLog::default());
     Box::new(move |connection, peer| {
         let (acceptor, failures) = (acceptor.clone(), failures.clone());

@@ -34,6 +34,8 @@ pub struct Ports {
     pub nats_monitor: Option<SocketAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nats_websocket: Option<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kafka: Option<SocketAddr>,
     pub pid: u32,
 }
 

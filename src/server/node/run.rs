@@ -17,6 +17,7 @@ use super::discovery::{self, DiscoveryError};
 use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, GatewayListener};
 use super::health::Health;
+use super::kafka::KafkaListener;
 use super::listener::{BindError, ClientListener, ServeError};
 use super::nats::NatsListeners;
 use super::ports::{Ports, PortsFile, PortsFileError};
@@ -116,6 +117,7 @@ struct Node {
     peer: Option<(PeerListener, SocketAddr)>,
     gateway: Option<(GatewayListener, SocketAddr)>,
     nats: Arc<NatsListeners>,
+    kafka: Arc<KafkaListener>,
 }
 
 impl Drop for Node {
@@ -173,6 +175,7 @@ impl Node {
         }
         let gateway = gateway::bind(&config).await?;
         let nats = NatsListeners::bind(&config, monitor.clone()).await?;
+        let kafka = KafkaListener::bind(&config).await?;
         let ports = Ports {
             client: client.local_addr().map_err(PrepareError::LocalAddress)?,
             monitor: monitor_listener.local_addr().map_err(monitor_error)?,
@@ -182,6 +185,7 @@ impl Node {
             nats: nats.address,
             nats_monitor: nats.monitor_address,
             nats_websocket: nats.websocket_address,
+            kafka: kafka.address,
             pid: std::process::id(),
         };
         discovery::advertise_local_address(&mut config, &ports)?;
@@ -237,6 +241,7 @@ impl Node {
                 peer,
                 gateway,
                 nats,
+                kafka,
             },
             client,
         ))
@@ -266,6 +271,7 @@ impl Node {
             peer_listener: self.peer.clone(),
             gateway_listener: self.gateway.clone(),
             nats: self.nats.clone(),
+            kafka: self.kafka.clone(),
             wait_reason: wait_reason.clone(),
             stop: stop.clone(),
         };

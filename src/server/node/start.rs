@@ -407,6 +407,7 @@ impl RunningEngine {
         }
         gateway.check_failovers_at_start().await;
         work.spawn("take-overs", gateway.clone().commit_detected_failovers(work.token()));
+        super::kafka::serve(context, service.clone(), bus.clone(), &work, &sessions);
         super::nats::serve(context, service.clone(), bus, message_links, &work, &sessions);
         Ok(Self {
             store,

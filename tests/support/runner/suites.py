@@ -19,7 +19,7 @@ QUICK_TARGETS = ["--tests", "--exclude", "mainstem-bench"]
 QUICK = [
     # Every layer.
     *(f"mainstem_{crate}" for crate in ("protocol", "client", "core", "storage", "raft", "control", "broker", "bus")),
-    *(f"mainstem_{crate}" for crate in ("service", "nats", "frontend", "gateway", "node", "cli")),
+    *(f"mainstem_{crate}" for crate in ("service", "kafka", "nats", "frontend", "gateway", "node", "cli")),
     "conventions",
     "simulation/one_group",
     "tests/support/runner",

@@ -100,6 +100,9 @@ pub struct DevArgs {
     /// Also serve NATS clients on port 4222 and NATS monitoring on port 8222; each further node uses the next ports
     #[arg(long)]
     pub nats: bool,
+    /// Also serve Kafka clients on port 9092, and create topics on first use; each further node uses the next port
+    #[arg(long)]
+    pub kafka: bool,
 
     /// Keep the data in a temporary directory that is removed on exit
     #[arg(long, conflicts_with = "data-dir")]

@@ -38,6 +38,7 @@ pub struct Config {
     pub console: ConsoleSection,
     pub http: HttpSection,
     pub nats: NatsSection,
+    pub kafka: KafkaSection,
     pub gateway: GatewaySection,
     pub limits: LimitsSection,
     pub storage: StorageSection,
@@ -98,6 +99,16 @@ pub struct HttpSection {
     pub enabled: bool,
     pub origins: Option<Origins>,
     pub memory: ByteSize,
+}
+
+/// `[kafka]`
+#[derive(Debug, Clone, PartialEq)]
+pub struct KafkaSection {
+    pub listen: Option<SocketAddr>,
+    pub advertise: Option<Addresses>,
+    pub auto_create: bool,
+    pub partitions: u32,
+    pub connections_max: u32,
 }
 
 /// `[nats]`
@@ -248,6 +259,13 @@ impl Default for Config {
                 connections_max: 10_000,
                 pending_max: ByteSize::mib(64),
                 pending_memory: ByteSize::mib(256),
+            },
+            kafka: KafkaSection {
+                listen: None,
+                advertise: None,
+                auto_create: false,
+                partitions: 1,
+                connections_max: 10_000,
             },
             tls: TlsSection {
                 cert: None,

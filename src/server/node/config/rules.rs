@@ -49,6 +49,14 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
     if config.nats.listen.is_none() && (config.nats.monitor.is_some() || config.nats.advertise.is_some()) {
         errors.push("nats.monitor and nats.advertise need nats.listen: set it with --nats-listen ADDR".into());
     }
+    match (config.kafka.listen, &config.kafka.advertise) {
+        (None, Some(_)) => errors.push("kafka.advertise needs kafka.listen: set it with --kafka-listen ADDR".into()),
+        (Some(address), None) if address.ip().is_unspecified() && listen.advertise_client.is_none() => errors.push(
+            "kafka.listen is a wildcard address, but Kafka clients reconnect to the address that the node advertises: set \
+             --kafka-advertise HOST:PORT".into(),
+        ),
+        _ => {}
+    }
     let nats = &config.nats;
     if nats.listen.is_none() && nats.websocket.is_some() {
         errors.push("nats.websocket needs nats.listen: set it with --nats-listen ADDR".into());
@@ -60,6 +68,7 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
         ("listen.client", Some(listen.client)),
         ("nats.listen", config.nats.listen),
         ("nats.websocket", config.nats.websocket),
+        ("kafka.listen", config.kafka.listen),
     ] {
         let Some(address) = address.filter(|address| !listen.insecure && !has_tls && !is_loopback(*address)) else {
             continue;
@@ -94,6 +103,7 @@ fn listeners(config: &Config, errors: &mut Vec<String>) {
         ("gateway.listen", config.gateway.listen),
         ("nats.listen", config.nats.listen),
         ("nats.websocket", config.nats.websocket),
+        ("kafka.listen", config.kafka.listen),
     ];
     for (index, (key, address)) in all.iter().enumerate() {
         for (other, taken) in &all[..index] {
@@ -116,6 +126,7 @@ fn cluster(config: &Config, errors: &mut Vec<String>) {
     for (key, advertised) in [
         ("listen.advertise_client", &listen.advertise_client),
         ("listen.advertise_peer", &listen.advertise_peer),
+        ("kafka.advertise", &config.kafka.advertise),
         ("nats.advertise", &config.nats.advertise),
         ("nats.websocket_advertise", &config.nats.websocket_advertise),
     ] {

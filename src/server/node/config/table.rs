@@ -96,6 +96,10 @@ pub const SECTIONS: &[(&str, &str)] = &[
         "The listener for NATS clients. It uses the TLS settings of the client port.",
     ),
     (
+        "kafka",
+        "The listener for Kafka clients. It uses the TLS settings of the client port.",
+    ),
+    (
         "gateway",
         "Links to other clusters. Use `mainstem gateway` to manage them at run time.",
     ),
@@ -270,6 +274,18 @@ settings! {
     nats.pending_memory: ByteSize, "nats-pending-memory", "MAINSTEM_NATS_PENDING_MEMORY", Some(("16MiB", "64GiB")),
         "Memory for NATS messages that are waiting to be sent. At the limit, the clients with the largest backlogs are \
          disconnected.";
+
+    kafka.listen: Option<SocketAddr>, "kafka-listen", "MAINSTEM_KAFKA_LISTEN", None,
+        "Address for Kafka clients, such as 127.0.0.1:9092. If not set, this node accepts none.";
+    kafka.advertise: Option<Addresses>, "kafka-advertise", "MAINSTEM_KAFKA_ADVERTISE", None,
+        "Address that Kafka clients use to reach this node. If not set, the listen address is used; for a wildcard \
+         address, the host comes from listen.advertise_client.";
+    kafka.auto_create: bool, "kafka-auto-create", "MAINSTEM_KAFKA_AUTO_CREATE", None,
+        "Create an unknown topic when a client uses it. `mainstem dev` enables this.";
+    kafka.partitions: u32, "kafka-partitions", "MAINSTEM_KAFKA_PARTITIONS", Some(("1", "1024")),
+        "Number of partitions of a new topic that specifies none.";
+    kafka.connections_max: u32, "kafka-connections-max", "MAINSTEM_KAFKA_CONNECTIONS_MAX", Some(("1", "1000000")),
+        "Maximum number of Kafka client connections.";
 
     gateway.listen: Option<SocketAddr>, "gateway-listen", "MAINSTEM_GATEWAY_LISTEN", None,
         "Address for nodes of other clusters. If not set, this node makes only outgoing gateway connections.";

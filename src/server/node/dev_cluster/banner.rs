@@ -17,17 +17,20 @@ pub(super) fn console(args: &ServerArgs, member: &Member) -> Option<String> {
     config.console.enabled.then_some(url)
 }
 
-/// Returns a new line with the URLs for NATS clients, or nothing if there are none.
-pub(super) fn nats_line<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
-    let urls: Vec<_> = members
-        .into_iter()
-        .filter_map(|member| Some(format!("nats://{}", member.ports.as_ref()?.nats?)))
-        .collect();
-    if urls.is_empty() {
-        String::new()
-    } else {
-        format!("\n  NATS      {}", urls.join(","))
+/// Returns a new line with the addresses for NATS clients and another for Kafka clients, if there are any.
+pub(super) fn listener_lines<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    let (mut nats, mut kafka) = (Vec::new(), Vec::new());
+    for ports in members.into_iter().filter_map(|member| member.ports.as_ref()) {
+        nats.extend(ports.nats.map(|address| format!("nats://{address}")));
+        kafka.extend(ports.kafka.map(|address| address.to_string()));
     }
+    let mut lines = String::new();
+    for (protocol, addresses) in [("NATS", nats), ("Kafka", kafka)] {
+        if !addresses.is_empty() {
+            lines += &format!("\n  {protocol:10}{}", addresses.join(","));
+        }
+    }
+    lines
 }
 
 /// Returns the banner that is printed when the cluster is ready.
@@ -58,7 +61,7 @@ pub(super) fn banner(args: &ServerArgs, members: &[Member], dir: &Path, kept: bo
     if let Some(url) = members.first().and_then(|first| console(args, first)) {
         let _ = write!(text, "\n  console   {url}");
     }
-    text += &nats_line(members);
+    text += &listener_lines(members);
     let kept = if kept { "" } else { " (removed on exit)" };
     let servers = servers.join(",");
     let replicas = members.len().min(3);

@@ -30,9 +30,10 @@ use v1::cluster_service_client::ClusterServiceClient;
 /// Client port of the first node, if it is free. Each further node's ports are `PORTS_APART` higher.
 const FIRST_PORT: u16 = 7411;
 const PORTS_APART: u16 = 10;
-/// The addresses of the first node with `--nats`.
+/// The addresses of the first node with `--nats` and `--kafka`.
 pub(super) const NATS_ADDRESS: &str = "127.0.0.1:4222";
 pub(super) const NATS_MONITOR_ADDRESS: &str = "127.0.0.1:8222";
+pub(super) const KAFKA_ADDRESS: &str = "127.0.0.1:9092";
 /// Maximum time for all nodes to become ready and form a healthy cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,12 +43,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_LINES: usize = 8;
 
 /// Flags that are set per node, and so are not passed through.
-const PER_NODE_FLAGS: [&str; 17] = [
+const PER_NODE_FLAGS: [&str; 19] = [
     "nats-listen",
     "nats-monitor-listen",
     "nats-advertise",
     "nats-websocket-listen",
     "nats-websocket-advertise",
+    "kafka-listen",
+    "kafka-advertise",
     "data-dir",
     "name",
     "zone",
@@ -81,6 +84,7 @@ struct PortsFile {
     peer: Option<SocketAddr>,
     gateway: Option<SocketAddr>,
     nats: Option<SocketAddr>,
+    kafka: Option<SocketAddr>,
     pid: u32,
 }
 
@@ -289,15 +293,16 @@ fn save(members: &[Member], dir: &Path) -> Result<(), DevClusterError> {
     std::fs::write(&path, text).map_err(|error| DevClusterError::Write { path, error })
 }
 
-/// Returns the NATS flags of the node at `position` among all nodes. The nodes use consecutive ports.
-fn nats_flags(args: &DevArgs, position: usize) -> impl Iterator<Item = String> {
+/// Returns the NATS and Kafka flags of the node at `position` among all nodes. The nodes use consecutive ports.
+fn listener_flags(args: &DevArgs, position: usize) -> impl Iterator<Item = String> {
     let defaults = [
-        ("nats-listen", Some(NATS_ADDRESS)),
-        ("nats-monitor-listen", Some(NATS_MONITOR_ADDRESS)),
+        ("nats-listen", args.nats.then_some(NATS_ADDRESS)),
+        ("nats-monitor-listen", args.nats.then_some(NATS_MONITOR_ADDRESS)),
+        ("kafka-listen", args.kafka.then_some(KAFKA_ADDRESS)),
         ("nats-websocket-listen", None),
     ];
     defaults.into_iter().filter_map(move |(flag, default)| {
-        let first = flag_value(&args.server, flag).or(if args.nats { default } else { None })?;
+        let first = flag_value(&args.server, flag).or(default)?;
         Some(match first.parse::<SocketAddr>() {
             Ok(first) if first.port() != 0 => format!(
                 "--{flag}={}",
@@ -341,10 +346,14 @@ impl Member {
             .iter()
             .take_while(|name| Some(*name) != region.name.as_ref())
             .count();
-        flags.extend(nats_flags(args, earlier_regions * usize::from(args.nodes) + index));
-        for (flag, default) in [("drain-timeout", "3s"), ("upgrade-delay", "0s")] {
+        flags.extend(listener_flags(args, earlier_regions * usize::from(args.nodes) + index));
+        for (flag, default) in [
+            ("drain-timeout", "3s"),
+            ("upgrade-delay", "0s"),
+            ("kafka-auto-create", "true"),
+        ] {
             if flag_value(&args.server, flag).is_none() {
-                flags.extend([format!("--{flag}"), default.to_owned()]);
+                flags.push(format!("--{flag}={default}"));
             }
         }
         if let Some(config) = &args.server.config {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::banner::{append_examples, console, nats_line};
+use super::banner::{append_examples, console, listener_lines};
 use super::error::{DevClusterError, NotReady};
 use super::{Member, POLL_INTERVAL, START_TIMEOUT, Started};
 use crate::build_info;
@@ -242,7 +242,7 @@ pub(super) fn banner(args: &ServerArgs, regions: &[String], members: &[Member], 
             text,
             "  {region:8} clients {}{console}{}",
             clients(region, members).join(","),
-            nats_line(nodes(region, members))
+            listener_lines(nodes(region, members))
         );
     }
     let kept = if kept { "" } else { " (removed on exit)" };

@@ -1,0 +1,275 @@
+//! `Fetch`. A connection keeps a cursor for each partition, so that sequential fetches need no read barrier.
+//!
+//! Each read runs in its own task and can outlast a request. An unavailable shard or a slow download therefore delays no
+//! other partition.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
+use kafka_protocol::messages::{FetchRequest, FetchResponse};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use crate::base::BytePermit;
+use crate::error::{Code, Error, Result};
+use crate::frame::Response;
+use crate::message::{Mapping, offset_of, sequence_of};
+use crate::model::limits::MIB;
+use crate::model::{Sequence, StreamId};
+use crate::records::Encoder;
+use crate::request::{Request, distinct, partition};
+use crate::service::StreamView;
+use crate::service::kafka::{PartitionReader, partition_permission};
+
+/// A cursor and its memory are released after this long without a fetch.
+pub const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
+/// How long after its start a read can delay a response that is otherwise complete.
+const READ_GRACE: Duration = Duration::from_millis(200);
+const RESPONSE_BYTES_MAX: usize = 8 * MIB;
+const PARTITIONS_MAX: usize = 10_000;
+
+#[derive(Default)]
+pub struct Cursors(HashMap<(StreamId, u32), Cursor>);
+
+impl Cursors {
+    pub fn prune(&mut self) {
+        let now = Instant::now();
+        self.0.retain(|_, cursor| now < cursor.used + UNUSED_TIMEOUT);
+    }
+}
+
+enum State {
+    /// Holds no reader before the first read.
+    Idle(Option<Box<PartitionReader>>),
+    Reading(Instant, oneshot::Receiver<Result<Chunk>>),
+    Failed(Error),
+}
+
+/// The result of one read.
+struct Chunk {
+    reader: Box<PartitionReader>,
+    records: Vec<u8>,
+    memory: Option<BytePermit>,
+}
+
+struct Cursor {
+    stream: Arc<StreamView>,
+    shard: u32,
+    state: State,
+    /// The sequences that `records` covers.
+    buffered: Range<Sequence>,
+    records: Vec<u8>,
+    memory: Vec<BytePermit>,
+    /// The shard's sequences after the last read. Before it, they convert to the offset -1, which means unknown.
+    retained: Range<Sequence>,
+    bytes_max: usize,
+    used: Instant,
+}
+
+impl Cursor {
+    fn new(stream: Arc<StreamView>, shard: u32, next: Sequence) -> Self {
+        Self {
+            stream,
+            shard,
+            state: State::Idle(None),
+            buffered: next..next,
+            records: Vec::new(),
+            memory: Vec::new(),
+            retained: Range::default(),
+            bytes_max: 0,
+            used: Instant::now(),
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.records.len() > self.bytes_max / 2 || matches!(self.state, State::Failed(_))
+    }
+
+    fn can_read(&self) -> bool {
+        !self.is_complete()
+            && matches!(&self.state, State::Idle(reader) if reader.as_ref().is_none_or(|reader| reader.has_more()))
+    }
+
+    fn start_read(&mut self, request: &Request<'_>, share: usize) {
+        let State::Idle(reader) = &mut self.state else { return };
+        let (reader, handler, context) = (reader.take(), request.service.read.clone(), request.context.clone());
+        let (stream, shard, next) = (self.stream.clone(), self.shard, self.buffered.end);
+        let bytes_max = share.min(self.bytes_max - self.records.len());
+        let read = async move {
+            let mut reader = match reader {
+                Some(reader) => reader,
+                None => Box::new(Box::pin(handler.open_partition(context, stream.clone(), shard, next)).await?),
+            };
+            let (mapping, mut encoder, mut memory) = (Mapping::new(&stream), Encoder::default(), None);
+            if reader.has_more() {
+                memory = Some(
+                    reader
+                        .read(bytes_max, |sequence, time, message| {
+                            encoder.push(offset_of(sequence), &mapping.to_record(message, time))
+                        })
+                        .await?,
+                );
+            }
+            let records = if reader.next() > next {
+                encoder.finish(offset_of(reader.next()) - 1)
+            } else {
+                Vec::new()
+            };
+            Ok(Chunk {
+                reader,
+                records,
+                memory,
+            })
+        };
+        let (mut done, result) = oneshot::channel();
+        self.state = State::Reading(Instant::now(), result);
+        request.kafka.tasks.spawn_cancellable("Kafka read", async move {
+            tokio::select! {
+                chunk = read => drop(done.send(chunk)),
+                () = done.closed() => {}
+            }
+        });
+    }
+
+    /// Waits until a read finishes or the shard changes. Cancel safe.
+    async fn progress(&mut self) {
+        match &mut self.state {
+            State::Idle(None) | State::Failed(_) => std::future::pending().await,
+            State::Idle(Some(reader)) => reader.changed().await,
+            State::Reading(_, result) => match result.await.unwrap_or(Err(Code::NotLeaderOrFollower.into())) {
+                Err(error) => self.state = State::Failed(error),
+                Ok(Chunk {
+                    reader,
+                    records,
+                    memory,
+                }) => {
+                    if self.records.is_empty() {
+                        self.records = records;
+                    } else {
+                        self.records.extend(records);
+                    }
+                    self.memory.extend(memory);
+                    (self.buffered.end, self.retained) = (reader.next(), reader.retained());
+                    self.state = State::Idle(Some(reader));
+                }
+            },
+        }
+    }
+}
+
+impl Request<'_> {
+    pub async fn fetch(&self, request: FetchRequest, kept: &mut Cursors) -> Result<Response> {
+        // A response without a session ID declines a new fetch session.
+        let mut response = FetchResponse::default();
+        if request.session_epoch > 0 {
+            return self
+                .header
+                .respond(&response.with_error_code(Code::FetchSessionIdNotFound.code()));
+        }
+        let mut deadline = Instant::now() + Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_LIMIT);
+        let (mut cursors, mut places) = (Vec::new(), Vec::new());
+        for wanted in request.topics {
+            let topic = self.topic(&wanted.topic).await;
+            let mut listed = FetchableTopicResponse::default().with_topic(wanted.topic);
+            for wanted in distinct(wanted.partitions, |wanted| wanted.partition) {
+                let mut data = PartitionData::default()
+                    .with_partition_index(wanted.partition)
+                    .with_high_watermark(-1);
+                match partition(&topic, wanted.partition) {
+                    Ok((stream, shard)) if places.len() < PARTITIONS_MAX => {
+                        let next = sequence_of(wanted.fetch_offset);
+                        let cursor = kept.0.remove(&(stream.id, shard));
+                        let cursor = cursor.filter(|cursor| {
+                            cursor.buffered.start == next && cursor.stream.revision == stream.revision
+                        });
+                        let cursor = cursor.unwrap_or_else(|| Cursor::new(stream.clone(), shard, next));
+                        cursors.push(Cursor {
+                            bytes_max: wanted.partition_max_bytes.max(0) as usize,
+                            ..cursor
+                        });
+                        places.push((response.responses.len(), listed.partitions.len()));
+                    }
+                    Ok(_) => {
+                        return Err(crate::frame::invalid(format!(
+                            "a fetch has more than {PARTITIONS_MAX} partitions"
+                        )));
+                    }
+                    Err(error) => {
+                        (data.error_code, deadline) = (error.report(), deadline.min(Instant::now() + READ_GRACE))
+                    }
+                }
+                listed.partitions.push(data);
+            }
+            response.responses.push(listed);
+        }
+        kept.prune();
+        let bytes_max = (request.max_bytes.max(1) as usize).min(RESPONSE_BYTES_MAX);
+        self.fill(&mut cursors, request.min_bytes.max(0) as usize, bytes_max, deadline)
+            .await;
+
+        let (mut bytes, mut memory) = (0, Vec::new());
+        for (mut cursor, (topic, index)) in cursors.into_iter().zip(places) {
+            let data = &mut response.responses[topic].partitions[index];
+            // The grant may have been revoked since the cursor was opened.
+            let permission = partition_permission(self.context, &cursor.stream);
+            if !matches!(cursor.state, State::Failed(_))
+                && let Err(error) = self.context.require(permission)
+            {
+                cursor.state = State::Failed(error.into());
+            }
+            if let State::Failed(error) = cursor.state {
+                data.error_code = error.if_temporary(Code::NotLeaderOrFollower).report();
+                continue;
+            }
+            (data.log_start_offset, data.high_watermark) =
+                (offset_of(cursor.retained.start), offset_of(cursor.retained.end));
+            data.last_stable_offset = data.high_watermark;
+            if bytes == 0 || bytes + cursor.records.len() <= bytes_max {
+                bytes += cursor.records.len();
+                data.records = Some(std::mem::take(&mut cursor.records).into());
+                memory.append(&mut cursor.memory);
+                cursor.buffered.start = cursor.buffered.end;
+            }
+            cursor.used = Instant::now();
+            kept.0.insert((cursor.stream.id, cursor.shard), cursor);
+        }
+        let mut response = self.header.respond(&response)?;
+        response.memory.append(&mut memory);
+        Ok(response)
+    }
+
+    /// Reads until the cursors hold `bytes_min` bytes, or the deadline has passed.
+    async fn fill(&self, cursors: &mut [Cursor], bytes_min: usize, bytes_max: usize, deadline: Instant) {
+        let buffered = |cursors: &[Cursor]| cursors.iter().map(|cursor| cursor.records.len()).sum::<usize>();
+        let is_enough = |cursors: &[Cursor]| {
+            buffered(cursors) >= bytes_min.min(bytes_max) || cursors.iter().any(Cursor::is_complete)
+        };
+        loop {
+            // Records that did not fit in the previous response go first, so that no partition starves.
+            if buffered(cursors) == 0 || !is_enough(cursors) {
+                let free = bytes_max.saturating_sub(buffered(cursors));
+                let readable = Vec::from_iter(cursors.iter_mut().filter(|cursor| cursor.can_read()));
+                let share = free / readable.len().max(1);
+                readable.into_iter().for_each(|cursor| cursor.start_read(self, share));
+            }
+            for cursor in cursors.iter_mut() {
+                if let State::Reading(started, _) = cursor.state {
+                    let _ = timeout_at(started + READ_GRACE, cursor.progress()).await;
+                }
+            }
+            if is_enough(cursors) || Instant::now() >= deadline || cursors.is_empty() {
+                return;
+            }
+            if !cursors.iter().any(Cursor::can_read) {
+                let mut changes = FuturesUnordered::from_iter(cursors.iter_mut().map(Cursor::progress));
+                let _ = timeout_at(deadline, changes.next()).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
+
+use std::sync::Arc;
+
+use kafka_protocol::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
+use kafka_protocol::messages::offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
+use kafka_protocol::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
+    OffsetFetchResponseTopics,
+};
+use kafka_protocol::messages::{
+    OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
+    OffsetFetchResponse, TopicName,
+};
+
+use super::state::{CONSUMER, Caller, topics_of};
+use super::{CHANGE, check_id, for_group};
+use crate::error::{Code, Error, Result, code};
+use crate::message::sequence_of;
+use crate::request::{Request, distinct, each, text};
+use crate::service::StreamView;
+use crate::service::kafka::GroupOffsets;
+use crate::wire::internal as pb;
+use crate::wire::kafka::topic_name;
+
+/// Kafka's default.
+const METADATA_BYTES_MAX: usize = 4_096;
+
+/// The partitions to fetch, or `None` for all that have an offset.
+type Wanted = Option<Vec<(TopicName, Vec<i32>)>>;
+
+/// Treats a deleted topic as one without offsets.
+pub fn unless_deleted<T: Default>(result: Result<T, impl Into<Error>>) -> Result<T> {
+    match result.map_err(for_group) {
+        Err(error) if error.code == Code::UnknownTopicOrPartition => Ok(T::default()),
+        result => result,
+    }
+}
+
+impl<'a> Request<'a> {
+    async fn offsets(&self, topic: &str, group: &str, create: bool) -> Result<Option<GroupOffsets<'a>>> {
+        Ok(self
+            .service
+            .consumers
+            .group_offsets(self.context, &self.topic(topic).await?, group, create)
+            .await?)
+    }
+
+    /// Returns the topics whose groups the caller may see.
+    pub(super) async fn observed_topics(&self) -> Result<Vec<Arc<StreamView>>> {
+        self.catch_up().await.map_err(for_group)?;
+        let mut topics = self.topics();
+        topics.retain(|stream| {
+            stream.taken_over_by().is_none() && self.context.may_see_consumer(self.namespace, &stream.spec.name, &[])
+        });
+        Ok(topics)
+    }
+
+    /// Returns a group's consumers in all topics.
+    pub(super) async fn all_offsets(&self, group: &str) -> Result<Vec<GroupOffsets<'a>>> {
+        let found = each(self.observed_topics().await?, |stream| async move {
+            match unless_deleted(
+                self.service
+                    .consumers
+                    .group_offsets(self.context, &stream, group, false)
+                    .await,
+            ) {
+                // A native consumer of this stream has the group's name.
+                Err(error) if error.code == Code::InvalidGroupId => None,
+                found => found.transpose(),
+            }
+        });
+        found.await.into_iter().flatten().collect()
+    }
+
+    pub async fn offset_commit(&self, request: OffsetCommitRequest) -> OffsetCommitResponse {
+        let (id, caller) = (
+            &request.group_id,
+            Caller {
+                id: &request.member_id,
+                instance: request.group_instance_id.as_deref(),
+            },
+        );
+        let revision = &self
+            .with_group(id, CHANGE, |group| {
+                group.check_commit(caller, request.generation_id_or_member_epoch)
+            })
+            .await;
+        let topics = each(request.topics, |topic| async move {
+            let found = &async {
+                Ok::<_, Error>((
+                    revision.clone()?,
+                    self.offsets(&topic.name, id, true).await?.ok_or(Code::NotCoordinator)?,
+                ))
+            }
+            .await;
+            let partitions = each(topic.partitions, |wanted| async move {
+                let commit = async {
+                    let (revision, offsets) = found.as_ref().map_err(Error::clone)?;
+                    let metadata = wanted.committed_metadata.as_deref().unwrap_or_default().to_owned();
+                    if metadata.len() > METADATA_BYTES_MAX {
+                        return Err(Code::OffsetMetadataTooLarge.into());
+                    }
+                    let offset = Some(pb::CommittedOffset {
+                        next: sequence_of(wanted.committed_offset).get(),
+                        metadata,
+                    });
+                    Ok::<_, Error>(
+                        offsets
+                            .commit(
+                                wanted.partition_index as u32,
+                                pb::OffsetCommit {
+                                    offset,
+                                    revision: *revision,
+                                },
+                            )
+                            .await?,
+                    )
+                };
+                OffsetCommitResponsePartition::default()
+                    .with_partition_index(wanted.partition_index)
+                    .with_error_code(code(&commit.await.map_err(for_group)))
+            });
+            OffsetCommitResponseTopic::default()
+                .with_name(topic.name)
+                .with_partitions(partitions.await)
+        });
+        OffsetCommitResponse::default().with_topics(topics.await)
+    }
+
+    pub async fn offset_fetch(&self, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let mut response = OffsetFetchResponse::default();
+        for group in distinct(request.groups, |group| group.group_id.clone()) {
+            let wanted = group.topics.map(|topics| {
+                topics
+                    .into_iter()
+                    .map(|topic| (topic.name, topic.partition_indexes))
+                    .collect()
+            });
+            response.groups.push(self.fetch_group(&group.group_id, wanted).await);
+        }
+        if self.header.version < 8 {
+            let wanted = request.topics.map(|topics| {
+                topics
+                    .into_iter()
+                    .map(|topic| (topic.name, topic.partition_indexes))
+                    .collect()
+            });
+            let group = self.fetch_group(&request.group_id, wanted).await;
+            response.error_code = if self.header.version >= 2 { group.error_code } else { 0 };
+            response.topics.extend(group.topics.into_iter().map(|topic| {
+                let partitions = topic.partitions.into_iter().map(|found| {
+                    let partition = OffsetFetchResponsePartition::default()
+                        .with_partition_index(found.partition_index)
+                        .with_error_code(found.error_code);
+                    partition
+                        .with_committed_offset(found.committed_offset)
+                        .with_metadata(found.metadata)
+                });
+                OffsetFetchResponseTopic::default()
+                    .with_name(topic.name)
+                    .with_partitions(partitions.collect())
+            }));
+        }
+        response
+    }
+
+    async fn fetch_group(&self, id: &str, wanted: Wanted) -> OffsetFetchResponseGroup {
+        let topics = async {
+            check_id(id)?;
+            if let Some(wanted) = wanted {
+                let mut merged = std::collections::BTreeMap::<TopicName, Vec<i32>>::new();
+                wanted
+                    .into_iter()
+                    .for_each(|(name, indexes)| merged.entry(name).or_default().extend(indexes));
+                return Ok(each(Vec::from_iter(merged), |(name, indexes)| async move {
+                    fetch_topic(&self.offsets(&name, id, false).await, name, indexes).await
+                })
+                .await);
+            }
+            let mut topics = Vec::new();
+            for offsets in self.all_offsets(id).await? {
+                let (name, count) = (
+                    text(topic_name(&offsets.stream().spec)),
+                    offsets.stream().shards.len() as i32,
+                );
+                let mut topic = fetch_topic(&Ok(Some(offsets)), name, (0..count).collect()).await;
+                topic
+                    .partitions
+                    .retain(|found| found.committed_offset >= 0 || found.error_code != 0);
+                topics.extend(Some(topic).filter(|topic| !topic.partitions.is_empty()));
+            }
+            Ok(topics)
+        }
+        .await;
+        let mut group = OffsetFetchResponseGroup::default()
+            .with_group_id(text(id))
+            .with_error_code(code(&topics))
+            .with_topics(topics.unwrap_or_default());
+        // Clients retry only after an error of the whole group, and some treat a failed partition as having no offset.
+        let retried = [Code::NotCoordinator.code(), Code::InvalidGroupId.code()];
+        if let Some(failed) = group
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .find(|found| retried.contains(&found.error_code))
+        {
+            group.error_code = failed.error_code;
+        }
+        group
+    }
+
+    pub async fn offset_delete(&self, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
+        let mut response = OffsetDeleteResponse::default();
+        let (group, revision) = match self.existing_group(&request.group_id, CHANGE).await {
+            Ok((group, _)) if !group.members.is_empty() && group.protocol_type != CONSUMER => {
+                return response.with_error_code(Code::NonEmptyGroup.code());
+            }
+            Ok(found) => found,
+            Err(error) => return response.with_error_code(error.report()),
+        };
+        for topic in request.topics {
+            let is_subscribed = group
+                .members
+                .values()
+                .flat_map(topics_of)
+                .any(|name| name == topic.name.as_str());
+            let offsets = &if is_subscribed {
+                Err(Code::GroupSubscribedToTopic.into())
+            } else {
+                self.offsets(&topic.name, &group.id, false).await
+            };
+            let partitions = each(topic.partitions, |wanted| async move {
+                let deleted = match offsets {
+                    Ok(Some(offsets)) => offsets
+                        .commit(
+                            wanted.partition_index as u32,
+                            pb::OffsetCommit { offset: None, revision },
+                        )
+                        .await
+                        .map_err(for_group),
+                    Ok(None) => Ok(()),
+                    Err(error) => Err(for_group(error.clone())),
+                };
+                OffsetDeleteResponsePartition::default()
+                    .with_partition_index(wanted.partition_index)
+                    .with_error_code(code(&deleted))
+            });
+            response.topics.push(
+                OffsetDeleteResponseTopic::default()
+                    .with_name(topic.name)
+                    .with_partitions(partitions.await),
+            );
+        }
+        response
+    }
+}
+
+async fn fetch_topic(
+    offsets: &Result<Option<GroupOffsets<'_>>>,
+    name: TopicName,
+    indexes: Vec<i32>,
+) -> OffsetFetchResponseTopics {
+    let partitions = each(distinct(indexes, Clone::clone), |index| async move {
+        let found = unless_deleted(match offsets {
+            Ok(Some(offsets)) => offsets.get(index as u32).await.map_err(Error::from),
+            Ok(None) => Ok(None),
+            Err(error) => Err(error.clone()),
+        });
+        let partition = OffsetFetchResponsePartitions::default()
+            .with_partition_index(index)
+            .with_error_code(code(&found));
+        let found = found.ok().flatten().unwrap_or_default();
+        partition
+            .with_committed_offset(found.next.wrapping_sub(1) as i64)
+            .with_metadata(Some(found.metadata.into()))
+    });
+    OffsetFetchResponseTopics::default()
+        .with_name(name)
+        .with_partitions(partitions.await)
+}

@@ -1,0 +1,221 @@
+//! Converts between Kafka's records and stored messages.
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use crate::error::{Code, Error, Result};
+use crate::model::batch::{BuildError, RecordError, RecordFields};
+use crate::model::instruction::{KV_OPERATION, MARKER_REASON, is_removal};
+use crate::model::limits::{BATCH_BYTES_MAX, SHORT_SUBJECT_BYTES_MAX};
+use crate::model::subject::validate_subject;
+use crate::model::{BatchBuilder, Codec, RecordView, Sequence, TimeUs};
+use crate::records::{Batch, Compression, Record};
+use crate::service::StreamView;
+
+/// The subject of a record, if it is not the default.
+const SUBJECT: &str = "Mainstem-Subject";
+/// Lists what a message cannot represent: `k` for an empty key, and the index of each null header, separated by commas.
+const FLAGS: &str = "Mainstem-Kafka";
+const EMPTY_KEY: &str = "k";
+/// A null value is stored as a delete marker.
+const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
+/// Starts the token that stands for a key which is not a valid subject.
+const DIGEST_MARK: char = '~';
+
+pub fn offset_of(sequence: Sequence) -> i64 {
+    sequence.get() as i64 - 1
+}
+
+/// Returns 0, which no message has, for a negative offset.
+pub fn sequence_of(offset: i64) -> Sequence {
+    Sequence::new(u64::try_from(offset).map_or(0, |offset| offset + 1))
+}
+
+pub fn timestamp_ms(message: &RecordView<'_>, append_time: TimeUs) -> i64 {
+    (message.event_time.unwrap_or(append_time).get() / 1_000) as i64
+}
+
+/// Returns `PREFIX.KEY`, with a digest in place of a key that is too long or has other characters than a subject.
+pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
+    let is_plain = |key: &&str| {
+        prefix.len() + key.len() < SHORT_SUBJECT_BYTES_MAX
+            && !key.starts_with(DIGEST_MARK)
+            && validate_subject(key).is_ok()
+    };
+    match str::from_utf8(key).ok().filter(is_plain) {
+        Some(key) => [prefix, key].join("."),
+        None => format!("{prefix}.{DIGEST_MARK}{}", URL_SAFE_NO_PAD.encode(Sha256::digest(key))),
+    }
+}
+
+/// The mapping for one stream.
+pub struct Mapping<'a> {
+    stream: &'a StreamView,
+    /// The default subject, or its prefix if the stream is keyed.
+    subject: &'a str,
+    /// Whether a message replaces those of the same subject, which must therefore contain the key.
+    is_keyed: bool,
+}
+
+impl<'a> Mapping<'a> {
+    pub fn new(stream: &'a StreamView) -> Self {
+        let spec = &stream.spec;
+        let is_keyed = spec.compact_after_us.is_some() || spec.max_per_subject > 0;
+        let candidates = spec.subjects.iter().filter_map(|filter| {
+            if is_keyed {
+                filter.strip_suffix(".>")
+            } else {
+                Some(filter.as_str())
+            }
+        });
+        let mut candidates = candidates.filter(|subject| validate_subject(subject).is_ok());
+        let subject = match (candidates.next(), candidates.next()) {
+            (Some(only), None) => only,
+            _ => &spec.name,
+        };
+        Self {
+            stream,
+            subject,
+            is_keyed,
+        }
+    }
+
+    /// Converts a produced batch.
+    pub fn to_batch(&self, batch: &Batch<'_>) -> Result<Bytes> {
+        let (body, mut builder) = (batch.body(BATCH_BYTES_MAX)?, BatchBuilder::new());
+        builder.reserve(std::iter::once(
+            body.len() + (self.subject.len() + 16) * body.len().min(batch.count as usize),
+        ));
+        batch.visit(&body, |record| self.push(&mut builder, record))?;
+        let codec = match (self.stream.codec(), batch.compression) {
+            (Codec::None, Compression::Snappy | Compression::Lz4) => Codec::Lz4,
+            (Codec::None, Compression::Gzip | Compression::Zstd) => Codec::Zstd,
+            (codec, _) => codec,
+        };
+        builder.build(codec).ok_or(Code::InvalidRecord.into())
+    }
+
+    fn push(&self, builder: &mut BatchBuilder, record: &Record<'_>) -> Result<()> {
+        let position = builder.len();
+        let reject = |code, why: &str| {
+            Error::new(
+                code,
+                format!("record {position} for stream {:?}: {why}", self.stream.spec.name),
+            )
+        };
+        let (mut subject, mut headers, mut flags) = (None, Vec::new(), Vec::new());
+        for &(name, value) in &record.headers {
+            if name == FLAGS || (record.value.is_some() && [KV_OPERATION, MARKER_REASON].contains(&name)) {
+                return Err(reject(Code::InvalidRecord, &format!("the header {name} is reserved")));
+            }
+            // A record that was copied from another stream keeps that stream's subject as an ordinary header.
+            if name == SUBJECT
+                && subject.is_none()
+                && let Some(Ok(text)) = value.map(str::from_utf8)
+                && self.stream.subjects.matches(text)
+            {
+                subject = Some(text);
+                continue;
+            }
+            if value.is_none() {
+                flags.push(headers.len().to_string());
+            }
+            headers.push((name, value.unwrap_or_default()));
+        }
+        if record.key.is_some_and(<[u8]>::is_empty) {
+            flags.push(EMPTY_KEY.to_owned());
+        }
+        let flags = flags.join(",");
+        if !flags.is_empty() {
+            headers.push((FLAGS, flags.as_bytes()));
+        }
+        if record.value.is_none() {
+            headers.push(TOMBSTONE);
+        }
+        let subject: Cow<'_, str> = match (subject, record.key) {
+            (Some(subject), _) => subject.into(),
+            (None, Some(key)) if self.is_keyed => keyed_subject(self.subject, key).into(),
+            (None, None) if self.is_keyed => return Err(reject(Code::InvalidRecord, "a compacted topic needs a key")),
+            (None, _) => self.subject.into(),
+        };
+        let event_time = u64::try_from(record.timestamp_ms)
+            .ok()
+            .and_then(|ms| ms.checked_mul(1_000))
+            .map(TimeUs::new);
+        if event_time.is_none() && record.timestamp_ms != -1 {
+            return Err(reject(Code::InvalidTimestamp, "the timestamp is out of range"));
+        }
+        let fields = RecordFields {
+            subject: &subject,
+            key: record.key.filter(|key| !key.is_empty()),
+            message_id: None,
+            event_time,
+            headers: &headers,
+            payload: record.value.unwrap_or_default(),
+        };
+        builder.push(&fields).map(drop).map_err(|error| {
+            let is_large = matches!(
+                error,
+                BuildError::Full { .. } | BuildError::Record(RecordError::TooLarge { .. })
+            );
+            reject(
+                if is_large {
+                    Code::MessageTooLarge
+                } else {
+                    Code::InvalidRecord
+                },
+                &error.to_string(),
+            )
+        })
+    }
+
+    /// Converts a stored message.
+    pub fn to_record<'m>(&self, message: &RecordView<'m>, append_time: TimeUs) -> Record<'m> {
+        let mut record = Record {
+            timestamp_ms: timestamp_ms(message, append_time),
+            key: message.key,
+            value: Some(message.payload),
+            headers: Vec::new(),
+        };
+        if !message.headers.is_empty() {
+            record
+                .headers
+                .extend(message.headers.into_iter().map(|(name, value)| (name, Some(value))));
+            if message.payload.is_empty() && is_removal(message.headers) {
+                record.value = None;
+                record.headers.pop_if(|last| *last == (TOMBSTONE.0, Some(TOMBSTONE.1)));
+            }
+            let flags = record
+                .headers
+                .pop_if(|(name, _)| *name == FLAGS)
+                .and_then(|(_, flags)| str::from_utf8(flags?).ok());
+            for flag in flags.into_iter().flat_map(|flags| flags.split(',')) {
+                if flag == EMPTY_KEY {
+                    record.key.get_or_insert(&[]);
+                } else if let Some((_, value)) =
+                    flag.parse().ok().and_then(|index: usize| record.headers.get_mut(index))
+                {
+                    *value = None;
+                }
+            }
+        }
+        let is_default = if self.is_keyed {
+            let suffix = message
+                .subject
+                .strip_prefix(self.subject)
+                .and_then(|rest| rest.strip_prefix('.'));
+            let key = record.key.get_or_insert(suffix.unwrap_or(message.subject).as_bytes());
+            message.subject == keyed_subject(self.subject, key)
+        } else {
+            message.subject == self.subject
+        };
+        if !is_default {
+            record.headers.insert(0, (SUBJECT, Some(message.subject.as_bytes())));
+        }
+        record
+    }
+}

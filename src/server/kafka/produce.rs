@@ -1,0 +1,234 @@
+//! `Produce` and `InitProducerId`.
+
+use std::collections::HashMap;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProduceResponse, TopicName};
+
+use crate::error::{Code, Error, Result, code};
+use crate::frame::{Frame, Response, invalid};
+use crate::message::{Mapping, offset_of};
+use crate::records::{Batch, Input};
+use crate::request::{Request, partition, text};
+use crate::service::kafka::PartitionBatch;
+use crate::service::{Permission, StreamView};
+use crate::wire::kafka::{sequence_after, stamp};
+use crate::wire::{internal as pb, v1};
+
+/// Maximum number of topics and partitions in one request.
+const ITEMS_MAX: usize = 10_000;
+/// Time for which a batch may still be unresolved. It is shorter than the time for which shards remember a producer.
+const PIPELINE_TIMEOUT: Duration = Duration::from_secs(120);
+const PIPELINES_MAX: usize = 100_000;
+
+pub fn no_transactions() -> Error {
+    // Clients retry other codes until they time out.
+    Error::new(
+        Code::TransactionalIdAuthorizationFailed,
+        "Mainstem does not support transactions; remove transactional.id",
+    )
+}
+
+/// The sequence that follows the last batch of each producer and partition on a connection.
+#[derive(Default)]
+pub struct Pipelines(HashMap<u64, (u64, Instant)>);
+
+impl Pipelines {
+    /// Records a batch. Returns `false` if it directly follows another, which may have failed. A client that retries
+    /// starts again with its oldest batch.
+    fn is_oldest(&mut self, partition: (&str, i32), stamp: &pb::ProducerStamp, count: u32) -> bool {
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|_, (_, at)| at.elapsed() < PIPELINE_TIMEOUT);
+        }
+        let key = self.0.hasher().hash_one((partition, stamp.producer_id, stamp.epoch));
+        let previous = self
+            .0
+            .insert(key, (sequence_after(stamp.sequence, count.into()), Instant::now()));
+        previous.is_none_or(|(next, at)| next != stamp.sequence || at.elapsed() >= PIPELINE_TIMEOUT)
+    }
+}
+
+/// The name of a topic, with the index and the records of each partition.
+type TopicData<'a> = (&'a str, Vec<(i32, &'a [u8])>);
+
+/// Parses a request without copying its records, and counts its items before it allocates them.
+struct Parser<'a> {
+    input: Input<'a>,
+    is_flexible: bool,
+    items: usize,
+}
+
+impl<'a> Parser<'a> {
+    fn length(&mut self) -> Result<i64> {
+        Ok(if self.is_flexible {
+            (self.input.unsigned()? as i64).wrapping_sub(1)
+        } else {
+            self.input.i32()?.into()
+        })
+    }
+
+    fn string(&mut self) -> Result<&'a str> {
+        let length = if self.is_flexible {
+            self.length()?
+        } else {
+            self.input.i16()?.into()
+        };
+        let text = str::from_utf8(self.input.nullable(length)?.unwrap_or_default()).ok();
+        text.filter(|text| text.len() <= 1_024)
+            .ok_or_else(|| invalid("a name is too long, or is not UTF-8"))
+    }
+
+    fn list<T>(&mut self, item: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+        let (count, mut items) = (self.length()? as usize, Vec::new());
+        self.items = self.items.saturating_add(count);
+        if self.items > ITEMS_MAX {
+            return Err(invalid(format!(
+                "a produce request has more than {ITEMS_MAX} topics and partitions"
+            )));
+        }
+        for _ in 0..count {
+            items.push(item(self)?);
+            let tags = if self.is_flexible { self.input.unsigned()? } else { 0 };
+            for _ in 0..tags {
+                let (_tag, length) = (self.input.unsigned()?, self.input.unsigned()?);
+                self.input.take(length as usize)?;
+            }
+        }
+        Ok(items)
+    }
+
+    fn topic(&mut self) -> Result<TopicData<'a>> {
+        let name = self.string()?;
+        let partitions = self.list(|this| {
+            let (index, length) = (this.input.i32()?, this.length()?);
+            Ok((index, this.input.nullable(length)?.unwrap_or_default()))
+        })?;
+        Ok((name, partitions))
+    }
+}
+
+impl Request<'_> {
+    pub async fn init_producer_id(&self, request: InitProducerIdRequest) -> InitProducerIdResponse {
+        let response = InitProducerIdResponse::default();
+        if request.transactional_id.is_some_and(|id| !id.is_empty()) {
+            return response.with_error_code(no_transactions().report());
+        }
+        // Random IDs need no coordination, even between regions.
+        response.with_producer_id(rand::random_range(1..=i64::MAX).into())
+    }
+
+    /// Queues the batches in order. The returned future waits for their acks.
+    pub async fn produce(
+        &self,
+        frame: Frame,
+        pipelines: &mut Pipelines,
+    ) -> Result<BoxFuture<'static, Result<Response>>> {
+        if pipelines.0.len() > PIPELINES_MAX {
+            return Err(invalid("the connection has too many producers"));
+        }
+        let mut parser = Parser {
+            input: Input(&frame.bytes),
+            is_flexible: self.header.version >= 9,
+            items: 0,
+        };
+        let (transaction, acks, _timeout) = (parser.string()?, parser.input.i16()?, parser.input.i32()?);
+        let mut topics = Vec::new();
+        for (name, partitions) in parser.list(Parser::topic)? {
+            let topic = match (transaction, acks) {
+                ("", -1..=1) => self.writable(name).await,
+                ("", _) => Err(Error::new(Code::InvalidRequiredAcks, "acks must be 0, 1 or all")),
+                _ => Err(no_transactions()),
+            };
+            let mut pending = Vec::new();
+            for (index, records) in partitions {
+                pending.push((index, self.submit(&topic, (name, index), records, pipelines).await));
+            }
+            topics.push((text::<TopicName>(name), pending));
+        }
+        let header = self.header.clone();
+        Ok(Box::pin(async move {
+            let mut response = ProduceResponse::default();
+            for (name, pending) in topics {
+                let mut topic = TopicProduceResponse::default().with_name(name);
+                for (index, submitted) in pending {
+                    let offset = async { submitted?.await }.await;
+                    let ack = PartitionProduceResponse::default()
+                        .with_index(index)
+                        .with_error_code(code(&offset));
+                    topic.partition_responses.push(match offset {
+                        Ok(offset) => ack.with_base_offset(offset),
+                        Err(error) => ack.with_base_offset(-1).with_error_message(Some(text(&error.message))),
+                    });
+                }
+                response.responses.push(topic);
+            }
+            if acks != 0 {
+                header.respond(&response)
+            } else if response
+                .responses
+                .iter()
+                .flat_map(|topic| &topic.partition_responses)
+                .all(|ack| ack.error_code == 0)
+            {
+                Ok(Response::default())
+            } else {
+                // Closing the connection is the only way to report the failure.
+                Err(Code::NetworkException.into())
+            }
+        }))
+    }
+
+    async fn writable(&self, name: &str) -> Result<Arc<StreamView>> {
+        let stream = self.topic(name).await?;
+        let publish = Permission::stream(v1::Action::Publish, self.namespace, &stream.spec.name);
+        // Deny the request before its records are decompressed.
+        if !self.context.allows(publish) {
+            self.context.require(publish)?;
+        }
+        if stream.shards.len() > 1 && !stream.spec.explicit_shards {
+            let why = format!(
+                "Kafka clients cannot write to stream {name:?}, because it has several shards and was created without --explicit-shards"
+            );
+            return Err(Error::new(Code::PolicyViolation, why));
+        }
+        Ok(stream)
+    }
+
+    /// Queues one batch. The returned future yields its first offset.
+    async fn submit(
+        &self,
+        topic: &Result<Arc<StreamView>>,
+        (name, index): (&str, i32),
+        records: &[u8],
+        pipelines: &mut Pipelines,
+    ) -> Result<BoxFuture<'static, Result<i64>>> {
+        let batch = Batch::parse(records)?;
+        let producer = batch.producer.map(|(id, epoch, sequence)| stamp(id, epoch, sequence));
+        let is_oldest = producer.is_some_and(|stamp| pipelines.is_oldest((name, index), &stamp, batch.count));
+        let (stream, shard) = partition(topic, index)?;
+        let started = Instant::now();
+        let batch = Mapping::new(stream).to_batch(&batch);
+        if started.elapsed() > Duration::from_millis(1) {
+            tokio::task::yield_now().await;
+        }
+        let sent = PartitionBatch {
+            shard,
+            batch: batch?,
+            producer,
+            is_oldest,
+        };
+        let stored = self.service.publish.submit(self.context, stream, sent).await?;
+        Ok(Box::pin(stored.map(move |stored| match stored.map_err(Error::from) {
+            // Some clients treat this error as fatal, even if they are about to retry the preceding batch.
+            Err(error) if error.code == Code::OutOfOrderSequenceNumber && !is_oldest => {
+                Err(Code::RequestTimedOut.into())
+            }
+            stored => stored.map(offset_of),
+        })))
+    }
+}

@@ -1,0 +1,233 @@
+//! `CreateTopics`, `DeleteTopics` and `DeleteRecords`.
+
+use std::sync::Arc;
+
+use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
+use kafka_protocol::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
+use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
+use kafka_protocol::messages::{
+    CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest,
+    DeleteTopicsResponse,
+};
+use mainstem_core::machine::placement::Settings;
+use uuid::Uuid;
+
+use crate::configs::TopicConfig;
+use crate::error::{Code, Error, Result, code, status};
+use crate::message::{offset_of, sequence_of};
+use crate::model::limits::{REPLICAS_MAX, SHARDS_MAX};
+use crate::request::{Request, distinct, each, partition, text};
+use crate::service::{Permission, StreamView};
+use crate::wire::kafka::{stream_name, topic_name};
+use crate::wire::v1;
+
+impl Request<'_> {
+    pub async fn create_topics(&self, request: CreateTopicsRequest) -> CreateTopicsResponse {
+        let topics = each(
+            distinct(request.topics, |topic| topic.name.clone()),
+            |topic| async move {
+                let created = self.create_topic(&topic, request.validate_only).await;
+                let (code, message) = status(&created);
+                created
+                    .unwrap_or_default()
+                    .with_name(topic.name)
+                    .with_error_code(code)
+                    .with_error_message(message)
+            },
+        );
+        CreateTopicsResponse::default().with_topics(topics.await)
+    }
+
+    /// Clients and connectors rarely choose a replication factor, so the default must survive the loss of a node.
+    pub fn default_replicas(&self) -> u32 {
+        Settings::of(&self.service.cluster_record())
+            .default_replicas
+            .max(self.service.nodes().len().min(3) as u32)
+    }
+
+    pub async fn create_topic(&self, topic: &CreatableTopic, validate_only: bool) -> Result<CreatableTopicResult> {
+        let (wanted, name) = (topic.name.as_str(), stream_name(&topic.name));
+        let exists = || Error::new(Code::TopicAlreadyExists, format!("topic {wanted:?} already exists"));
+        self.catch_up().await?;
+        match self.topic(wanted).await {
+            Err(error) if error.code == Code::UnknownTopicOrPartition => {}
+            Err(error) if error.code != Code::NotLeaderOrFollower => return Err(error),
+            _ => return Err(exists()),
+        }
+        if let Some(other) = self
+            .service
+            .stream_for_name(self.namespace, &name)
+            .filter(|other| topic_name(&other.spec) != wanted)
+        {
+            let why = format!(
+                "topic {wanted:?} collides with {:?}, because '.' is stored as '_'",
+                topic_name(&other.spec)
+            );
+            return Err(Error::new(Code::InvalidTopicException, why));
+        }
+        if !topic.assignments.is_empty() {
+            return Err(Error::new(
+                Code::InvalidReplicaAssignment,
+                "manual replica assignments are not supported",
+            ));
+        }
+        let count = |value: i32, default, max: u32, code, what| match value {
+            -1 => Ok(default),
+            _ if (1..=max as i32).contains(&value) => Ok(value as u32),
+            _ => Err(Error::new(
+                code,
+                format!("the {what} must be between 1 and {max}, not {value}"),
+            )),
+        };
+        let replicas_max = REPLICAS_MAX.min(self.service.nodes().len() as u32);
+        let mut config = TopicConfig::default();
+        for setting in &topic.configs {
+            config.set(&setting.name, setting.value.as_deref())?;
+        }
+        let spec = config.apply(v1::StreamSpec {
+            namespace: self.namespace.to_owned(),
+            kafka_topic: if name == wanted {
+                String::new()
+            } else {
+                wanted.to_owned()
+            },
+            name,
+            shards: count(
+                topic.num_partitions,
+                self.kafka.options.partitions,
+                SHARDS_MAX,
+                Code::InvalidPartitions,
+                "number of partitions",
+            )?,
+            replicas: count(
+                topic.replication_factor.into(),
+                self.default_replicas(),
+                replicas_max,
+                Code::InvalidReplicationFactor,
+                "replication factor",
+            )?,
+            explicit_shards: true,
+            ..Default::default()
+        })?;
+        let configs = TopicConfig::of(&spec).describe().into_iter().map(|entry| {
+            CreatableTopicConfigs::default()
+                .with_name(entry.name)
+                .with_value(entry.value)
+                .with_config_source(entry.config_source)
+        });
+        let result = CreatableTopicResult::default()
+            .with_num_partitions(spec.shards as i32)
+            .with_replication_factor(spec.replicas as i16)
+            .with_configs(Some(configs.collect()));
+        if validate_only {
+            self.context
+                .require(Permission::stream(v1::Action::Manage, self.namespace, &spec.name))?;
+            return Ok(result);
+        }
+        let request = v1::CreateStreamRequest {
+            spec: Some(spec),
+            request_id: Uuid::new_v4().to_string(),
+        };
+        let created = self.service.streams.create_stream(self.context, request).await?;
+        if created.existed {
+            return Err(exists());
+        }
+        Ok(result.with_topic_id(
+            created
+                .stream
+                .and_then(|stream| stream.stream_id.parse().ok())
+                .unwrap_or_default(),
+        ))
+    }
+
+    pub async fn delete_topics(&self, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+        let by_name = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
+        let topics =
+            Vec::from_iter(by_name.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id))));
+        let results = each(distinct(topics, Clone::clone), |(name, id)| async move {
+            let deleted = async {
+                self.catch_up().await?;
+                let stream = match &name {
+                    Some(name) if id.is_nil() => self.topic(name).await?,
+                    Some(_) | None => self.topic_by_id(id).await?,
+                };
+                let ((namespace, name), request_id) = (stream.key(), Uuid::new_v4().to_string());
+                let request = v1::DeleteStreamRequest {
+                    namespace,
+                    name,
+                    request_id,
+                    stream_id: stream.id.to_string(),
+                    ..Default::default()
+                };
+                self.service.streams.delete_stream(self.context, request).await?;
+                Ok(text(topic_name(&stream.spec)))
+            }
+            .await;
+            let (code, message) = status(&deleted);
+            DeletableTopicResult::default()
+                .with_name(deleted.ok().or(name))
+                .with_topic_id(id)
+                .with_error_code(code)
+                .with_error_message(message)
+        });
+        DeleteTopicsResponse::default().with_responses(results.await)
+    }
+
+    pub async fn delete_records(&self, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
+        let mut response = DeleteRecordsResponse::default();
+        for wanted in request.topics {
+            let topic = &self.topic(&wanted.name).await;
+            let partitions = each(wanted.partitions, |wanted| async move {
+                let first = async {
+                    self.delete_before(partition(topic, wanted.partition_index)?, wanted.offset)
+                        .await
+                }
+                .await;
+                let result = DeleteRecordsPartitionResult::default().with_partition_index(wanted.partition_index);
+                result
+                    .with_error_code(code(&first))
+                    .with_low_watermark(first.unwrap_or(-1))
+            });
+            response.topics.push(
+                DeleteRecordsTopicResult::default()
+                    .with_name(wanted.name)
+                    .with_partitions(partitions.await),
+            );
+        }
+        response
+    }
+
+    /// Returns the new first offset. The `offset` -1 means the end of the partition.
+    async fn delete_before(&self, (stream, shard): (&Arc<StreamView>, u32), offset: i64) -> Result<i64> {
+        if TopicConfig::of(&stream.spec).is_only_compacted() {
+            return Err(Error::new(
+                Code::PolicyViolation,
+                "records cannot be deleted if cleanup.policy is only compact",
+            ));
+        }
+        let retained = self.service.read.retained(self.context, stream, shard, None).await?;
+        let end = if offset == -1 {
+            retained.end
+        } else {
+            sequence_of(offset)
+        };
+        if offset < -1 || end > retained.end {
+            return Err(Code::OffsetOutOfRange.into());
+        }
+        let ((namespace, name), upto) = (
+            stream.key(),
+            Some(v1::purge_stream_request::Upto::BeforeSequence(end.get())),
+        );
+        let request = v1::PurgeStreamRequest {
+            namespace,
+            name,
+            upto,
+            shards: vec![shard],
+            stream_id: stream.id.to_string(),
+            ..Default::default()
+        };
+        self.service.streams.purge_stream(self.context, request).await?;
+        Ok(offset_of(end.max(retained.start)))
+    }
+}
