@@ -55,7 +55,7 @@ FIGURE ?=
 OPTIONS ?=
 
 .PHONY: help deps env python build build-dev install dist demo demo-regions check lint tidy fix bench torture clean-data
-.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-dist test-kubernetes test-upgrade soak
+.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-kafka test-dist test-kubernetes test-upgrade soak
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -146,6 +146,10 @@ test-monitoring: $(if $(PROGRAM),,build-dev) ## Test the alert rules and the das
 test-backup: $(if $(PROGRAM),,build-dev) ## Test backups and tiering with a local S3 server; WEED=file uses SeaweedFS
 	@deploy/build/deps.sh python
 	$(PYTEST) tests/external/backup
+
+test-kafka: $(if $(PROGRAM),,build-dev) ## Test the Kafka listener with librdkafka, kafka-python and aiokafka
+	@deploy/build/deps.sh python
+	$(PYTEST) tests/external/kafka
 
 test-openapi: $(if $(PROGRAM),,build-dev) ## Test the HTTP routes against their OpenAPI document, with schemathesis
 	@deploy/build/deps.sh python

@@ -53,6 +53,7 @@ class Server:
         self.address = self._reserve_address()
         self.peer = ""
         self.gateway = ""
+        self.kafka = ""
         self.nats = ""
         self.nats_monitor = ""
         self.process: subprocess.Popen[bytes] | None = None
@@ -90,7 +91,7 @@ class Server:
             if ports.exists():
                 bound = json.loads(ports.read_text())
                 self.address, self.peer = bound["client"], bound.get("peer", self.peer)
-                self.gateway = bound.get("gateway", "")
+                self.gateway, self.kafka = bound.get("gateway", ""), bound.get("kafka", "")
                 self.nats, self.nats_monitor = bound.get("nats", ""), bound.get("nats_monitor", "")
                 return
             time.sleep(0.05)

@@ -11,6 +11,7 @@ NEED_TOOLS = [
     "tests/external/console",
     "tests/external/dist",
     "tests/external/go",
+    "tests/external/kafka",
     "tests/external/monitoring",
     "tests/external/openapi",
 ]

@@ -1,0 +1,112 @@
+"""Administration of topics, and the access matrix."""
+
+import subprocess
+
+import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+
+from servers import cli, program, until
+from support import TIMEOUT, Members, admin, commit, committed, config, create, error_of, listener, produce, read
+
+
+def alter(conf, topic, name, value):
+    change = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
+    admin(conf, "incremental_alter_configs", ConfigResource("topic", topic, incremental_configs=[change]))
+
+
+def describe(conf, topic):
+    return {name: one.value for name, one in admin(conf, "describe_configs", ConfigResource("topic", topic)).items()}
+
+
+def test_topic_lifecycle(node, stream):
+    conf, topic = config(node), f"{stream}.a"
+    create(conf, topic, 3, {"retention.bytes": "1000000"})
+    assert "TOPIC_ALREADY_EXISTS" in error_of(create, conf, topic)
+    assert "collides" in error_of(create, conf, f"{stream}_a")
+    assert "UNKNOWN_TOPIC" in error_of(admin, conf, "delete_topics", f"{stream}_a")
+    assert len(AdminClient(conf).list_topics(timeout=TIMEOUT).topics[topic].partitions) == 3
+    before = describe(conf, topic)
+    assert (before["retention.ms"], before["retention.bytes"]) == ("604800000", "1000000")
+    alter(conf, topic, "retention.ms", "-1")
+    for name, value in [("preallocate", "true"), ("cleanup.policy", "compact"), ("min.insync.replicas", "2")]:
+        assert name in error_of(alter, conf, topic, name, value)
+    assert describe(conf, topic) == {**before, "retention.ms": "-1"}
+    admin(conf, "delete_topics", topic)
+    assert AdminClient(conf).list_topics(topic, TIMEOUT).topics[topic].error
+
+
+@pytest.fixture(scope="module")
+def closed(tmp_path_factory):
+    """Returns a function that creates a user in a closed cluster with TLS, and returns its client settings."""
+    folder = tmp_path_factory.mktemp("closed")
+    subprocess.check_output([program(), "certs", "--clusters", "eu", "--out", folder])
+    with listener(folder, "--tls-cert", folder / "eu.pem", "--tls-key", folder / "eu-key.pem") as server:
+        flags = [f"--tls-ca={folder}/ca.pem"]
+
+        def user(name, *grants):
+            cli(server.address, "user", "create", name, *flags, *grants, "--key-out", f"{folder}/{name}.key")
+            sasl = {"sasl_username": name, "sasl_password": (folder / f"{name}.key").read_text().strip()}
+            tls = {"security_protocol": "SASL_SSL", "ssl_ca_location": f"{folder}/ca.pem"}
+            return config(server, **sasl, **tls, sasl_mechanism="PLAIN")
+
+        user.admin = user("admin", "--role=admin")
+        flags.append(f"--key-file={folder}/admin.key")
+        cli(server.address, "access", "close", "--yes", *flags)
+        yield user
+
+
+def join(conf, topic):
+    with Members(conf, topic) as group:
+        group.add()
+        group.settle(1)
+
+
+MATRIX = [
+    (lambda conf, topic: create(conf, f"{topic}-new"), "manage"),
+    (describe, "observe publish read consume manage"),
+    (lambda conf, topic: alter(conf, topic, "retention.ms", "-1"), "manage"),
+    (lambda conf, topic: produce(conf, topic, [b"v"]), "publish"),
+    (read, "read consume"),
+    (lambda conf, topic: commit(conf, topic, topic, 1), "consume manage"),
+    (lambda conf, topic: committed(conf, topic, topic), "observe consume manage"),
+    (join, "consume"),
+    (lambda conf, topic: admin(conf, "delete_consumer_groups", topic), "manage"),
+    (lambda conf, topic: admin(conf, "delete_records", TopicPartition(topic, 0, 1)), "manage"),
+    (lambda conf, topic: admin(conf, "delete_topics", topic), "manage"),
+]
+
+
+@pytest.mark.parametrize("action", ["observe", "publish", "read", "consume", "manage"])
+def test_access_matrix(closed, action):
+    conf, topic = closed(f"may-{action}", f"--{action}={action}*"), f"{action}.topic"
+    create(closed.admin, topic)
+    produce(closed.admin, topic, [b"v"])
+    commit(closed.admin, topic, topic, 0)
+    assert list(AdminClient(conf).list_topics(timeout=TIMEOUT).topics) == [topic]
+    assert "AUTHORIZATION_FAILED" in error_of(describe, conf, "other")
+    for row, (operation, allowed) in enumerate(MATRIX):
+        error = error_of(operation, conf, topic)
+        if action in allowed.split():
+            assert not error, row
+        else:
+            assert "AUTHORIZATION_FAILED" in error or "GROUP_ID_NOT_FOUND" in error, row
+
+
+def test_group_is_closed_to_users_of_other_topics(closed):
+    for topic in ("private", "public"):
+        create(closed.admin, topic)
+    guest = closed("guest", "--consume=public")
+    with Members(closed.admin, "private") as group:
+        group.add()
+        group.settle(1)
+        assert "GROUP_AUTHORIZATION_FAILED" in error_of(join, {**guest, "group.id": "private"}, "public")
+        assert "GROUP_AUTHORIZATION_FAILED" in error_of(admin, guest, "describe_consumer_groups", "private")
+        assert admin(guest, "list_consumer_groups").valid == []
+
+
+@pytest.mark.parametrize("wrong", [{"sasl.password": "guess"}, {"sasl.mechanism": "SCRAM-SHA-256"}])
+def test_wrong_credentials_are_rejected(closed, wrong):
+    errors = []
+    client = AdminClient({**closed.admin, **wrong, "error_cb": errors.append})
+    until(lambda: client.poll(0.1) and any(error.name() == "_AUTHENTICATION" for error in errors))

@@ -1,0 +1,128 @@
+"""Consumer groups and their offsets."""
+
+import contextlib
+import subprocess
+
+import pytest
+from confluent_kafka import OFFSET_INVALID, ConsumerGroupTopicPartitions, Producer
+
+from servers import ANY_PORT, cli, program, until
+from support import TIMEOUT, Members, admin, commit, committed, config, create, error_of, listener, produce, read
+
+PROTOCOLS = [{}, {"partition_assignment_strategy": "cooperative-sticky"}, {"group_protocol": "consumer"}]
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS, ids=["eager", "cooperative", "incremental"])
+def test_members_share_the_partitions(node, stream, protocol):
+    conf = config(node)
+    create(conf, stream, 6)
+    with Members(config(node, **protocol), stream) as group:
+        group.add()
+        group.settle(6)
+        group.add()
+        group.add()
+        group.settle(2)
+        produce(conf, stream, [{"value": b"%d" % index, "partition": index} for index in range(6)])
+        group.poll_until(lambda: len(group.values) == 6)
+        for client in group.clients:
+            client.commit(asynchronous=False)
+        assert len(admin(conf, "describe_consumer_groups", stream).members) == 3
+        assert "NON_EMPTY_GROUP" in error_of(admin, conf, "delete_consumer_groups", stream)
+        assert "UNKNOWN_MEMBER_ID" in error_of(commit, conf, stream, stream, 0)
+        group.clients.pop().close()
+        group.settle(3)
+        produce(conf, stream, [{"value": b"%d" % (6 + index), "partition": index} for index in range(6)])
+        group.poll_until(lambda: len(group.values) >= 12)
+        assert sorted(map(int, group.values)) == list(range(12))
+
+
+def test_static_member_restarts_without_a_rebalance(node, stream):
+    create(config(node), stream, 2)
+    with Members(config(node), stream) as group:
+        for instance in "ab":
+            group.add({"group.instance.id": instance})
+        group.settle(1)
+        before = group.rebalances
+        group.clients.pop().close()
+        group.add({"group.instance.id": "b"})
+        group.settle(1)
+        assert group.rebalances == before + 1
+
+
+def test_offsets_are_native_consumers(node, stream, tmp_path):
+    conf, topic, native, group = config(node), f"{stream}.eu", f"{stream}_eu", f"{stream} billing.v2"
+    create(conf, topic, 2, {"cleanup.policy": "compact"})
+    produce(conf, topic, [{"key": b"k", "value": b"v", "partition": 0}] * 5)
+    commit(conf, group, topic, 4)
+    commit(conf, group, topic, 2, "note")
+    commit(conf, stream, topic, 3)
+    cli(node.address, "consumer", "reset", native, stream, "--from=beginning", "--yes")
+    assert committed(conf, stream, topic).offset == 0
+    consume = [program(), "-s", node.address, "consume", native, stream]
+    assert b"Kafka group" in subprocess.run(consume, capture_output=True, check=False, timeout=TIMEOUT).stderr
+
+    cli(node.address, "backup", "run", native, "--to", f"{tmp_path}/backup")
+    with listener(tmp_path / "restored") as restored:
+        cli(restored.address, "backup", "restore", native, "--from", f"{tmp_path}/backup")
+        conf = config(restored)
+        assert len(read(conf, topic)) == 5
+        [found] = admin(conf, "list_consumer_group_offsets", ConsumerGroupTopicPartitions(group)).topic_partitions
+        assert (found.topic, found.offset, found.metadata) == (topic, 2, "note")
+        admin(conf, "delete_consumer_groups", stream)
+        assert [one.group_id for one in admin(conf, "list_consumer_groups").valid] == [group]
+        assert committed(conf, stream, topic).offset == OFFSET_INVALID
+
+
+def test_killing_each_node_duplicates_nothing_and_causes_no_rebalance(tmp_path):
+    with contextlib.ExitStack() as stack:
+        nodes = []
+        for name in ("n1", "n2", "n3"):
+            join = ["--join", nodes[0].peer] if nodes else ["--bootstrap"]
+            server = listener(tmp_path / name, "--name", name, "--peer-listen", ANY_PORT, *join)
+            nodes.append(stack.enter_context(server))
+        healthy = ("cluster", "health", "--exit-when-healthy", "--nodes=3", "--interval=100ms")
+        cli(nodes[0].address, *healthy)
+        conf = config(*nodes, reconnect_backoff_max_ms=500)
+        create(conf, "orders", 3)
+        group = stack.enter_context(Members(conf, "orders"))
+        for _ in range(3):
+            group.add()
+        group.settle(1)
+        before, sent = group.rebalances, 0
+        producer = Producer({**conf, "enable.idempotence": True, "batch.num.messages": 10})
+        for server in nodes:
+            for number in range(sent, sent := sent + 600):
+                producer.produce("orders", b"%d" % number, partition=number % 3)
+            group.poll_until(lambda sent=sent: len(group.values) > sent - 600)
+            server.kill()
+            group.poll_until(lambda sent=sent: len(group.values) >= sent)
+            for client in group.clients:
+                until(lambda client=client: not error_of(client.commit, asynchronous=False))
+            server.start()
+            cli(server.address, *healthy)
+        assert group.rebalances == before
+        for partition in range(3):
+            values = [int(one.value()) for one in read(conf, "orders", partition=partition)]
+            assert values == list(range(partition, sent, 3))
+            assert committed(conf, "orders", "orders", partition).offset == sent // 3
+
+
+def test_offsets_follow_a_promotion(tmp_path):
+    with contextlib.ExitStack() as stack:
+        eu, us = (
+            stack.enter_context(listener(tmp_path / name, "--cluster-name", name, "--gateway-listen", ANY_PORT))
+            for name in ("eu", "us")
+        )
+        for here, there in [(eu, us), (us, eu)]:
+            cli(here.address, "gateway", "add", there.folder.name, "--url", there.gateway, "--allow=mirror,take-over")
+        create(config(eu), "shop.orders", 2)
+        produce(config(eu), "shop.orders", [{"value": b"v", "partition": 0}] * 3)
+        mirror = [program(), "-s", us.address, "mirror", "create", "shop_orders", "--from=eu"]
+        until(lambda: subprocess.run(mirror, check=False, timeout=TIMEOUT).returncode == 0)
+        commit(config(eu), "billing", "shop.orders", 2, "note")
+        cli(us.address, "mirror", "promote", "shop_orders", "--yes")
+        found = committed(config(us), "billing", "shop.orders")
+        assert (found.offset, found.metadata) == (2, "note")
+        assert committed(config(us), "billing", "shop.orders", 1).offset == OFFSET_INVALID
+        commit(config(us), "billing", "shop.orders", 3)
+        assert produce(config(us), "shop.orders", [{"value": b"v", "partition": 0}]) == [3]
