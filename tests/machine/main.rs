@@ -5,6 +5,7 @@ mod access;
 mod advisories;
 mod catalog;
 mod consumers;
+mod kafka;
 mod mirror;
 mod moves;
 mod placement;

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::case::{Case, Feature, Protocol, Shards};
 use super::deployment::{Route, password};
-use super::{http, stubs};
+use super::{http, kafka, stubs};
 use crate::harness::setting;
 
 pub const CONSUMER: &str = "c";
@@ -87,6 +87,7 @@ impl App {
     pub fn avoid_node(&mut self, route: &Route) {
         if self.route.nats[0] == route.nats[0] {
             self.route.nats.rotate_left(1);
+            self.route.kafka.rotate_left(1);
             self.route.config.addresses.rotate_left(1);
             self.decoded = None;
             self.nats = None;
@@ -112,9 +113,12 @@ impl App {
         Ok(self.nats.insert(client).clone())
     }
 
-    /// NATS clients can publish to a stream with several shards, but cannot read it.
+    /// NATS clients can publish to a stream with several shards, but cannot read it. The same holds for Kafka clients and
+    /// a stream whose retention needs acks.
     pub fn read_protocol(&self) -> Protocol {
-        if self.case.protocol == Protocol::Nats && self.case.shards == Shards::Several {
+        if (self.case.protocol == Protocol::Nats && self.case.shards == Shards::Several)
+            || (self.case.protocol == Protocol::Kafka && self.case.kind.deletes_on_ack())
+        {
             Protocol::Unary
         } else {
             self.case.protocol
@@ -143,6 +147,7 @@ impl App {
             Protocol::Unary => Ok(self.client.publish(stream, vec![message.clone()], None).await?[0].sequence),
             Protocol::Http => http::publish(&self.route, message).await,
             Protocol::Stubs => stubs::publish(&self.route, stream, message).await,
+            Protocol::Kafka => kafka::publish(self.case, &self.route, message).await,
             Protocol::Nats => self.publish_over_nats(message).await,
         }
     }
@@ -236,6 +241,7 @@ impl App {
             }
             Protocol::Http => http::read(&self.route, stream).await,
             Protocol::Stubs => stubs::read(&self.route, stream).await,
+            Protocol::Kafka => kafka::read(self.case, &self.route).await,
             Protocol::Nats => loop {
                 let next = messages.last().map_or(1, |last| last.sequence + 1);
                 let request = json!({"seq": next, "next_by_subj": ">"}).to_string();
@@ -278,7 +284,7 @@ impl App {
                     AckHandle::Session(Box::new(delivered)),
                 )
             }
-            Protocol::Unary => {
+            Protocol::Unary | Protocol::Kafka => {
                 let Some(pulled) = self.client.pull(stream, CONSUMER, 1, RECEIVE_WAIT).await?.pop() else {
                     return Ok(None);
                 };

@@ -59,6 +59,7 @@ dimensions! {
         Nats = "nats",
         Http = "http",
         Stubs = "stubs",
+        Kafka = "kafka",
     }
     security: Security {
         Open = "open",
@@ -121,7 +122,11 @@ impl Case {
         // The events that damage a disk look for the payload of a message.
         let no_tier = self.feature == Feature::Tiered
             && (self.kind == Kind::Counters || matches!(self.event, Event::DamagedDisk | Event::DamagedTable));
-        !no_tier && !no_link && !no_policy && !no_quorum && !no_login && !no_space
+        // Kafka's requests stay in their region, and explicit shards exclude a limit per subject.
+        let no_topic = self.protocol == Protocol::Kafka
+            && (self.entry == Entry::OtherRegion
+                || (self.shards == Shards::Several && self.kind.keeps_one_per_subject()));
+        !no_topic && !no_tier && !no_link && !no_policy && !no_quorum && !no_login && !no_space
     }
 
     pub fn is_mirrored(self) -> bool {

@@ -43,6 +43,7 @@ fn address(node: &Node, listener: &str) -> String {
 pub struct Route {
     pub config: ClientConfig,
     pub nats: Vec<String>,
+    pub kafka: Vec<String>,
     pub ca: Option<PathBuf>,
     pub key: Option<ApiKey>,
     /// The linked cluster that requests are forwarded to.
@@ -76,7 +77,7 @@ pub struct Region {
 
 impl Region {
     async fn start(name: &'static str, nodes: usize, case: Case, dir: PathBuf) -> Self {
-        let listeners = ["nats", "gateway"];
+        let listeners = ["nats", "kafka", "gateway"];
         let mut options = Options::faulty()
             .with_payload_files()
             .flag("--cluster-name", name)
@@ -129,6 +130,7 @@ impl Region {
         let admin_route = Route {
             config,
             nats: cluster.nodes.iter().map(|node| address(node, "nats")).collect(),
+            kafka: cluster.nodes.iter().map(|node| address(node, "kafka")).collect(),
             ca,
             key,
             remote: None,
@@ -158,6 +160,7 @@ impl Region {
         route.key.clone_from(&self.app_key);
         route.config.addresses.rotate_left(first);
         route.nats.rotate_left(first);
+        route.kafka.rotate_left(first);
         route
     }
 

@@ -240,8 +240,10 @@ async fn switch_writer(w: &mut Workload) {
     })
     .await;
     let follows_writer = matches!(w.case.protocol, Protocol::Session | Protocol::Nats);
-    if w.case.link != Link::Separate || (follows_writer && w.app.route.remote.is_none()) {
-        // With shared names, every protocol follows the writer.
+    if (w.case.link != Link::Separate && w.case.protocol != Protocol::Kafka)
+        || (follows_writer && w.app.route.remote.is_none())
+    {
+        // With shared names, every protocol except Kafka's follows the writer.
         w.publish().await;
         w.consume().await;
     }
@@ -331,12 +333,23 @@ async fn lose_region(w: &mut Workload) {
 
 /// Runs a command that makes the other region the writer, while the application publishes and consumes.
 async fn move_region(w: &mut Workload, command: &str) {
+    // A Kafka client does not follow the writer.
+    let follows_writer = w.case.protocol != Protocol::Kafka;
     during(w.deployment.other.as_ref().unwrap().spawn(0, command), async || {
-        w.publish().await;
-        w.consume().await;
+        if follows_writer {
+            w.publish().await;
+            w.consume().await;
+        } else if w.try_publish().await.is_ok() {
+            let _ = w.try_consume().await;
+        }
     })
     .await;
-    swap_regions(w);
+    if follows_writer {
+        swap_regions(w);
+    } else {
+        use_other_region(w);
+        w.publish().await;
+    }
     w.round().await;
     w.repeat_publishes().await;
 }

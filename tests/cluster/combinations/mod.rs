@@ -6,6 +6,7 @@ mod deployment;
 mod events;
 mod features;
 mod http;
+mod kafka;
 mod model;
 mod stubs;
 mod workload;
@@ -88,4 +89,9 @@ async fn purge_during_decoded_sessions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_of_a_tiered_bucket() {
     run("quorum,bucket,one-shard,unlimited,nats,open,standalone,tiered,restore").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kafka_retries_after_the_loss_of_a_region() {
+    run("mirrored,limits,sharded,unlimited,kafka,closed-tls,standalone,protected,plain,region-loss").await;
 }

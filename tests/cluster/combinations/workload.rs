@@ -1,5 +1,6 @@
 //! Runs the application's operations one at a time, and checks each against the model.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -9,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
 use super::app::{App, CONSUMER, Delivery, bounded};
-use super::case::{Case, Event, Fill, Kind, Link};
+use super::case::{Case, Event, Fill, Kind, Link, Protocol, Shards};
 use super::deployment::{Deployment, eventually};
 use super::features;
 use super::model::{Ack, Draft, Model, Position, position};
@@ -29,6 +30,8 @@ pub struct Workload {
     pub deployment: Deployment,
     /// A failed publish, which must be repeated before any other operation.
     pending: Option<Draft>,
+    /// The IDs of the messages that went through the protocol of the case.
+    published: HashSet<Option<String>>,
     /// A message that the application receives but does not acknowledge.
     pub withheld: Option<Position>,
 }
@@ -61,6 +64,7 @@ impl Workload {
             app: App::new(case, deployment.home.route(0)),
             deployment,
             pending: None,
+            published: HashSet::new(),
             withheld: None,
         };
         workload.declare(BYSTANDER, &format!("stream create {BYSTANDER}")).await;
@@ -111,8 +115,13 @@ impl Workload {
         } else {
             ""
         };
-        self.declare(stream, &format!("{command}{level} --shards {}", case.shard_count()))
-            .await;
+        let is_topic = case.protocol == Protocol::Kafka && case.shards == Shards::Several;
+        let explicit = if is_topic { " --explicit-shards" } else { "" };
+        self.declare(
+            stream,
+            &format!("{command}{level}{explicit} --shards {}", case.shard_count()),
+        )
+        .await;
         let admin = self.deployment.home.admin.clone();
         let consumer = ConsumerConfig::new(CONSUMER).ack_wait(ACK_WAIT).build();
         retry(async || Ok(admin.create_consumer(stream, consumer.clone()).await?)).await;
@@ -190,6 +199,7 @@ impl Workload {
         if let Some(draft) = &self.pending {
             let sequence = bounded("a publish", self.app.publish(&draft.message)).await?;
             let shard = self.model.shard_of(&draft.message.subject);
+            self.published.insert(draft.message.message_id.clone());
             self.model.store(self.pending.take().unwrap(), shard, sequence);
         }
         Ok(())
@@ -209,8 +219,11 @@ impl Workload {
     pub async fn repeat_publishes(&mut self) {
         for (shard, tail) in (0u32..).zip(self.model.tails.clone()) {
             let draft = self.model.log[&(shard, tail - 1)].draft.clone();
+            // A Kafka producer can repeat only its own records.
+            let can_repeat =
+                self.case.protocol != Protocol::Kafka || self.published.contains(&draft.message.message_id);
             // A bucket's duplicate window is one minute.
-            if draft.created.elapsed() < Duration::from_secs(30) {
+            if can_repeat && draft.created.elapsed() < Duration::from_secs(30) {
                 retry(async || bounded("a repeated publish", self.app.publish(&draft.message)).await).await;
             }
         }

@@ -6,6 +6,7 @@ mod checker;
 mod discovery;
 mod disk_full;
 mod disks;
+mod kafka;
 mod namespaces;
 mod quorum;
 mod random;

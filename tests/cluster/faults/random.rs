@@ -13,6 +13,7 @@ use mainstem::wire::v1;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::kafka::{self, KafkaLoad};
 use super::replace::{Victims, replace, wait_for_recovery};
 use super::schedule::{Schedule, Step};
 use super::verify;
@@ -222,9 +223,14 @@ pub async fn run(seed: u64) {
     } else {
         Options::powered()
     };
-    let mut cluster = Cluster::networked(schedule.nodes, with_listener(options)).await;
+    let mut cluster = Cluster::networked(
+        schedule.nodes,
+        with_listener(options).flag("--kafka-listen", "127.0.0.1:0"),
+    )
+    .await;
     let streams = streams(&cluster, schedule.victims.is_empty()).await;
     let names: Vec<String> = streams.iter().map(name_of).collect();
+    let kafka = KafkaLoad::start(&cluster).await;
     let workers = Workers::start(&cluster.addresses()).await;
     let ledger = Ledger::start(&cluster).await;
     let history = Arc::new(History::default());
@@ -273,6 +279,7 @@ pub async fn run(seed: u64) {
     for what in ["read to the tail", "last message read", "expectation held"] {
         assert!(counts.of(what) > 0, "SEED={seed}: never {what}: {counts}");
     }
+    kafka.finish().await;
     let consumed = workers.finish(cluster.addresses(), seed).await;
     ledger.verify(&mut cluster).await;
     let mended = begun.elapsed();
@@ -284,7 +291,7 @@ pub async fn run(seed: u64) {
     if !schedule.victims.is_empty() {
         // A node finds corruption only in data that it reads, and the disks are compared for all streams.
         for i in (0..cluster.nodes.len()).filter(|i| cluster[*i].was_launched()) {
-            for stream in ["jobs", crate::nats::ledger::STREAM] {
+            for stream in ["jobs", kafka::NAME, crate::nats::ledger::STREAM] {
                 verify::read_all(&cluster, i, stream).await;
             }
         }

@@ -16,6 +16,7 @@ pub mod damage;
 pub mod faults;
 pub mod history;
 pub mod http;
+pub mod kafka;
 pub mod load;
 pub mod messages;
 pub mod net;
