@@ -62,7 +62,7 @@ impl Node {
         })
     }
 
-    fn ports_file(&self) -> PathBuf {
+    pub fn ports_file(&self) -> PathBuf {
         self.dir.path().join("ports.json")
     }
 

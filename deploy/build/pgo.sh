@@ -8,7 +8,7 @@ set -euo pipefail
 # The compiler optimises code that the training does not run for size, so every hot path needs a benchmark here.
 single_requests=pub-one-p50,r3-pub-one-p50,r3-kv,sync-200,workers-100,r3-deliver,nats-request
 bulk=r3-pub-128,r3-pub-1k,pub-128-1000subj,pub-keep1,pub-grants,ids-5m,r3-read-128,filter-1of1000,r3-consume-128
-bulk+=,fan-out-2k,interest-2k,nats-pub,nats-pull,nats-core,restart-1g,rebuild-1g,mirror-128,backup
+bulk+=,fan-out-2k,interest-2k,nats-pub,nats-pull,nats-core,restart-1g,rebuild-1g,mirror-128,backup,kafka
 # Per-message loops run far more often than per-request code, and would otherwise be the only code that counts as hot.
 single_request_weight=20
 

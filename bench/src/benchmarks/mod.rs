@@ -13,6 +13,7 @@ mod failover;
 mod filter;
 mod grants;
 mod idle_consumers;
+mod kafka;
 mod kv;
 mod many_streams;
 mod memory;
@@ -153,6 +154,18 @@ pub const ALL: &[Benchmark] = &[
         about: "three replicas, read from the beginning, 128 B. Target: 5 x nats-server's default",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(read::from_the_beginning(lab, name, 3)),
+    },
+    Benchmark {
+        name: "kafka",
+        about: "three replicas, Kafka produce and fetch, 128 B. Target: at most 2 x the CPU of the native sessions",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(kafka::cpu(lab, name)),
+    },
+    Benchmark {
+        name: "kafka-failover",
+        about: "time from a leader kill until a record passes from one kcat to another. Target: below 2 s",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(kafka::failover(lab, name)),
     },
     Benchmark {
         name: "r3-kv",
