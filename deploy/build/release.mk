@@ -18,7 +18,7 @@ lint-workflows: ## Check the GitHub workflows with actionlint
 	@deploy/build/deps.sh actionlint
 	@PATH="$(DOWNLOADS)/actionlint/bin:$$PATH" actionlint .github/workflows/*.yml
 
-fuzz: ## Fuzz the NATS parser: make fuzz MINUTES=1
+fuzz: ## Fuzz the NATS and Kafka parsers: make fuzz MINUTES=1
 	@tests/external/fuzz/run.sh "$(CARGO_TARGET_DIR)/fuzz" "$(or $(MINUTES),1)"
 
 check-tag: ## Check that TAG=vX.Y.Z names the current version, and that the changelog describes it

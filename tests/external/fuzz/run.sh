@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fuzzes the NATS parser with libFuzzer. Use it through `make fuzz`.
+# Fuzzes the NATS parser and Kafka's record codec with libFuzzer, each for half of the time. Use it through `make fuzz`.
 #
 #   tests/external/fuzz/run.sh DIR MINUTES
 #
@@ -20,9 +20,11 @@ done
 host=$(rustc --print=host-tuple)
 cargo build --release --target "$host" --target-dir "$dir"
 
-program=$dir/$host/release/nats-protocol
-echo "running $program"
-mkdir -p "$dir"/{corpus,failures}
-# The longest inputs must exceed the parser's limit for a control line.
-exec "$program" -max_total_time=$((minutes * 60)) -max_len=8192 -timeout=10 -verbosity=0 -print_final_stats=1 \
-    -dict=nats.dict -artifact_prefix="$dir/failures/" "$dir/corpus"
+for target in kafka-records nats-protocol; do
+    program=$dir/$host/release/$target
+    echo "running $program"
+    mkdir -p "$dir"/{corpus/$target,failures}
+    # The longest inputs must exceed the NATS parser's limit for a control line.
+    "$program" -max_total_time=$((minutes * 30)) -max_len=8192 -timeout=10 -verbosity=0 -print_final_stats=1 \
+        -dict="${target%-*}.dict" -artifact_prefix="$dir/failures/" "$dir/corpus/$target"
+done
