@@ -5,7 +5,7 @@ import contextlib
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from servers import ANY_PORT, Server, until
+from servers import ANY_PORT, Server, cli, until
 
 TIMEOUT = 30
 
@@ -19,6 +19,10 @@ def listener(folder, *arguments):
         yield server
     finally:
         server.kill()
+
+
+def await_health(server):
+    cli(server.address, "cluster", "health", "--exit-when-healthy", "--nodes=3", "--interval=100ms")
 
 
 def config(*servers, **settings):

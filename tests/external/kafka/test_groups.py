@@ -5,9 +5,10 @@ import subprocess
 
 import pytest
 from confluent_kafka import OFFSET_INVALID, ConsumerGroupTopicPartitions, Producer
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from servers import ANY_PORT, cli, program, until
-from support import TIMEOUT, Members, admin, commit, committed, config, create, error_of, listener, produce, read
+from support import TIMEOUT, Members, admin, await_health, commit, committed, config, create, error_of, listener, produce, read
 
 PROTOCOLS = [{}, {"partition_assignment_strategy": "cooperative-sticky"}, {"group_protocol": "consumer"}]
 
@@ -73,18 +74,10 @@ def test_offsets_are_native_consumers(node, stream, tmp_path):
         assert committed(conf, stream, topic).offset == OFFSET_INVALID
 
 
-def test_killing_each_node_duplicates_nothing_and_causes_no_rebalance(tmp_path):
-    with contextlib.ExitStack() as stack:
-        nodes = []
-        for name in ("n1", "n2", "n3"):
-            join = ["--join", nodes[0].peer] if nodes else ["--bootstrap"]
-            server = listener(tmp_path / name, "--name", name, "--peer-listen", ANY_PORT, *join)
-            nodes.append(stack.enter_context(server))
-        healthy = ("cluster", "health", "--exit-when-healthy", "--nodes=3", "--interval=100ms")
-        cli(nodes[0].address, *healthy)
-        conf = config(*nodes, reconnect_backoff_max_ms=500)
-        create(conf, "orders", 3)
-        group = stack.enter_context(Members(conf, "orders"))
+def test_killing_each_node_duplicates_nothing_and_causes_no_rebalance(nodes):
+    conf = config(*nodes, reconnect_backoff_max_ms=500)
+    create(conf, "orders", 3)
+    with Members(conf, "orders") as group:
         for _ in range(3):
             group.add()
         group.settle(1)
@@ -99,7 +92,7 @@ def test_killing_each_node_duplicates_nothing_and_causes_no_rebalance(tmp_path):
             for client in group.clients:
                 until(lambda client=client: not error_of(client.commit, asynchronous=False))
             server.start()
-            cli(server.address, *healthy)
+            await_health(server)
         assert group.rebalances == before
         for partition in range(3):
             values = [int(one.value()) for one in read(conf, "orders", partition=partition)]
@@ -126,3 +119,21 @@ def test_offsets_follow_a_promotion(tmp_path):
         assert committed(config(us), "billing", "shop.orders", 1).offset == OFFSET_INVALID
         commit(config(us), "billing", "shop.orders", 3)
         assert produce(config(us), "shop.orders", [{"value": b"v", "partition": 0}]) == [3]
+
+
+def test_member_waits_for_an_offline_partition(nodes):
+    conf = config(*nodes, reconnect_backoff_max_ms=500)
+    admin(conf, "create_topics", NewTopic("single", 1, 1))
+    produce(conf, "single", [b"old", b"new"])
+    commit(conf, "single", "single", 1)
+
+    def leader(*servers):
+        return AdminClient(config(*servers)).list_topics("single", TIMEOUT).topics["single"].partitions[0].leader
+
+    owner = nodes.pop(leader(*nodes) - 1)
+    owner.kill()
+    with Members(conf, "single") as group:
+        group.add()
+        group.poll_until(lambda: any("code=CoordinatorLoad" in (one.folder / "log").read_text() for one in nodes))
+        owner.start()
+        group.poll_until(lambda: group.values == [b"new"])

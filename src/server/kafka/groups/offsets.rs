@@ -14,7 +14,7 @@ use kafka_protocol::messages::{
 };
 
 use super::state::{CONSUMER, Caller, topics_of};
-use super::{CHANGE, check_id, for_group};
+use super::{CHANGE, check_id};
 use crate::error::{Code, Error, Result, code};
 use crate::message::sequence_of;
 use crate::request::{Request, distinct, each, text};
@@ -29,9 +29,14 @@ const METADATA_BYTES_MAX: usize = 4_096;
 /// The partitions to fetch, or `None` for all that have an offset.
 type Wanted = Option<Vec<(TopicName, Vec<i32>)>>;
 
+/// Maps the failure of a shard. After any other code, librdkafka never starts to read its assigned partitions.
+fn for_offsets(error: impl Into<Error>) -> Error {
+    error.into().if_temporary(Code::CoordinatorLoadInProgress)
+}
+
 /// Treats a deleted topic as one without offsets.
 pub fn unless_deleted<T: Default>(result: Result<T, impl Into<Error>>) -> Result<T> {
-    match result.map_err(for_group) {
+    match result.map_err(for_offsets) {
         Err(error) if error.code == Code::UnknownTopicOrPartition => Ok(T::default()),
         result => result,
     }
@@ -48,7 +53,7 @@ impl<'a> Request<'a> {
 
     /// Returns the topics whose groups the caller may see.
     pub(super) async fn observed_topics(&self) -> Result<Vec<Arc<StreamView>>> {
-        self.catch_up().await.map_err(for_group)?;
+        self.catch_up().await.map_err(for_offsets)?;
         let mut topics = self.topics();
         topics.retain(|stream| {
             stream.taken_over_by().is_none() && self.context.may_see_consumer(self.namespace, &stream.spec.name, &[])
@@ -90,7 +95,9 @@ impl<'a> Request<'a> {
             let found = &async {
                 Ok::<_, Error>((
                     revision.clone()?,
-                    self.offsets(&topic.name, id, true).await?.ok_or(Code::NotCoordinator)?,
+                    self.offsets(&topic.name, id, true)
+                        .await?
+                        .ok_or(Code::CoordinatorLoadInProgress)?,
                 ))
             }
             .await;
@@ -119,7 +126,7 @@ impl<'a> Request<'a> {
                 };
                 OffsetCommitResponsePartition::default()
                     .with_partition_index(wanted.partition_index)
-                    .with_error_code(code(&commit.await.map_err(for_group)))
+                    .with_error_code(code(&commit.await.map_err(for_offsets)))
             });
             OffsetCommitResponseTopic::default()
                 .with_name(topic.name)
@@ -198,7 +205,7 @@ impl<'a> Request<'a> {
             .with_error_code(code(&topics))
             .with_topics(topics.unwrap_or_default());
         // Clients retry only after an error of the whole group, and some treat a failed partition as having no offset.
-        let retried = [Code::NotCoordinator.code(), Code::InvalidGroupId.code()];
+        let retried = [Code::CoordinatorLoadInProgress.code(), Code::InvalidGroupId.code()];
         if let Some(failed) = group
             .topics
             .iter()
@@ -238,9 +245,9 @@ impl<'a> Request<'a> {
                             pb::OffsetCommit { offset: None, revision },
                         )
                         .await
-                        .map_err(for_group),
+                        .map_err(for_offsets),
                     Ok(None) => Ok(()),
-                    Err(error) => Err(for_group(error.clone())),
+                    Err(error) => Err(for_offsets(error.clone())),
                 };
                 OffsetDeleteResponsePartition::default()
                     .with_partition_index(wanted.partition_index)
