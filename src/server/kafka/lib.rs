@@ -36,6 +36,7 @@ use crate::service::{Service, drained};
 
 /// Memory for large requests that are being received or converted.
 const REQUEST_MEMORY: usize = 128 << 20;
+const BROKER_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// A connection, and the identity that its transport has established.
 pub type Transport = (Box<dyn PeerStream>, Principal);
@@ -60,6 +61,8 @@ struct Kafka {
     draining: watch::Receiver<bool>,
     request_memory: ByteBudget,
     groups: groups::Loaded,
+    /// The last advertised address of each broker that has been reachable.
+    addresses: parking_lot::Mutex<BTreeMap<u64, String>>,
 }
 
 /// Accepts clients until the node drains. Their connections run in `sessions`, and background work in `tasks`.
@@ -77,10 +80,13 @@ pub async fn listen(
         draining: draining.clone(),
         request_memory: ByteBudget::new("kafka_requests", REQUEST_MEMORY),
         groups: groups::Loaded::default(),
+        addresses: Default::default(),
     });
     loop {
+        kafka.addresses.lock().extend((kafka.options.brokers)());
         let (socket, peer) = tokio::select! {
             accepted = listener.accept() => accepted,
+            () = tokio::time::sleep(BROKER_POLL_INTERVAL) => continue,
             () = drained(&mut draining) => return,
         };
         sessions.spawn_cancellable("Kafka connection", connection::serve(kafka.clone(), socket, peer));

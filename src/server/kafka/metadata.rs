@@ -23,10 +23,46 @@ pub fn broker_id(node: u64) -> BrokerId {
     BrokerId(node as i32)
 }
 
+/// The nodes that have a listener, ordered by ID.
+pub struct Brokers {
+    /// The reachable brokers. If they are not a majority, this node may be isolated, and clients must learn of the others.
+    pub listed: Vec<MetadataResponseBroker>,
+    unreachable: Vec<BrokerId>,
+}
+
+impl Brokers {
+    /// Returns the broker for a partition. Every node forwards, so a client need not wait for an election.
+    fn choose(&self, leader: Option<BrokerId>, online: &[BrokerId], offline: &[BrokerId]) -> Option<BrokerId> {
+        let listed = || self.listed.iter().map(|broker| broker.node_id);
+        let is_listed = |node: &BrokerId| listed().any(|broker| broker == *node);
+        if offline.len() >= online.len() {
+            return offline.iter().copied().find(is_listed);
+        }
+        let candidates = leader.into_iter().chain(online.iter().copied()).chain(listed());
+        candidates
+            .filter(is_listed)
+            .find(|node| !self.unreachable.contains(node))
+    }
+}
+
 impl Request<'_> {
-    /// Returns the reachable nodes that have a listener, ordered by ID.
-    pub fn brokers(&self) -> Vec<MetadataResponseBroker> {
-        let nodes = self.service.nodes();
+    pub fn brokers(&self) -> Brokers {
+        let (nodes, reachable) = (self.service.nodes(), (self.kafka.options.brokers)());
+        let mut known = self.kafka.addresses.lock().clone();
+        known.retain(|id, _| nodes.iter().any(|node| node.node_id == *id));
+        known.extend(reachable.clone());
+        let unreachable = Vec::from_iter(
+            known
+                .keys()
+                .filter(|id| !reachable.contains_key(id))
+                .copied()
+                .map(broker_id),
+        );
+        let listed = if reachable.len() > unreachable.len() {
+            reachable
+        } else {
+            known
+        };
         let describe = |(id, address): (u64, String)| {
             let (host, port) = address.rsplit_once(':')?;
             let zone = nodes
@@ -42,15 +78,15 @@ impl Request<'_> {
                     .with_port(port.parse().ok()?),
             )
         };
-        (self.kafka.options.brokers)()
-            .into_iter()
-            .filter_map(describe)
-            .collect()
+        Brokers {
+            listed: listed.into_iter().filter_map(describe).collect(),
+            unreachable,
+        }
     }
 
     /// Any node accepts administrative requests, but clients expect all nodes to name the same controller.
-    fn cluster(&self) -> MetadataResponse {
-        let (brokers, id) = (self.brokers(), text(&self.service.cluster_record().cluster_id));
+    fn cluster(&self, brokers: &Brokers) -> MetadataResponse {
+        let (brokers, id) = (brokers.listed.clone(), text(&self.service.cluster_record().cluster_id));
         let controller = brokers.first().map_or(BrokerId(-1), |first| first.node_id);
         MetadataResponse::default()
             .with_cluster_id(Some(id))
@@ -59,7 +95,7 @@ impl Request<'_> {
     }
 
     pub async fn describe_cluster(&self, request: DescribeClusterRequest) -> DescribeClusterResponse {
-        let (cluster, response) = (self.cluster(), DescribeClusterResponse::default());
+        let (cluster, response) = (self.cluster(&self.brokers()), DescribeClusterResponse::default());
         if request.endpoint_type != BROKERS {
             return response.with_error_code(Code::UnsupportedEndpointType.code());
         }
@@ -77,8 +113,8 @@ impl Request<'_> {
     }
 
     pub async fn metadata(&self, request: MetadataRequest) -> MetadataResponse {
-        let response = self.cluster();
-        let brokers = &Vec::from_iter(response.brokers.iter().map(|broker| broker.node_id));
+        let brokers = &self.brokers();
+        let response = self.cluster(brokers);
         let Some(wanted) = request
             .topics
             .filter(|topics| !topics.is_empty() || self.header.version > 0)
@@ -129,22 +165,22 @@ impl Request<'_> {
         }
     }
 
-    fn describe_topic(&self, stream: &StreamView, brokers: &[BrokerId]) -> MetadataResponseTopic {
+    fn describe_topic(&self, stream: &StreamView, brokers: &Brokers) -> MetadataResponseTopic {
         let partitions = (0..stream.shards.len()).map(|shard| {
             let (leader, replicas) = self.service.replicas_of(stream, shard);
             let replicas = Vec::from_iter(replicas.into_iter().map(broker_id));
-            let (reachable, offline): (Vec<BrokerId>, _) = replicas.iter().partition(|node| brokers.contains(node));
-            // Every node forwards, so a client need not wait for an election.
-            let leader = leader.map(broker_id).filter(|leader| brokers.contains(leader));
-            let leader = leader
-                .or(reachable.first().or(brokers.first()).copied())
-                .unwrap_or(BrokerId(-1));
-            let partition = MetadataResponsePartition::default()
-                .with_partition_index(shard as i32)
-                .with_leader_id(leader);
+            let (offline, online): (Vec<BrokerId>, _) =
+                replicas.iter().partition(|node| brokers.unreachable.contains(node));
+            let partition = MetadataResponsePartition::default().with_partition_index(shard as i32);
+            let partition = match brokers.choose(leader.map(broker_id), &online, &offline) {
+                Some(leader) => partition.with_leader_id(leader),
+                None => partition
+                    .with_leader_id(BrokerId(-1))
+                    .with_error_code(Code::LeaderNotAvailable.code()),
+            };
             partition
                 .with_replica_nodes(replicas)
-                .with_isr_nodes(reachable)
+                .with_isr_nodes(online)
                 .with_offline_replicas(offline)
         });
         MetadataResponseTopic::default()

@@ -132,8 +132,13 @@ def test_member_waits_for_an_offline_partition(nodes):
 
     owner = nodes.pop(leader(*nodes) - 1)
     owner.kill()
+    until(lambda: leader(*nodes) == -1)
     with Members(conf, "single") as group:
         group.add()
         group.poll_until(lambda: any("code=CoordinatorLoad" in (one.folder / "log").read_text() for one in nodes))
         owner.start()
         group.poll_until(lambda: group.values == [b"new"])
+    # A node that may be isolated sends its clients to the others.
+    owner.kill()
+    nodes[0].kill()
+    assert leader(nodes[1]) == int(owner.folder.name[1])

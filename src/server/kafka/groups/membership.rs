@@ -103,6 +103,7 @@ impl Request<'_> {
             .map_err(|error| Error::new(Code::CoordinatorNotAvailable, error.message))?;
         let id = self.kafka.coordinator().map(|(node, _)| broker_id(node));
         self.brokers()
+            .listed
             .into_iter()
             .find(|broker| Some(broker.node_id) == id)
             .ok_or(Code::CoordinatorNotAvailable.into())
