@@ -110,7 +110,7 @@ impl From<ServiceError> for Error {
             reason::STREAM_NOT_FOUND | reason::STREAM_REMOVED | reason::NO_SUCH_SHARD => Code::UnknownTopicOrPartition,
             reason::STREAM_DIFFERS | reason::NAME_TAKEN => Code::TopicAlreadyExists,
             reason::SUBJECTS_OVERLAP => Code::InvalidTopicException,
-            reason::NOT_ENOUGH_NODES => Code::InvalidReplicationFactor,
+
             reason::BAD_SPEC | reason::FIELD_FIXED => Code::InvalidConfig,
             reason::MESSAGE_TOO_LARGE | reason::BATCH_TOO_LARGE | reason::BATCH_LARGER_THAN_STREAM => {
                 Code::MessageTooLarge

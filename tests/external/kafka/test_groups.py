@@ -136,6 +136,7 @@ def test_member_waits_for_an_offline_partition(nodes):
     with Members(conf, "single") as group:
         group.add()
         group.poll_until(lambda: any("code=CoordinatorLoad" in (one.folder / "log").read_text() for one in nodes))
+        until(lambda: "REQUEST_TIMED_OUT" in error_of(create, conf, "later"))
         owner.start()
         group.poll_until(lambda: group.values == [b"new"])
     # A node that may be isolated sends its clients to the others.
