@@ -355,7 +355,11 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns `false` for a consumer that removes itself. Applications create those, so they are neither pruned nor exported.
+/// Returns `false` for a consumer that removes itself or belongs to a Kafka group. Applications create those, so
+/// they are neither pruned nor exported.
 pub(super) fn is_durable(consumer: &proto::Consumer) -> bool {
-    consumer.spec.as_ref().is_some_and(|spec| spec.inactive_us.is_none())
+    consumer
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.inactive_us.is_none() && spec.kafka_group.is_empty())
 }

@@ -200,6 +200,9 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         ConsumerSharing::Shared | ConsumerSharing::Unspecified => "shared".to_owned(),
     };
     pairs.push(("sharing", sharing));
+    if !spec.kafka_group.is_empty() {
+        pairs.retain(|(label, _)| ["name", "stream", "created"].contains(label));
+    }
     let [behind, ..] = totals(consumer);
     let backlog = Backlog::of(&consumer.shards).describe();
     pairs.push(("backlog", format!("{backlog} matching messages are not delivered yet")));
