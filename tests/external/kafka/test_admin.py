@@ -103,6 +103,14 @@ def test_group_is_closed_to_users_of_other_topics(closed):
         assert "GROUP_AUTHORIZATION_FAILED" in error_of(join, {**guest, "group.id": "private"}, "public")
         assert "GROUP_AUTHORIZATION_FAILED" in error_of(admin, guest, "describe_consumer_groups", "private")
         assert admin(guest, "list_consumer_groups").valid == []
+    # A later member with more topics does not lock out the first.
+    with Members(guest, "public") as group:
+        group.add()
+        group.settle(1)
+        group.add(closed.admin)
+        group.clients[1].subscribe(["private"])
+        group.poll_until(lambda: group.rebalances > 1)
+        assert group.clients[0].assignment()
 
 
 @pytest.mark.parametrize("wrong", [{"sasl.password": "guess"}, {"sasl.mechanism": "SCRAM-SHA-256"}])

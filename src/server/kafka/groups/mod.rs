@@ -223,16 +223,14 @@ impl Request<'_> {
         })
     }
 
-    /// Groups have no grants of their own. A caller needs rights on all topics of the members that belong to other users.
+    /// Groups have no grants of their own. A user without a member needs rights on the topics of all members.
     fn authorize(&self, group: &pb::KafkaGroup, actions: &[Action]) -> Result<()> {
-        if self.context.mode() != AccessMode::Closed {
+        if self.context.mode() != AccessMode::Closed
+            || group.members.values().any(|member| member.user == self.context.user())
+        {
             return Ok(());
         }
-        for member in group
-            .members
-            .values()
-            .filter(|member| member.user != self.context.user())
-        {
+        for member in group.members.values() {
             let mut topics = state::topics_of(member).peekable();
             // Only a grant on all streams matches the empty name.
             if (topics.peek().is_none() && !self.allows(actions, ""))
