@@ -17,12 +17,12 @@ use crate::records::{Batch, Input};
 use crate::request::{Request, partition, text};
 use crate::service::kafka::PartitionBatch;
 use crate::service::{Permission, StreamView};
-use crate::wire::kafka::{sequence_after, stamp};
+use crate::wire::kafka::{SEQUENCES, stamp};
 use crate::wire::{internal as pb, v1};
 
 /// Maximum number of topics and partitions in one request.
 const ITEMS_MAX: usize = 10_000;
-/// Time for which a batch may still be unresolved. It is shorter than the time for which shards remember a producer.
+/// Time after which a connection may forget a producer.
 const PIPELINE_TIMEOUT: Duration = Duration::from_secs(120);
 const PIPELINES_MAX: usize = 100_000;
 
@@ -34,22 +34,20 @@ pub fn no_transactions() -> Error {
     )
 }
 
-/// The sequence that follows the last batch of each producer and partition on a connection.
+/// The sequence of the last batch of each producer and partition on a connection.
 #[derive(Default)]
 pub struct Pipelines(HashMap<u64, (u64, Instant)>);
 
 impl Pipelines {
-    /// Records a batch. Returns `false` if it directly follows another, which may have failed. A client that retries
-    /// starts again with its oldest batch.
-    fn is_oldest(&mut self, partition: (&str, i32), stamp: &pb::ProducerStamp, count: u32) -> bool {
+    /// Records a batch, and returns whether the client has gone back to it. Only then is it known to be the client's
+    /// oldest batch, because an earlier one may have failed, or may be in flight to another node.
+    fn is_retry(&mut self, partition: (&str, i32), stamp: &pb::ProducerStamp) -> bool {
         if self.0.len() == self.0.capacity() {
             self.0.retain(|_, (_, at)| at.elapsed() < PIPELINE_TIMEOUT);
         }
         let key = self.0.hasher().hash_one((partition, stamp.producer_id, stamp.epoch));
-        let previous = self
-            .0
-            .insert(key, (sequence_after(stamp.sequence, count.into()), Instant::now()));
-        previous.is_none_or(|(next, at)| next != stamp.sequence || at.elapsed() >= PIPELINE_TIMEOUT)
+        let previous = self.0.insert(key, (stamp.sequence, Instant::now()));
+        previous.is_some_and(|(last, _)| last.wrapping_sub(stamp.sequence) % SEQUENCES < SEQUENCES / 2)
     }
 }
 
@@ -209,7 +207,7 @@ impl Request<'_> {
     ) -> Result<BoxFuture<'static, Result<i64>>> {
         let batch = Batch::parse(records)?;
         let producer = batch.producer.map(|(id, epoch, sequence)| stamp(id, epoch, sequence));
-        let is_oldest = producer.is_some_and(|stamp| pipelines.is_oldest((name, index), &stamp, batch.count));
+        let is_retry = producer.is_some_and(|stamp| pipelines.is_retry((name, index), &stamp));
         let (stream, shard) = partition(topic, index)?;
         let started = Instant::now();
         let batch = Mapping::new(stream).to_batch(&batch);
@@ -220,12 +218,12 @@ impl Request<'_> {
             shard,
             batch: batch?,
             producer,
-            is_oldest,
+            is_oldest: is_retry,
         };
         let stored = self.service.publish.submit(self.context, stream, sent).await?;
         Ok(Box::pin(stored.map(move |stored| match stored.map_err(Error::from) {
             // Some clients treat this error as fatal, even if they are about to retry the preceding batch.
-            Err(error) if error.code == Code::OutOfOrderSequenceNumber && !is_oldest => {
+            Err(error) if error.code == Code::OutOfOrderSequenceNumber && !is_retry => {
                 Err(Code::RequestTimedOut.into())
             }
             stored => stored.map(offset_of),

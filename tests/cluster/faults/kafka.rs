@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::harness::kafka::{Connection, check, record, text};
-use crate::harness::{Cluster, until};
+use crate::harness::{Cluster, Node, Options, until};
 
 /// The name of the topic and of the group.
 pub const NAME: &str = "topic";
@@ -210,5 +210,16 @@ impl Progress {
                 .with_generation_id(joined.generation_id);
             check(coordinator.call(4, heartbeat).await?.error_code)?;
         }
+    }
+}
+
+#[tokio::test]
+async fn unknown_producer_continues_only_with_a_retry() {
+    let node = Node::start(Options::plain().flag("--kafka-listen", "127.0.0.1:0")).await;
+    node.cli_output(&format!("stream create {NAME}"));
+    let mut connection = Connection::to_node(&node.ports_file()).await.unwrap();
+    for (sequence, expected) in [(7, None), (8, None), (7, Some(0)), (8, Some(1)), (7, Some(0))] {
+        connection.produce(NAME, 0, &[record(1, sequence, "v")]).await.unwrap();
+        assert_eq!(connection.ack().await.ok(), expected, "sequence {sequence}");
     }
 }
