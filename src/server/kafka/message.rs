@@ -108,13 +108,19 @@ impl<'a> Mapping<'a> {
             )
         };
         let (mut subject, mut headers, mut flags) = (None, Vec::new(), Vec::new());
+        let keyed = if self.is_keyed {
+            record.key.map(|key| keyed_subject(self.subject, key))
+        } else {
+            None
+        };
         for &(name, value) in &record.headers {
             if name == FLAGS || (record.value.is_some() && [KV_OPERATION, MARKER_REASON].contains(&name)) {
                 return Err(reject(Code::InvalidRecord, &format!("the header {name} is reserved")));
             }
-            // A record that was copied from another stream keeps that stream's subject as an ordinary header.
+            // Applications copy headers to other topics and keys. Such a header must not replace another key's record.
             if name == SUBJECT
                 && subject.is_none()
+                && keyed.as_ref().is_none_or(|keyed| !self.stream.subjects.matches(keyed))
                 && let Some(Ok(text)) = value.map(str::from_utf8)
                 && self.stream.subjects.matches(text)
             {
@@ -136,9 +142,9 @@ impl<'a> Mapping<'a> {
         if record.value.is_none() {
             headers.push(TOMBSTONE);
         }
-        let subject: Cow<'_, str> = match (subject, record.key) {
+        let subject: Cow<'_, str> = match (subject, keyed) {
             (Some(subject), _) => subject.into(),
-            (None, Some(key)) if self.is_keyed => keyed_subject(self.subject, key).into(),
+            (None, Some(keyed)) => keyed.into(),
             (None, None) if self.is_keyed => return Err(reject(Code::InvalidRecord, "a compacted topic needs a key")),
             (None, _) => self.subject.into(),
         };

@@ -70,7 +70,8 @@ def test_compaction_is_delayed_and_readers_pass_its_gaps(node, stream):
     conf = config(node)
     create(conf, stream, settings={"cleanup.policy": "compact", "delete.retention.ms": "0"})
     updates = [(b"a", b"1"), (b"\xff *", b"2"), (b"a", b"3"), (b"\xff *", None)]
-    produce(conf, stream, [{"key": key, "value": value} for key, value in updates])
+    copied = {"Mainstem-Subject": f"{stream}.other"}
+    produce(conf, stream, [{"key": key, "value": value, "headers": copied} for key, value in updates])
     assert [(one.key(), one.value()) for one in read(conf, stream)] == updates
     assert "INVALID_RECORD" in error_of(produce, conf, stream, [b"no key"])
     cli(node.address, "stream", "edit", stream, "--compact-after=1s", "--yes")
