@@ -35,6 +35,8 @@ const SUBTRACT: i8 = 3;
 const POLICY: &str = "cleanup.policy";
 /// The compaction delay if `min.compaction.lag.ms` is 0.
 const COMPACT_AFTER_US: u64 = 3_600_000_000;
+/// An age limit of 100 years, which distinguishes `compact,delete` without limits from `compact`.
+const UNLIMITED_AGE_US: u64 = 36_525 * 86_400_000_000;
 
 const DEFAULTS: &[(&str, &str)] = &[
     (POLICY, "delete"),
@@ -91,7 +93,10 @@ impl TopicConfig {
             ("min.compaction.lag.ms", ms(spec.compact_after_us)),
             ("min.insync.replicas", Some(u64::from(spec.replicas / 2 + 1))),
             ("retention.bytes", limits.max_bytes),
-            ("retention.ms", ms(limits.max_age_us)),
+            (
+                "retention.ms",
+                ms(limits.max_age_us.filter(|us| *us != UNLIMITED_AGE_US)),
+            ),
         ];
         let policy = match (spec.compact_after_us, limits.max_age_us.or(limits.max_bytes)) {
             (None, _) => "delete",
@@ -209,6 +214,8 @@ impl TopicConfig {
         let limits = spec.limits.get_or_insert_default();
         (limits.max_age_us, limits.max_bytes) = if self.is_only_compacted() {
             (None, None)
+        } else if spec.compact_after_us.is_some() && retention == (None, None) {
+            (Some(UNLIMITED_AGE_US), None)
         } else {
             retention
         };

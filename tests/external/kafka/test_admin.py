@@ -36,6 +36,14 @@ def test_topic_lifecycle(node, stream):
     assert AdminClient(conf).list_topics(topic, TIMEOUT).topics[topic].error
 
 
+def test_policy_survives_unlimited_retention(node, stream):
+    settings = {"cleanup.policy": "compact,delete", "retention.ms": "-1"}
+    create(config(node), stream, settings=settings)
+    assert settings.items() <= describe(config(node), stream).items()
+    alter(config(node), stream, "retention.ms", "60000")
+    assert describe(config(node), stream)["retention.ms"] == "60000"
+
+
 @pytest.fixture(scope="module")
 def closed(tmp_path_factory):
     """Returns a function that creates a user in a closed cluster with TLS, and returns its client settings."""
