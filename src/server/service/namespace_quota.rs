@@ -158,12 +158,19 @@ impl NamespaceQuotas {
 /// Returns `true` if every message of a batch has no payload and replaces earlier messages, like a bucket's delete
 /// marker. Rejecting such a batch would prevent a full namespace from freeing space.
 fn only_deletes(stream: &StreamView, batch: &Bytes) -> bool {
+    let is_compacted = stream.spec.compact_after_us.is_some();
     let is_delete = |record: RecordView<'_>| {
         let replaces = |(name, _): (&str, &[u8])| {
-            (name == KV_OPERATION && stream.spec.max_per_subject > 0) || name.eq_ignore_ascii_case(ROLLUP)
+            (name == KV_OPERATION && (stream.spec.max_per_subject > 0 || is_compacted))
+                || name.eq_ignore_ascii_case(ROLLUP)
         };
         let size_max = MARKER_BYTES + record.subject.len().saturating_sub(SHORT_SUBJECT_BYTES_MAX) as u32;
-        record.payload.is_empty() && record.size <= size_max && record.headers.into_iter().any(replaces)
+        let key_bytes = if is_compacted {
+            record.key.map_or(0, <[u8]>::len) as u32
+        } else {
+            0
+        };
+        record.payload.is_empty() && record.size <= size_max + key_bytes && record.headers.into_iter().any(replaces)
     };
     let view = BatchView::trusted(batch.clone());
     view.is_ok_and(|view| view.records().all(|record| record.is_ok_and(is_delete)))

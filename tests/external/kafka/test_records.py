@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 
 from servers import cli, until
-from support import TIMEOUT, admin, config, consumer, create, error_of, produce, read
+from support import TIMEOUT, admin, config, consumer, create, error_of, listener, produce, read
 
 RECORDS = [
     {"key": b"k", "value": b"v" * 1000, "timestamp": 5, "headers": [("a", b"1"), ("a", None), ("b", b"")]},
@@ -77,6 +77,15 @@ def test_compaction_is_delayed_and_readers_pass_its_gaps(node, stream):
     cli(node.address, "stream", "edit", stream, "--compact-after=1s", "--yes")
     until(lambda: [(one.offset(), one.value()) for one in read(conf, stream)] == [(2, b"3")])
     assert read(conf, stream, 3) == []
+
+
+def test_full_namespace_accepts_tombstones(tmp_path):
+    with listener(tmp_path) as server:
+        conf, key = config(server, retries=0), b"k" * 1000
+        create(conf, "full", settings={"cleanup.policy": "compact"})
+        cli(server.address, "quota", "set", "default", "--bytes=1KiB")
+        until(lambda: error_of(produce, conf, "full", [{"key": key, "value": key}]))
+        assert produce(conf, "full", [{"key": key, "value": None}])
 
 
 def test_offsets_by_time_and_after_deletion(node, stream):
