@@ -15,6 +15,9 @@ macro_rules! apis {
         const VERSIONS: &[(ApiKey, i16, i16)] = &[$((ApiKey::$key, $min, $max)),*];
 
         pub async fn serve(request: &Request<'_>, mut frame: Frame, cursors: &mut Cursors) -> Result<Response> {
+            if let Some(response) = crate::legacy::serve(request, &mut frame).await? {
+                return Ok(response);
+            }
             let header = &request.header;
             let response = match header.key {
                 ApiKey::ApiVersions => return versions(header),
@@ -33,7 +36,7 @@ apis! {
     Fetch 4..=12,
     ListOffsets 1..=6 list_offsets,
     Metadata 0..=12 metadata,
-    OffsetCommit 2..=9 offset_commit,
+    OffsetCommit 1..=9 offset_commit,
     OffsetFetch 1..=9 offset_fetch,
     FindCoordinator 0..=4 find_coordinator,
     JoinGroup 0..=9 join_group,
@@ -48,7 +51,7 @@ apis! {
     DeleteTopics 1..=6 delete_topics,
     DeleteRecords 0..=2 delete_records,
     InitProducerId 0..=4 init_producer_id,
-    DescribeConfigs 1..=4 describe_configs,
+    DescribeConfigs 0..=4 describe_configs,
     AlterConfigs 0..=2 alter_configs,
     SaslAuthenticate 0..=2,
     DeleteGroups 0..=2 delete_groups,

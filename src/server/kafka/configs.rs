@@ -25,7 +25,7 @@ const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 /// The sources of a value.
 const FROM_TOPIC: i8 = 1;
-const FROM_DEFAULT: i8 = 5;
+pub const FROM_DEFAULT: i8 = 5;
 /// The operations of an incremental change.
 const SET: i8 = 0;
 const DELETE: i8 = 1;

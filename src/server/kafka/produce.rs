@@ -13,15 +13,14 @@ use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, Pr
 use crate::error::{Code, Error, Result, code};
 use crate::frame::{Frame, Response, invalid};
 use crate::message::{Mapping, offset_of};
-use crate::records::{Batch, Input};
+use crate::parser::Parser;
+use crate::records::Batch;
 use crate::request::{Request, partition, text};
 use crate::service::kafka::PartitionBatch;
 use crate::service::{Permission, StreamView};
 use crate::wire::kafka::{SEQUENCES, stamp};
 use crate::wire::{internal as pb, v1};
 
-/// Maximum number of topics and partitions in one request.
-const ITEMS_MAX: usize = 10_000;
 /// Time after which a connection may forget a producer.
 const PIPELINE_TIMEOUT: Duration = Duration::from_secs(120);
 const PIPELINES_MAX: usize = 100_000;
@@ -51,65 +50,6 @@ impl Pipelines {
     }
 }
 
-/// The name of a topic, with the index and the records of each partition.
-type TopicData<'a> = (&'a str, Vec<(i32, &'a [u8])>);
-
-/// Parses a request without copying its records, and counts its items before it allocates them.
-struct Parser<'a> {
-    input: Input<'a>,
-    is_flexible: bool,
-    items: usize,
-}
-
-impl<'a> Parser<'a> {
-    fn length(&mut self) -> Result<i64> {
-        Ok(if self.is_flexible {
-            (self.input.unsigned()? as i64).wrapping_sub(1)
-        } else {
-            self.input.i32()?.into()
-        })
-    }
-
-    fn string(&mut self) -> Result<&'a str> {
-        let length = if self.is_flexible {
-            self.length()?
-        } else {
-            self.input.i16()?.into()
-        };
-        let text = str::from_utf8(self.input.nullable(length)?.unwrap_or_default()).ok();
-        text.filter(|text| text.len() <= 1_024)
-            .ok_or_else(|| invalid("a name is too long, or is not UTF-8"))
-    }
-
-    fn list<T>(&mut self, item: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
-        let (count, mut items) = (self.length()? as usize, Vec::new());
-        self.items = self.items.saturating_add(count);
-        if self.items > ITEMS_MAX {
-            return Err(invalid(format!(
-                "a produce request has more than {ITEMS_MAX} topics and partitions"
-            )));
-        }
-        for _ in 0..count {
-            items.push(item(self)?);
-            let tags = if self.is_flexible { self.input.unsigned()? } else { 0 };
-            for _ in 0..tags {
-                let (_tag, length) = (self.input.unsigned()?, self.input.unsigned()?);
-                self.input.take(length as usize)?;
-            }
-        }
-        Ok(items)
-    }
-
-    fn topic(&mut self) -> Result<TopicData<'a>> {
-        let name = self.string()?;
-        let partitions = self.list(|this| {
-            let (index, length) = (this.input.i32()?, this.length()?);
-            Ok((index, this.input.nullable(length)?.unwrap_or_default()))
-        })?;
-        Ok((name, partitions))
-    }
-}
-
 impl Request<'_> {
     pub async fn init_producer_id(&self, request: InitProducerIdRequest) -> InitProducerIdResponse {
         let response = InitProducerIdResponse::default();
@@ -129,14 +69,16 @@ impl Request<'_> {
         if pipelines.0.len() > PIPELINES_MAX {
             return Err(invalid("the connection has too many producers"));
         }
-        let mut parser = Parser {
-            input: Input(&frame.bytes),
-            is_flexible: self.header.version >= 9,
-            items: 0,
-        };
+        let mut parser = Parser::new(&frame.bytes, self.header.version >= 9);
         let (transaction, acks, _timeout) = (parser.string()?, parser.input.i16()?, parser.input.i32()?);
         let mut topics = Vec::new();
-        for (name, partitions) in parser.list(Parser::topic)? {
+        let sent = parser.list(|topic| {
+            Ok((
+                topic.string()?,
+                topic.list(|partition| Ok((partition.input.i32()?, partition.bytes()?)))?,
+            ))
+        })?;
+        for (name, partitions) in sent {
             let topic = match (transaction, acks) {
                 ("", -1..=1) => self.writable(name).await,
                 ("", _) => Err(Error::new(Code::InvalidRequiredAcks, "acks must be 0, 1 or all")),

@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 
 from servers import cli, until
-from support import TIMEOUT, admin, config, consumer, create, error_of, listener, produce, read
+from support import TIMEOUT, admin, committed, config, consumer, create, error_of, listener, produce, read
 
 RECORDS = [
     {"key": b"k", "value": b"v" * 1000, "timestamp": 5, "headers": [("a", b"1"), ("a", None), ("b", b"")]},
@@ -142,3 +142,15 @@ def test_bad_request_closes_only_its_connection(node, data):
             except ConnectionResetError:
                 response = b""
             assert bool(response) == is_served
+
+
+def test_versions_that_sarama_sends(node, stream):
+    create(config(node), stream)
+    name, (host, port) = struct.pack(">h", len(stream)) + stream.encode(), node.kafka.split(":")
+    commit = name + struct.pack(">ihi", -1, 0, 1) + name + struct.pack(">iiqqh", 1, 0, 5, -1, 0)
+    describe = struct.pack(">ib", 1, 2) + name + struct.pack(">i", -1)
+    with socket.create_connection((host, int(port)), TIMEOUT) as connection, connection.makefile("rb") as responses:
+        for sent, end in [(request(8, 1, commit), bytes(6)), (request(32, 0, describe), b"\0\5false\0\1\0")]:
+            connection.sendall(sent)
+            assert responses.read(int.from_bytes(responses.read(4), "big")).endswith(end)
+    assert committed(config(node), stream, stream).offset == 5
