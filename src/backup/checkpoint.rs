@@ -97,7 +97,7 @@ impl<'a> Checkpoint<'a> {
         let mut size = self.saved_size.lock().await;
         let unsaved = self.unsaved_bytes.load(Ordering::Relaxed);
         if unsaved >= interval(*size) {
-            let text = manifest::encode(&*self.run.lock());
+            let text = manifest::encode(&*self.run.lock(), manifest::FIRST_FORMAT);
             *size = text.len() as u64;
             self.exists.store(true, Ordering::Relaxed);
             self.store.put(&self.key, text.into()).await?;

@@ -44,7 +44,7 @@ pub enum Error {
     Busy(String),
     #[error("the operation was stopped")]
     Stopped,
-    #[error("{key} has backup format {format}, and this release supports format {FORMAT}")]
+    #[error("{key} has backup format {format}, and this release supports formats up to {FORMAT}")]
     UnsupportedFormat { key: String, format: u32 },
     #[error("the backup is damaged: {0}")]
     Damaged(#[from] Damage),

@@ -13,8 +13,10 @@ use super::object::{Damage, ObjectRef, sha256};
 use super::store::Store;
 
 pub(super) const PREFIX: &str = "runs";
-/// The version of the manifest and object formats. Adding a field that older releases can ignore does not change it.
-pub(super) const FORMAT: u32 = 1;
+/// The newest version of the manifest and object formats. Adding a field that older releases can ignore does not change it.
+pub(super) const FORMAT: u32 = 2;
+/// The version of a run that every release can restore.
+pub(super) const FIRST_FORMAT: u32 = 1;
 pub(super) const NAME_LENGTH_MAX: usize = 64;
 
 /// Parses the name of a backup.
@@ -196,7 +198,11 @@ impl RunId {
     }
 
     pub(super) async fn write(&self, store: &Store, manifest: &Manifest) -> Result<(), Error> {
-        store.put(&self.key(), encode(manifest).into()).await
+        // Older releases would look up a subject in only one shard, and would never compact.
+        let mut specs = manifest.streams.iter().filter_map(|stream| stream.decode_spec().ok());
+        let is_newer = specs.any(|spec| spec.overrides_partitioning() || spec.compact_after_us.is_some());
+        let format = if is_newer { FORMAT } else { FIRST_FORMAT };
+        store.put(&self.key(), encode(manifest, format).into()).await
     }
 
     /// Reads and checks the manifest. The outer error is a failure of the store, or an unsupported format.
@@ -211,7 +217,7 @@ impl RunId {
             return Ok(Err(Damage::Missing(key)));
         };
         if let Ok(Version { format }) = serde_json::from_slice(&text)
-            && format != FORMAT
+            && !(FIRST_FORMAT..=FORMAT).contains(&format)
         {
             return Err(Error::UnsupportedFormat { key, format });
         }
@@ -225,10 +231,10 @@ impl RunId {
 }
 
 /// Encodes a manifest or a checkpoint with its digest.
-pub(super) fn encode(run: &impl Serialize) -> Vec<u8> {
+pub(super) fn encode(run: &impl Serialize, format: u32) -> Vec<u8> {
     let run = serde_json::value::to_raw_value(run).expect("a run serializes to JSON");
     let envelope = Envelope {
-        format: FORMAT,
+        format,
         sha256: sha256(run.get().as_bytes()),
         run,
     };
