@@ -76,6 +76,17 @@ impl Group {
         if previous != caller.id {
             self.take(&previous);
         }
+        if needs_target {
+            // Otherwise this member would receive all partitions of a new topic, and release most of them again.
+            let is_alike = |other: &&mut pb::KafkaMember| {
+                (&other.user, &other.topics, &other.pattern) == (&member.user, &member.topics, &member.pattern)
+            };
+            self.record
+                .members
+                .values_mut()
+                .filter(is_alike)
+                .for_each(|other| other.matched.clone_from(&member.matched));
+        }
         self.record.members.insert(caller.id.to_owned(), member);
         self.touch(caller.id);
         if needs_target {

@@ -116,6 +116,23 @@ fn member_that_only_sends_heartbeats_cannot_block_a_rebalance() {
     }
 }
 
+#[test]
+fn new_topic_is_shared_at_once() {
+    let mut group = Group::new(Default::default(), 0, Instant::now());
+    for id in ["a", "b"] {
+        group.reconcile(caller(id), JOINING, None, |_| Ok(())).unwrap();
+    }
+    let notice = |member: &mut pb::KafkaMember| {
+        member.matched.push(pb::KafkaTopic {
+            partitions: 4,
+            ..Default::default()
+        });
+        Ok(())
+    };
+    group.reconcile(caller("a"), 1, None, notice).unwrap();
+    assert_eq!(group.record.members["a"].assigned.len(), 2);
+}
+
 proptest! {
     /// Members join, leave and lose responses, and the coordinator moves.
     #[test]
