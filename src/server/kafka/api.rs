@@ -53,13 +53,17 @@ apis! {
     InitProducerId 0..=4 init_producer_id,
     DescribeConfigs 0..=4 describe_configs,
     AlterConfigs 0..=2 alter_configs,
+    DescribeLogDirs 1..=4 describe_log_dirs,
     SaslAuthenticate 0..=2,
     DeleteGroups 0..=2 delete_groups,
+    ElectLeaders 0..=2 elect_leaders,
     IncrementalAlterConfigs 0..=1 incremental_alter_configs,
+    ListPartitionReassignments 0..=0 list_partition_reassignments,
     OffsetDelete 0..=0 offset_delete,
     DescribeCluster 0..=1 describe_cluster,
     ConsumerGroupHeartbeat 0..=1 consumer_group_heartbeat,
     ConsumerGroupDescribe 0..=1 consumer_group_describe,
+    DescribeTopicPartitions 0..=0 describe_topic_partitions,
 }
 
 fn has_version(key: ApiKey, version: i16) -> bool {

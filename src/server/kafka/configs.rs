@@ -25,7 +25,13 @@ const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 /// The sources of a value.
 const FROM_TOPIC: i8 = 1;
+const FROM_NODE: i8 = 4;
 pub const FROM_DEFAULT: i8 = 5;
+/// The types of a value.
+const BOOLEAN: i8 = 1;
+const STRING: i8 = 2;
+const LONG: i8 = 5;
+const LIST: i8 = 7;
 /// The operations of an incremental change.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
@@ -67,7 +73,14 @@ fn bad_config(why: String) -> Error {
 }
 
 fn entry(name: &str, value: &str, source: i8) -> Entry {
+    let kind = match value {
+        "true" | "false" => BOOLEAN,
+        _ if name == POLICY => LIST,
+        _ if value.parse::<i64>().is_ok() => LONG,
+        _ => STRING,
+    };
     Entry::default()
+        .with_config_type(kind)
         .with_name(text(name))
         .with_value(Some(text(value)))
         .with_config_source(source)
@@ -289,7 +302,10 @@ impl Request<'_> {
             // The empty name stands for the dynamic defaults of all brokers.
             BROKER if name.is_empty() => Ok(Vec::new()),
             BROKER if name == broker_id(options.node_id).to_string() => {
+                let address = (options.brokers)().remove(&options.node_id).unwrap_or_default();
+                let security = if options.tls.is_some() { "SSL" } else { "PLAINTEXT" };
                 let settings = [
+                    ("advertised.listeners", format!("{security}://{address}")),
                     ("auto.create.topics.enable", options.auto_create.to_string()),
                     ("broker.id", name.to_owned()),
                     ("default.replication.factor", self.default_replicas().to_string()),
@@ -299,7 +315,7 @@ impl Request<'_> {
                 ];
                 Ok(settings
                     .iter()
-                    .map(|(name, value)| entry(name, value, FROM_DEFAULT).with_read_only(true))
+                    .map(|(name, value)| entry(name, value, FROM_NODE).with_read_only(true))
                     .collect())
             }
             _ => Err(invalid("only topics and this broker have a configuration")),

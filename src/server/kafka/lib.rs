@@ -16,6 +16,7 @@ mod list_offsets;
 mod message;
 mod metadata;
 mod parser;
+mod partitions;
 mod produce;
 mod records;
 mod request;

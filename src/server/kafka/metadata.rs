@@ -165,7 +165,7 @@ impl Request<'_> {
         }
     }
 
-    fn describe_topic(&self, stream: &StreamView, brokers: &Brokers) -> MetadataResponseTopic {
+    pub fn describe_topic(&self, stream: &StreamView, brokers: &Brokers) -> MetadataResponseTopic {
         let partitions = (0..stream.shards.len()).map(|shard| {
             let (leader, replicas) = self.service.replicas_of(stream, shard);
             let replicas = Vec::from_iter(replicas.into_iter().map(broker_id));

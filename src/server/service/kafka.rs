@@ -60,6 +60,11 @@ impl Service {
         self.topology.nodes()
     }
 
+    /// Returns the Raft group that stores a shard.
+    pub fn group_of(&self, stream: &StreamView, shard: usize) -> Option<Arc<pb::GroupRecord>> {
+        self.broker.view().group_record(stream.shards.get(shard)?.group)
+    }
+
     /// Returns the last known leader of a shard, and the nodes of its voters.
     pub fn replicas_of(&self, stream: &StreamView, shard: usize) -> (Option<u64>, Vec<u64>) {
         let Some(place) = stream.shards.get(shard) else {

@@ -2,6 +2,7 @@
 
 import subprocess
 
+import kafka
 import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
@@ -34,6 +35,19 @@ def test_topic_lifecycle(node, stream):
     assert describe(conf, topic) == {**before, "retention.ms": "-1"}
     admin(conf, "delete_topics", topic)
     assert AdminClient(conf).list_topics(topic, TIMEOUT).topics[topic].error
+
+
+def test_partitions_are_paged_and_measured(node, stream):
+    create(config(node), stream, 3)
+    produce(config(node), stream, [{"value": bytes(1000), "partition": 1}])
+    client = kafka.KafkaAdminClient(bootstrap_servers=node.kafka)
+    cursor = client.describe_topic_partitions([stream], response_partition_limit=2)["next_cursor"]
+    [rest] = client.describe_topic_partitions([stream], cursor=cursor)["topics"]
+    assert [one["partition_index"] for one in rest["partitions"]] == [2]
+    [topic] = (one for one in client.describe_log_dirs()[0]["log_dirs"][0]["topics"] if one["name"] == stream)
+    assert [one["partition_size"] // 1000 for one in topic["partitions"]] == [0, 1, 0]
+    assert client.list_partition_reassignments() == {}
+    client.close()
 
 
 def test_policy_survives_unlimited_retention(node, stream):
