@@ -8,7 +8,20 @@ from confluent_kafka import OFFSET_INVALID, ConsumerGroupTopicPartitions, Produc
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from servers import ANY_PORT, cli, program, until
-from support import TIMEOUT, Members, admin, await_health, commit, committed, config, create, error_of, listener, produce, read
+from support import (
+    TIMEOUT,
+    Members,
+    admin,
+    await_health,
+    commit,
+    committed,
+    config,
+    create,
+    error_of,
+    listener,
+    produce,
+    read,
+)
 
 PROTOCOLS = [{}, {"partition_assignment_strategy": "cooperative-sticky"}, {"group_protocol": "consumer"}]
 
