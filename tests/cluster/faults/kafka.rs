@@ -1,6 +1,6 @@
 //! Kafka load for fault schedules: idempotent producers, and a group of three.
 //!
-//! The value of each record is its expected offset, so any loss, duplicate or reordering is visible to whoever reads it.
+//! The value of each record is its expected offset, so any loss, duplicate or reordering is visible to any reader.
 
 use std::io::Result;
 use std::path::PathBuf;

@@ -37,7 +37,7 @@ pub struct Group {
     pub phase_started: Instant,
     /// The first rebalance waits for further members until this time.
     pub gather_until: Instant,
-    /// When each member of an incremental group was told to release partitions.
+    /// When each member of an incremental group was asked to release partitions.
     pub revoking_since: HashMap<String, Instant>,
 }
 
