@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use hdrhistogram::Histogram;
-use mainstem::client::proto::{Limits, Placement, StreamSpec};
-use mainstem::client::{Client, ClientConfig, Message, Publisher, Start};
+use mainstem_client::proto::{Limits, Placement, StreamSpec};
+use mainstem_client::{Client, ClientConfig, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
 use crate::compare::RunResult;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use mainstem::client::Client;
-use mainstem::client::proto::{CreateMirrorRequest, LinkState, Remote, RemoteRight, Sharing, StreamSpec};
+use mainstem_client::Client;
+use mainstem_client::proto::{CreateMirrorRequest, LinkState, Remote, RemoteRight, Sharing, StreamSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};

@@ -16,6 +16,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+// Its build script provides the RocksDB library.
+use mainstem_storage as _;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, FlushOptions, Options, WriteBatch, WriteOptions};
 
 use crate::compare::RunResult;

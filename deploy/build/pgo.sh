@@ -80,7 +80,7 @@ if [[ -f $profile && -f $profile.inputs && $(<"$profile.inputs") == "$inputs" ]]
     echo "PGO 2/3: the profile is up to date"
 else
     echo "PGO 2/3: recording a profile; the instrumented binary is slow, so ignore the measurements"
-    cargo build --release --locked --workspace
+    cargo build --release --locked --workspace --bin mainstem-bench
     train single-requests "$single_requests" 5
     train bulk "$bulk" 1
     rm -f -- "$profile.inputs"

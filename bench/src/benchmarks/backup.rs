@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use hdrhistogram::Histogram;
-use mainstem::client::Message;
-use mainstem::client::proto::StreamSpec;
+use mainstem_client::Message;
+use mainstem_client::proto::StreamSpec;
 use rand::{RngCore as _, SeedableRng as _};
 use tokio_util::sync::CancellationToken;
 

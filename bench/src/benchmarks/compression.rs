@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem::client::{Message, Start};
+use mainstem_client::{Message, Start};
 
 use crate::compare::{Rounds, RunResult};
 use crate::lab::{Lab, MAINSTEM};

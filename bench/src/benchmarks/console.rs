@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use mainstem::client::proto::ConsumerSpec;
+use mainstem_client::proto::ConsumerSpec;
 
 use super::many_streams::create_streams;
 use crate::http::Connection;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use mainstem::client::Client;
-use mainstem::client::proto::ConsumerSpec;
+use mainstem_client::Client;
+use mainstem_client::proto::ConsumerSpec;
 use tokio::task::JoinSet;
 
 use crate::compare::{Rounds, RunResult};

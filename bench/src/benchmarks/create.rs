@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use mainstem::client::proto::StreamSpec;
-use mainstem::client::{Client, Message};
+use mainstem_client::proto::StreamSpec;
+use mainstem_client::{Client, Message};
 
 use crate::lab::{Lab, millis};
 use crate::load::settle;

@@ -7,8 +7,8 @@ use async_nats::jetstream::{self, consumer::pull};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use hdrhistogram::Histogram;
-use mainstem::client::proto::ConsumerSpec;
-use mainstem::client::{Consumer, Message, Publisher};
+use mainstem_client::proto::ConsumerSpec;
+use mainstem_client::{Consumer, Message, Publisher};
 use tokio::sync::mpsc;
 
 use crate::compare::{Rounds, RunResult};

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstem::client::Purge;
-use mainstem::client::proto::Limits;
+use mainstem_client::Purge;
+use mainstem_client::proto::Limits;
 
 use crate::lab::Lab;
 use crate::load::settle;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mainstem::client::{Client, Message, Publisher, Target};
+use mainstem_client::{Client, Message, Publisher, Target};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use mainstem::client::{Client, Start};
+use mainstem_client::{Client, Start};
 
 use crate::compare::{Rounds, RunResult};
 use crate::lab::{Lab, MAINSTEM};

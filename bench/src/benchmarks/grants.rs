@@ -1,8 +1,8 @@
 //! The cost of checking each published subject against a user's grants.
 
 use anyhow::{Context, Result, ensure};
-use mainstem::client::proto::{AccessMode, Action, Credential, Grant, User};
-use mainstem::client::{ApiKey, Client, Message};
+use mainstem_client::proto::{AccessMode, Action, Credential, Grant, User};
+use mainstem_client::{ApiKey, Client, Message};
 use tokio::task::JoinSet;
 
 use crate::lab::Lab;

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use mainstem::client::Client;
-use mainstem::client::proto::ConsumerSpec;
+use mainstem_client::Client;
+use mainstem_client::proto::ConsumerSpec;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};

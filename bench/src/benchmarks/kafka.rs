@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstem::client::proto::StreamSpec;
+use mainstem_client::proto::StreamSpec;
 use mainstem_harness::kafka::{Connection, record};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;

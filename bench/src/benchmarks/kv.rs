@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use mainstem::client::BucketSettings;
+use mainstem_client::BucketSettings;
 use tokio::task::JoinSet;
 
 use crate::compare::{Rounds, RunResult};
@@ -62,7 +62,7 @@ async fn rate(lab: &Lab, call: Call, server_cpu: impl Fn() -> Result<Duration>) 
 /// A connection to one of the compared systems.
 #[derive(Clone)]
 enum Store {
-    Mainstem(mainstem::client::Bucket),
+    Mainstem(mainstem_client::Bucket),
     Nats(Arc<async_nats::jetstream::kv::Store>),
     Etcd(crate::etcd::Connection),
 }

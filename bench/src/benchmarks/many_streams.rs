@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt};
-use mainstem::client::proto::StreamSpec;
-use mainstem::client::{Client, Message};
+use mainstem_client::proto::StreamSpec;
+use mainstem_client::{Client, Message};
 use tokio::task::JoinSet;
 
 use crate::compare::{Rounds, RunResult};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use mainstem::client::proto::Limits;
+use mainstem_client::proto::Limits;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};

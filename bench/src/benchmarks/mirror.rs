@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-use mainstem::client::current::{self, StreamConfig};
-use mainstem::client::wire::v1::Durability;
-use mainstem::client::{Publisher, Start};
+use mainstem_client::current::{self, StreamConfig};
+use mainstem_client::wire::v1::Durability;
+use mainstem_client::{Publisher, Start};
 use tokio_util::sync::CancellationToken;
 
 use crate::compare::{Rounds, RunResult};

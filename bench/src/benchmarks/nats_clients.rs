@@ -1,7 +1,7 @@
 //! The same NATS client against Mainstem's NATS listener and against nats-server with its defaults.
 
 use anyhow::Result;
-use mainstem::client::proto::StreamSpec;
+use mainstem_client::proto::StreamSpec;
 
 use super::consume::CLIENTS;
 use crate::compare::{Rounds, RunResult};

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use mainstem::client::proto::TailRequest;
-use mainstem::client::proto::decoded_service_client::DecodedServiceClient;
+use mainstem_client::proto::TailRequest;
+use mainstem_client::proto::decoded_service_client::DecodedServiceClient;
 
 use crate::compare::{Outcome, Rounds, RunResult};
 use crate::lab::Lab;

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstem::client::proto::{GroupReport, StreamSpec};
-use mainstem::client::{Client, Target};
+use mainstem_client::proto::{GroupReport, StreamSpec};
+use mainstem_client::{Client, Target};
 use tokio::task::JoinSet;
 
 use crate::lab::Lab;

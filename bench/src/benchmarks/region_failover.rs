@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
-use mainstem::client::proto::ConsumerSpec;
-use mainstem::client::{Client, Message};
+use mainstem_client::proto::ConsumerSpec;
+use mainstem_client::{Client, Message};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstem::client::proto::StreamSpec;
-use mainstem::client::{Client, Message};
+use mainstem_client::proto::StreamSpec;
+use mainstem_client::{Client, Message};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use mainstem::client::proto::Limits;
+use mainstem_client::proto::Limits;
 
 use crate::lab::{Lab, millis};
 use crate::mainstem::Server;

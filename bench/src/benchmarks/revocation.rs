@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstem::client::proto::{AccessMode, Action, Credential, Grant, ProtectRegionRequest, UpdateUserRequest, User};
-use mainstem::client::{ApiKey, Client, ClientConfig, Start};
+use mainstem_client::proto::{AccessMode, Action, Credential, Grant, ProtectRegionRequest, UpdateUserRequest, User};
+use mainstem_client::{ApiKey, Client, ClientConfig, Start};
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};

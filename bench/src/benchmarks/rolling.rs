@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mainstem::client::{Client, Message, PendingAck};
+use mainstem_client::{Client, Message, PendingAck};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use mainstem::client::proto::{Ack, ConsumerSpec, Limits, RetentionPolicy, StreamSpec};
-use mainstem::client::{BucketSettings, Client, Message, RecordFields};
+use mainstem_client::proto::{Ack, ConsumerSpec, Limits, RetentionPolicy, StreamSpec};
+use mainstem_client::{BucketSettings, Client, Message, RecordFields};
 use rand::seq::SliceRandom as _;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::task::JoinSet;

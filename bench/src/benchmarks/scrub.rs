@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mainstem::client::proto::Limits;
+use mainstem_client::proto::Limits;
 use tokio::time::sleep;
 
 use crate::lab::Lab;

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::StreamExt;
-use mainstem::client::proto::{Ack, AckKind, ConsumerSpec};
-use mainstem::client::{BucketSettings, Client};
+use mainstem_client::proto::{Ack, AckKind, ConsumerSpec};
+use mainstem_client::{BucketSettings, Client};
 
 use super::filter::read_matching;
 use crate::compare::{Rounds, RunResult};

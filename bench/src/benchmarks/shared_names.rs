@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use hdrhistogram::Histogram;
-use mainstem::client::proto::{Limits, StreamSpec};
-use mainstem::client::{Client, Message};
+use mainstem_client::proto::{Limits, StreamSpec};
+use mainstem_client::{Client, Message};
 
 use crate::compare::{CPU_UNIT, RunResult};
 use crate::lab::Lab;

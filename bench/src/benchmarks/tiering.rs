@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use hdrhistogram::Histogram;
-use mainstem::client::current::Client;
-use mainstem::client::proto::{GetBySequence, get_request::By};
-use mainstem::client::{Message, Start};
+use mainstem_client::current::Client;
+use mainstem_client::proto::{GetBySequence, get_request::By};
+use mainstem_client::{Message, Start};
 use mainstem_harness::bucket::{self, Bucket, Fault};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
@@ -243,7 +243,7 @@ pub async fn reading(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-async fn replay_forever(client: mainstem::client::Client, stream: &str) -> Result<()> {
+async fn replay_forever(client: mainstem_client::Client, stream: &str) -> Result<()> {
     loop {
         let mut reader = client
             .reader(stream)

@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use mainstem::client::proto::PublishRequest;
-use mainstem::client::proto::publish_service_client::PublishServiceClient;
-use mainstem::client::{Client, Message};
+use mainstem_client::proto::PublishRequest;
+use mainstem_client::proto::publish_service_client::PublishServiceClient;
+use mainstem_client::{Client, Message};
 use tokio::task::JoinSet;
 
 use crate::compare::{Rounds, RunResult};
