@@ -195,6 +195,8 @@ fn layer_dependencies() -> Vec<(&'static str, String)> {
 fn has_literal_level(line: &str) -> bool {
     let line = line.replace("()", "").replace(": u32 ", " ").replace(": ", " = ");
     let line = line
+        // The version of a Kafka request.
+        .replace("header.version", "header")
         .replace(".max(", " = ")
         .replace(".min(", " = ")
         .replace(".since(", ".since = ");
@@ -371,10 +373,6 @@ fn every_task_has_an_owner() {
 fn feature_levels_are_named() {
     let mut found = Vec::new();
     for s in sources() {
-        // The versions that the Kafka listener compares are those of Kafka's requests.
-        if s.path.starts_with("src/server/kafka/") {
-            continue;
-        }
         for (number, line) in s.code.iter().filter(|(n, _)| *n < s.tests_from) {
             if has_literal_level(line) {
                 found.push(format!("{}:{number}: {}", s.path, line.trim()));
@@ -434,6 +432,7 @@ fn literal_levels_are_detected() {
         "if Feature::Bundles.is_active(level) && shards > 2 {",
         "if command.feature_level == 0 {",
         "let active = cluster.cluster_version.max(1);",
+        "if self.header.version >= 4 {",
         "const ZSTD_LEVEL: i32 = 3;",
         "pub const FORMAT_VERSION: u32 = 2;",
     ] {

@@ -171,13 +171,10 @@ impl Request<'_> {
     }
 
     async fn join(&self, request: &JoinGroupRequest, id: &str) -> Result<JoinGroupResponse> {
-        let (caller, version) = (
-            Caller {
-                id,
-                instance: request.group_instance_id.as_deref(),
-            },
-            self.header.version,
-        );
+        let caller = Caller {
+            id,
+            instance: request.group_instance_id.as_deref(),
+        };
         let subscription = request
             .protocols
             .first()
@@ -205,7 +202,7 @@ impl Request<'_> {
         let join = Join {
             id,
             is_new: request.member_id.is_empty(),
-            can_repeat: version >= 4,
+            can_repeat: self.header.version >= 4,
             protocol_type: &request.protocol_type,
             member,
         };
@@ -225,7 +222,7 @@ impl Request<'_> {
             (response.protocol_type, response.protocol_name) =
                 (Some(text(&record.protocol_type)), Some(text(&record.protocol)));
             if record.leader == id {
-                response.skip_assignment = version >= 9 && record.state() == State::Stable;
+                response.skip_assignment = self.header.version >= 9 && record.state() == State::Stable;
                 response
                     .members
                     .extend(record.members.iter().filter_map(|(id, member)| {
