@@ -151,6 +151,13 @@ impl Rows {
         });
     }
 
+    /// Adds the row `NAME/worst` with the longest of these durations, which must be below `limit`.
+    pub fn push_worst(&mut self, name: &str, seconds: &[f64], limit: f64) {
+        let worst = seconds.iter().copied().max_by(f64::total_cmp);
+        let target = Some(Goal::ValueBelow(limit));
+        self.push(&format!("{name}/worst"), "s", worst.as_slice(), None, target, None);
+    }
+
     pub fn done(mut self) -> Vec<Row> {
         for row in &mut self.rows {
             row.conditions.clone_from(&self.conditions);

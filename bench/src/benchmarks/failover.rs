@@ -160,15 +160,7 @@ pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Some(Goal::ValueBelow(0.25)),
     );
     rows.note(format!("the median of {kills} kills"));
-    let worst = seconds.iter().copied().max_by(f64::total_cmp);
-    rows.push(
-        &format!("{name}/worst"),
-        "s",
-        worst.as_slice(),
-        None,
-        Some(Goal::ValueBelow(2.0)),
-        None,
-    );
+    rows.push_worst(name, &seconds, 2.0);
     Ok(rows.done())
 }
 

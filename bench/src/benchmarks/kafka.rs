@@ -171,14 +171,6 @@ pub async fn failover(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "an idempotent producer and a group member, with librdkafka's default backoffs",
     );
     rows.push(name, "s", &seconds, None, Some(Goal::ValueBelow(2.0)), None);
-    let worst = seconds.iter().copied().max_by(f64::total_cmp);
-    rows.push(
-        &format!("{name}/worst"),
-        "s",
-        worst.as_slice(),
-        None,
-        Some(Goal::ValueBelow(2.0)),
-        None,
-    );
+    rows.push_worst(name, &seconds, 2.0);
     Ok(rows.done())
 }
