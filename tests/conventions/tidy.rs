@@ -62,7 +62,7 @@ const SPAWNS: &[(&str, &str)] = &[
 ];
 
 /// Constants that look like a feature level, but number something else.
-const OTHER_VERSIONS: &[&str] = &["API_LEVEL", "FORMAT_VERSION"];
+const OTHER_VERSIONS: &[&str] = &["API_LEVEL", "FORMAT_VERSION", "LENGTH_FROM", "CHECKSUM_FROM"];
 
 struct Source {
     path: String,

@@ -3,6 +3,7 @@
 use bytes::{BufMut, BytesMut};
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{ApiKey, OffsetCommitRequest};
+use kafka_protocol::protocol::Message;
 
 use crate::configs::FROM_DEFAULT;
 use crate::error::Result;
@@ -37,8 +38,9 @@ async fn offset_commit(request: &Request<'_>, frame: &Frame) -> Result<Response>
             Ok(partition.with_committed_metadata(Some(text(parser.string()?))))
         })?))
     })?;
+    // The response to version 1 has the same format as that to the oldest version of `kafka-protocol`.
     Header {
-        version: 2,
+        version: OffsetCommitRequest::VERSIONS.min,
         ..request.header.clone()
     }
     .respond(&request.offset_commit(commit).await)
