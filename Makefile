@@ -37,7 +37,9 @@ endif
 ENV_FILE := $(CARGO_TARGET_DIR)/env.sh
 WITH_ENV := source "$(ENV_FILE)";
 
-# PGO=1 selects the build with profile-guided optimisation, for every target that uses the optimised binary.
+# PGO=1 selects the build with profile-guided optimisation, for every target that uses the optimised binary. Packages
+# use it by default.
+PGO ?= $(if $(filter dist,$(MAKECMDGOALS)),1,0)
 ifeq ($(PGO),1)
 MAINSTEM := $(CARGO_TARGET_DIR)/pgo/mainstem
 else ifeq ($(filter-out 0,$(PGO)),)

@@ -26,13 +26,13 @@ jobs:
     runs-on: ubuntu-24.04
     # The binaries need a glibc at least as new as this image's.
     container: rust:1.95-bookworm
-    timeout-minutes: 90
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
         include:
           - name: packages-and-wheel
-            command: make dist
+            command: rustup component add llvm-tools && make dist
           - name: crates
             command: make crates
           - name: client-linux-x86_64

@@ -287,3 +287,4 @@ def test_pgo_selects_the_binary(target: str) -> None:
     plain, guided = (run("make", "--dry-run", target, "PROGRAM=", f"PGO={value}", cwd=ROOT) for value in (0, 1))
     assert "/release/mainstem" in plain and "deploy/build/pgo.sh" not in plain
     assert "deploy/build/pgo.sh" in guided and "/pgo/mainstem" in guided and "/release/mainstem" not in guided
+    assert run("make", "--dry-run", target, "PROGRAM=", cwd=ROOT) == (guided if target == "dist" else plain)
