@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import struct
+import subprocess
 import urllib.request
 
 import aiokafka
@@ -77,6 +78,14 @@ def test_compaction_is_delayed_and_readers_pass_its_gaps(node, stream):
     cli(node.address, "stream", "edit", stream, "--compact-after=1s", "--yes")
     until(lambda: [(one.offset(), one.value()) for one in read(conf, stream)] == [(2, b"3")])
     assert read(conf, stream, 3) == []
+
+
+def test_native_keys_cannot_replace_each_other_in_a_compacted_topic(node, stream):
+    create(config(node), stream, settings={"cleanup.policy": "compact"})
+    with pytest.raises(subprocess.CalledProcessError):
+        cli(node.address, "pub", stream, "1", "--key=pear")
+    cli(node.address, "pub", f"{stream}.pear", "2", "--key=pear")
+    assert [(one.key(), one.value()) for one in read(config(node), stream)] == [(b"pear", b"2")]
 
 
 def test_full_namespace_accepts_tombstones(tmp_path):

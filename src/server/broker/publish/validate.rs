@@ -188,6 +188,13 @@ fn check_record(
             stream.spec.name
         )));
     }
+    // This is the default subject of most clients, so messages with different keys would replace each other.
+    if stream.spec.compact_after_us.is_some() && record.key.is_some() && record.subject == stream.spec.name {
+        return Err(PublishError::BadMessage(format!(
+            "stream {:?} is compacted by subject, so the subject must contain the key, as in {}.KEY",
+            stream.spec.name, stream.spec.name
+        )));
+    }
     check_increment(stream, record)
 }
 
