@@ -55,9 +55,10 @@ impl Edit {
     }
 
     pub(super) fn changes_limits(&self) -> bool {
+        let others = ["max_per_subject", "compact_after_us", "tombstone_ttl_us"];
         self.paths
             .iter()
-            .any(|path| path.starts_with("limits.") || path == "max_per_subject")
+            .any(|path| path.starts_with("limits.") || others.contains(&path.as_str()))
     }
 
     /// If the edit newly denies purges or deletes, returns the current stream and a description for the prompt.

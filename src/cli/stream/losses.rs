@@ -53,6 +53,7 @@ impl Losses {
             }
             _ => None,
         };
+        let compacts_sooner = compacts_sooner(&stream, edit);
         let (mut gone, mut is_upper_bound) = (0, false);
         for shard in &stream.shards {
             let excess =
@@ -67,7 +68,11 @@ impl Losses {
                 },
                 None => 0,
             };
-            let replaced = excess_history(&stream, shard, edit.spec.max_per_subject);
+            let replaced = if compacts_sooner {
+                shard.messages
+            } else {
+                excess_history(&stream, shard, edit.spec.max_per_subject)
+            };
             is_upper_bound |= replaced > 0;
             gone += excess.unwrap_or(0).max(expired).max(replaced);
         }
@@ -122,6 +127,16 @@ fn excess_history(stream: &Stream, shard: &Shard, max: u32) -> u64 {
     } else {
         shard.messages.saturating_sub(max.into())
     }
+}
+
+/// Returns whether the edit shortens the time for which replaced messages or delete markers are kept.
+fn compacts_sooner(stream: &Stream, edit: &Edit) -> bool {
+    let is_shorter = |before: Option<u64>, after: Option<u64>| after.is_some_and(|us| us < before.unwrap_or(u64::MAX));
+    stream.spec.as_ref().is_some_and(|before| {
+        before.compact_after_us.is_some()
+            && (is_shorter(before.compact_after_us, edit.spec.compact_after_us)
+                || is_shorter(before.tombstone_ttl_us, edit.spec.tombstone_ttl_us))
+    })
 }
 
 /// Returns how many messages of a shard were stored before `time_us`.

@@ -90,6 +90,15 @@ def test_mistake_is_reported_with_its_line_before_any_change(applied):
     assert run(applied, "export") == before
 
 
+def test_earlier_compaction_needs_a_flag(applied):
+    file = '[streams.log]\ncompact-after = "{}"\ntombstone-ttl = "{}"\n'
+    run(applied, "apply -", file.format("1h", "1h"))
+    run(applied, "pub log first")
+    for times in [("1s", "1h"), ("1h", "1s")]:
+        assert "would delete messages" in run(applied, "apply - --yes", file.format(*times), code=2)
+    run(applied, "apply -", file.format("2h", "2h"))
+
+
 def test_deletion_needs_a_flag_and_a_confirmation(applied):
     for line in (
         "stream create old",
