@@ -23,6 +23,8 @@ const FLAGS: &str = "Mainstem-Kafka";
 const EMPTY_KEY: &str = "k";
 /// A null value is stored as a delete marker.
 const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
+/// Replaces the wildcards of a filter, if the stream accepts no literal subject.
+const WILDCARD_VALUE: &str = "kafka";
 /// Starts the token that stands for a key which is not a valid subject.
 const DIGEST_MARK: char = '~';
 
@@ -56,7 +58,7 @@ pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
 pub struct Mapping<'a> {
     stream: &'a StreamView,
     /// The default subject, or its prefix if the stream is keyed.
-    subject: &'a str,
+    subject: Cow<'a, str>,
     /// Whether a message replaces those of the same subject, which must therefore contain the key.
     is_keyed: bool,
 }
@@ -74,8 +76,20 @@ impl<'a> Mapping<'a> {
         });
         let mut candidates = candidates.filter(|subject| validate_subject(subject).is_ok());
         let subject = match (candidates.next(), candidates.next()) {
-            (Some(only), None) => only,
-            _ => &spec.name,
+            (Some(only), None) => only.into(),
+            _ if is_keyed || stream.subjects.matches(&spec.name) => spec.name.as_str().into(),
+            (Some(first), _) => first.into(),
+            (None, _) => {
+                let first = spec.subjects.first().unwrap_or(&spec.name).split('.');
+                let tokens = first.map(|token| {
+                    if matches!(token, "*" | ">") {
+                        WILDCARD_VALUE
+                    } else {
+                        token
+                    }
+                });
+                Vec::from_iter(tokens).join(".").into()
+            }
         };
         Self {
             stream,
@@ -109,7 +123,7 @@ impl<'a> Mapping<'a> {
         };
         let (mut subject, mut headers, mut flags) = (None, Vec::new(), Vec::new());
         let keyed = if self.is_keyed {
-            record.key.map(|key| keyed_subject(self.subject, key))
+            record.key.map(|key| keyed_subject(&self.subject, key))
         } else {
             None
         };
@@ -146,7 +160,7 @@ impl<'a> Mapping<'a> {
             (Some(subject), _) => subject.into(),
             (None, Some(keyed)) => keyed.into(),
             (None, None) if self.is_keyed => return Err(reject(Code::InvalidRecord, "a compacted topic needs a key")),
-            (None, _) => self.subject.into(),
+            (None, _) => Cow::Borrowed(&self.subject),
         };
         let event_time = u64::try_from(record.timestamp_ms)
             .ok()
@@ -212,10 +226,10 @@ impl<'a> Mapping<'a> {
         let is_default = if self.is_keyed {
             let suffix = message
                 .subject
-                .strip_prefix(self.subject)
+                .strip_prefix(&*self.subject)
                 .and_then(|rest| rest.strip_prefix('.'));
             let key = record.key.get_or_insert(suffix.unwrap_or(message.subject).as_bytes());
-            message.subject == keyed_subject(self.subject, key)
+            message.subject == keyed_subject(&self.subject, key)
         } else {
             message.subject == self.subject
         };

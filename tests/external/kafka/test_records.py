@@ -67,6 +67,13 @@ def test_protocols_read_each_others_messages(node, stream):
     assert found == [(b"kafka", True), (b"grpc", False), (b"http", True), (b"nats", False)]
 
 
+def test_stream_with_only_wildcards_accepts_records(node, stream):
+    cli(node.address, "stream", "create", stream, f"--subjects={stream}.*.>")
+    produce(config(node), stream, [b"v"])
+    assert cli(node.address, "sub", stream, f"--filter={stream}.kafka.kafka", "--raw").split() == ["v"]
+    assert [one.headers() for one in read(config(node), stream)] == [None]
+
+
 def test_compaction_is_delayed_and_readers_pass_its_gaps(node, stream):
     conf = config(node)
     create(conf, stream, settings={"cleanup.policy": "compact", "delete.retention.ms": "0"})
