@@ -54,6 +54,11 @@ pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
     }
 }
 
+/// Removes the last matching header. Others can follow it, because sources append their own.
+fn remove_last<T>(headers: &mut Vec<T>, matches: impl FnMut(&T) -> bool) -> Option<T> {
+    headers.iter().rposition(matches).map(|at| headers.remove(at))
+}
+
 /// The mapping for one stream.
 pub struct Mapping<'a> {
     stream: &'a StreamView,
@@ -207,11 +212,11 @@ impl<'a> Mapping<'a> {
                 .extend(message.headers.into_iter().map(|(name, value)| (name, Some(value))));
             if message.payload.is_empty() && is_removal(message.headers) {
                 record.value = None;
-                record.headers.pop_if(|last| *last == (TOMBSTONE.0, Some(TOMBSTONE.1)));
+                remove_last(&mut record.headers, |header| {
+                    *header == (TOMBSTONE.0, Some(TOMBSTONE.1))
+                });
             }
-            let flags = record
-                .headers
-                .pop_if(|(name, _)| *name == FLAGS)
+            let flags = remove_last(&mut record.headers, |(name, _)| *name == FLAGS)
                 .and_then(|(_, flags)| str::from_utf8(flags?).ok());
             for flag in flags.into_iter().flat_map(|flags| flags.split(',')) {
                 if flag == EMPTY_KEY {

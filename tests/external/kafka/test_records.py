@@ -30,6 +30,16 @@ def test_records_keep_all_their_fields(node, stream, codec):
     assert found == [tuple(record.values()) for record in RECORDS]
 
 
+def test_copied_records_keep_empty_keys_and_nulls(node, stream):
+    create(config(node), stream)
+    produce(config(node), stream, [RECORDS[1]])
+    cli(node.address, "stream", "create", f"{stream}-copy", f"--source={stream}")
+    until(lambda: read(config(node), f"{stream}-copy"))
+    [copy] = read(config(node), f"{stream}-copy")
+    headers = [header for header in copy.headers() if header[0] not in ("Mainstem-Subject", "mainstem-via")]
+    assert (copy.key(), copy.value(), headers) == (b"", None, [("n", None)])
+
+
 def test_kafka_python_and_aiokafka_share_a_group(node, stream):
     create(config(node), stream)
     group = {"bootstrap_servers": node.kafka, "group_id": stream, "auto_offset_reset": "earliest"}
