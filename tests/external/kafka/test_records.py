@@ -143,6 +143,13 @@ def test_unsupported_writes_are_rejected(node, stream):
     assert "MSG_SIZE_TOO_LARGE" in error_of(produce, bomb, f"{stream}-bomb", [bytes(50_000_000)])
 
 
+def test_topic_must_match_the_name_of_its_stream(node, stream):
+    with pytest.raises(subprocess.CalledProcessError):
+        cli(node.address, "stream", "create", stream, f"--kafka-topic=shop.{stream}")
+    cli(node.address, "stream", "create", f"shop_{stream}", f"--kafka-topic=shop.{stream}")
+    assert produce(config(node), f"shop.{stream}", [b"v"]) == [0]
+
+
 def request(key, version, body):
     return struct.pack(">ihhih", 10 + len(body), key, version, 1, -1) + body
 

@@ -59,6 +59,11 @@ impl StreamHandler {
         let permission = Permission::stream(Action::Manage, &spec.namespace, &spec.name);
         self.admission.ensure_accepting_changes(context, permission)?;
         self.require_create(context, &spec)?;
+        let stored_name = crate::wire::kafka::stream_name(&spec.kafka_topic);
+        if !stored_name.is_empty() && stored_name != spec.name {
+            let why = format!("kafka_topic: the stream of this topic must have the name {stored_name:?}");
+            return Err(ServiceError::new(reason::BAD_SPEC, why));
+        }
         let (namespace, origin) = (
             spec.namespace.clone(),
             context.origin(check_request_id(request.request_id)?),
