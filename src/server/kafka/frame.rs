@@ -16,7 +16,8 @@ use crate::model::limits::{MIB, REQUEST_VALUES_MAX};
 
 /// Maximum size of a request before authentication. Larger requests need a memory permit.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-const PRODUCE_BYTES_MAX: usize = 16 * MIB;
+/// Kafka's default, to which Sarama and franz-go fill their requests.
+const PRODUCE_BYTES_MAX: usize = 100 * MIB;
 const OTHER_BYTES_MAX: usize = MIB;
 /// The default limit of librdkafka.
 const RESPONSE_BYTES_MAX: usize = 100_000_000;

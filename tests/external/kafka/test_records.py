@@ -177,6 +177,16 @@ def test_bad_request_closes_only_its_connection(node, data):
             assert bool(response) == is_served
 
 
+def test_produce_request_can_be_as_large_as_in_kafka(node, stream):
+    create(config(node), stream)
+    name, (host, port) = struct.pack(">h", len(stream)) + stream.encode(), node.kafka.split(":")
+    records = bytes(99 << 20)
+    body = struct.pack(">hhii", -1, 1, 0, 1) + name + struct.pack(">iii", 1, 0, len(records)) + records
+    with socket.create_connection((host, int(port)), TIMEOUT) as connection, connection.makefile("rb") as responses:
+        connection.sendall(request(0, 3, body))
+        assert name in responses.read(int.from_bytes(responses.read(4), "big"))
+
+
 def test_versions_that_sarama_sends(node, stream):
     create(config(node), stream)
     name, (host, port) = struct.pack(">h", len(stream)) + stream.encode(), node.kafka.split(":")
