@@ -350,6 +350,26 @@ def test_slow_tier_upload_is_not_abandoned(site: Site, tmp_path: Path) -> None:
         wait_until(lambda: " 0 B local" in node.cli("stream info large"))
 
 
+def test_slow_tier_download_is_not_abandoned(site: Site, tmp_path: Path) -> None:
+    armed = threading.Event()
+
+    def trickle(request: http.server.BaseHTTPRequestHandler) -> None:
+        write = request.wfile.write
+
+        def write_slowly(data: bytes) -> None:
+            for byte in range(10):
+                write(data[byte : byte + 1])
+                time.sleep(len(data) > 10_000)
+            write(data[10:])
+
+        if armed.is_set():
+            request.wfile.write = write_slowly
+
+    with proxy(site, trickle) as endpoint, tiered(site, tmp_path, "trickle", endpoint) as node:
+        armed.set()
+        assert node.cli("sub s --count 1 --raw --retry-for 0s") == random_lines(300)[:10_001]
+
+
 def test_tier_error_names_its_cause(site: Site, tmp_path: Path) -> None:
     with contextlib.ExitStack() as running:
         endpoint = running.enter_context(proxy(site, lambda _: None))

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, try_join_all};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout};
 
 use super::store::Store;
 use super::{TierError, object_key};
@@ -24,6 +24,8 @@ const CACHE_BYTES: usize = 64 << 20;
 const CACHE_AGE_MAX: Duration = Duration::from_secs(10);
 /// The decompressed size of the frames that are being downloaded.
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
+/// Time for which a download may wait for its turn, or receive nothing. With a limit on the total time, downloads that share
+/// a slow link would all fail.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(8);
 /// Minimum time between the starts of two downloads of one frame.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -204,28 +206,30 @@ impl Frames {
     }
 
     pub(super) fn free_idle(&self) {
-        self.cache
-            .lock()
-            .retain(|frame| frame.touched.elapsed() < CACHE_AGE_MAX);
+        self.cache.lock().retain_mut(|frame| {
+            // A frame's age counts from the end of its first download.
+            if frame.download.peek().is_none() && frame.error.is_none() {
+                frame.touched = Instant::now();
+            }
+            frame.touched.elapsed() < CACHE_AGE_MAX
+        });
     }
 
     /// Reads and verifies a frame, bypassing the cache.
     pub(super) async fn download(&self, shard: ShardId, record: &StoredBatch) -> Result<Batches, TierError> {
         let (store, place) = (self.store()?, outline::parse(record)?);
         let key = object_key(shard, &place.object);
-        let read = async {
-            let permit = self
-                .downloading
-                .acquire_many(outline::expanded_bytes(record) as u32)
-                .await;
-            (
-                permit,
-                store.read(&key, place.offset..place.offset + place.length).await,
-            )
-        };
-        let (_permit, frame) = tokio::time::timeout(DOWNLOAD_TIMEOUT, read)
+        let permit = self.downloading.acquire_many(outline::expanded_bytes(record) as u32);
+        let _permit = timeout(DOWNLOAD_TIMEOUT, permit)
             .await
             .map_err(|_| TierError::TimedOut)?;
+        let progress = Notify::new();
+        let silence = async { while timeout(DOWNLOAD_TIMEOUT, progress.notified()).await.is_ok() {} };
+        let frame = tokio::select! {
+            biased;
+            frame = store.read_with_progress(&key, place.offset..place.offset + place.length, &progress) => frame,
+            () = silence => return Err(TierError::TimedOut),
+        };
         let state = if let Some(frame) = frame? {
             let owned = record.clone();
             let decoded = run_blocking(move || outline::decode_frame(&owned, &frame)).await;

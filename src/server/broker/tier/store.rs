@@ -12,8 +12,8 @@ use mainstem_objects::{Entry, Location, SetupError, directory, s3};
 use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore as _, ObjectStoreExt as _, RetryConfig};
-use tokio::sync::Semaphore;
+use object_store::{GetOptions, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use tokio::sync::{Notify, Semaphore};
 
 use super::TierError;
 use crate::base::blocking::run_blocking;
@@ -161,6 +161,16 @@ impl Store {
 
     /// Returns `None` if the object does not exist, and fewer bytes if it ends before the range does.
     pub async fn read(&self, key: &str, range: Range<u64>) -> Result<Option<Bytes>, TierError> {
+        self.read_with_progress(key, range, &Notify::new()).await
+    }
+
+    /// Like [`read`](Self::read), and notifies `progress` whenever bytes arrive from S3.
+    pub async fn read_with_progress(
+        &self,
+        key: &str,
+        range: Range<u64>,
+        progress: &Notify,
+    ) -> Result<Option<Bytes>, TierError> {
         let timeout = transfer_timeout(range.end - range.start);
         let request = async {
             match &self.backend {
@@ -173,7 +183,17 @@ impl Store {
                 }
                 Backend::S3(objects) => {
                     let (key, start) = (Path::from(key), range.start);
-                    let read = s3::if_found(objects.get_range(&key, range).await);
+                    let read = async {
+                        let mut bytes = Vec::with_capacity((range.end - start) as usize);
+                        let options = GetOptions::new().with_range(Some(range));
+                        let mut chunks = objects.get_opts(&key, options).await?.into_stream();
+                        while let Some(chunk) = chunks.try_next().await? {
+                            bytes.extend_from_slice(&chunk);
+                            progress.notify_one();
+                        }
+                        Ok(Bytes::from(bytes))
+                    };
+                    let read = s3::if_found(read.await);
                     // The library does not distinguish the status for a range beyond the end from an outage.
                     if read.is_err() && objects.head(&key).await.is_ok_and(|object| object.size <= start) {
                         return Ok(Some(Bytes::new()));
