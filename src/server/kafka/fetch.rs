@@ -218,12 +218,14 @@ impl Request<'_> {
             let data = &mut response.responses[topic].partitions[index];
             // The grant may have been revoked since the cursor was opened.
             let permission = partition_permission(self.context, &cursor.stream);
-            if !matches!(cursor.state, State::Failed(_))
-                && let Err(error) = self.context.require(permission)
-            {
-                cursor.state = State::Failed(error.into());
-            }
-            if let State::Failed(error) = cursor.state {
+            let result = match &cursor.state {
+                State::Failed(error) if cursor.records.is_empty() => Err(error.clone()),
+                // The next fetch reports a failure that follows buffered records.
+                State::Idle(_) | State::Reading(..) | State::Failed(_) => {
+                    self.context.require(permission).map_err(Error::from)
+                }
+            };
+            if let Err(error) = result {
                 data.error_code = error.if_temporary(Code::NotLeaderOrFollower).report();
                 continue;
             }

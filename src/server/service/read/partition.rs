@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -88,6 +89,7 @@ impl ReadHandler {
         let reader = self.broker.replicas().reader(&access, next, None);
         let mut reader = reader.decoding().skip_scheduled().share_read_ahead(READ_AHEAD_SHARES);
         reader.hide_unconfirmed(&stream);
+        reader.set_download_timeout(Duration::ZERO);
         Ok(PartitionReader {
             handler: self,
             context,
@@ -144,10 +146,20 @@ impl PartitionReader {
         let bytes_max = (bytes_max as u64).min(self.context.pace_read().await);
         self.read_ahead = None;
         let mut memory = admission.reserve_memory(bytes_max as usize)?;
-        let (started, mut messages, mut used) = (Instant::now(), 0, 0);
+        let (mut started, mut messages, mut used, mut has_waited) = (Instant::now(), 0, 0, false);
         // Stop early, because the last step would split a batch for a few bytes.
         while used as u64 <= bytes_max - bytes_max / 4 && started.elapsed() < FETCH_SCAN_LIMIT {
             let step = self.reader.step(u64::MAX, bytes_max - used as u64).await;
+            // Hold no memory while waiting for the tier, because that would block the reads of local messages.
+            if matches!(step, Err(ReadError::Tier(_))) {
+                if messages > 0 || std::mem::replace(&mut has_waited, true) {
+                    break;
+                }
+                drop(memory);
+                self.reader.wait_for_download().await?;
+                (memory, started) = (admission.reserve_memory(bytes_max as usize)?, Instant::now());
+                continue;
+            }
             match step.map_err(|error| broker.replicas().record_damage(self.reader.shard(), error))? {
                 Step::Deliver(delivery) => {
                     messages += delivery.messages;

@@ -75,6 +75,14 @@ impl ShardReader {
         Ok(())
     }
 
+    /// Waits for the frame that the last step failed to download, without keeping the read-ahead in memory.
+    pub async fn wait_for_download(&mut self) -> Result<(), ReadError> {
+        let (record, _) = self.downloads.awaited.take().ok_or(TierError::Retrying)?;
+        self.drop_read_ahead();
+        self.downloads.frames.get(self.shard(), &record).await?;
+        Ok(())
+    }
+
     /// Fails if the reader will need a frame that is known to be unavailable. Clients limit and pace only their attempts to
     /// open a session, so a session that fails after it has opened would be reopened forever.
     pub async fn check_tier(&mut self) -> Result<(), ReadError> {
