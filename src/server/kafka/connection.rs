@@ -106,7 +106,7 @@ async fn read_requests(
             None => {
                 let since = Instant::now();
                 while timeout(fetch::UNUSED_TIMEOUT, input.fill_buf()).await.is_err() {
-                    cursors = Cursors::default();
+                    cursors.prune();
                     if since.elapsed() >= IDLE_TIMEOUT {
                         return Ok(());
                     }

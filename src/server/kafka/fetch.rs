@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::base::BytePermit;
+use crate::connection::IDLE_TIMEOUT;
 use crate::error::{Code, Error, Result};
 use crate::frame::Response;
 use crate::message::{Mapping, offset_of, sequence_of};
@@ -26,11 +27,13 @@ use crate::request::{Request, distinct, partition};
 use crate::service::StreamView;
 use crate::service::kafka::{PartitionReader, partition_permission};
 
-/// A cursor and its memory are released after this long without a fetch.
+/// A cursor's memory is released after this long without a fetch.
 pub const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 /// How long after its start a read can delay a response that is otherwise complete.
 const READ_GRACE: Duration = Duration::from_millis(200);
+/// The same for a read that was dropped between two fetches. A client that polls rarely would otherwise never receive it.
+const REPEATED_READ_GRACE: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 8 * MIB;
 const PARTITIONS_MAX: usize = 10_000;
 
@@ -40,7 +43,19 @@ pub struct Cursors(HashMap<(StreamId, u32), Cursor>);
 impl Cursors {
     pub fn prune(&mut self) {
         let now = Instant::now();
-        self.0.retain(|_, cursor| now < cursor.used + UNUSED_TIMEOUT);
+        self.0.retain(|_, cursor| {
+            if now < cursor.used + UNUSED_TIMEOUT {
+                return true;
+            }
+            if matches!(cursor.state, State::Reading(..)) {
+                *cursor = Cursor {
+                    used: cursor.used,
+                    grace: REPEATED_READ_GRACE,
+                    ..Cursor::new(cursor.stream.clone(), cursor.shard, cursor.buffered.start)
+                };
+            }
+            cursor.grace == REPEATED_READ_GRACE && now < cursor.used + IDLE_TIMEOUT
+        });
     }
 }
 
@@ -70,6 +85,8 @@ struct Cursor {
     retained: Range<Sequence>,
     bytes_max: usize,
     used: Instant,
+    /// How long the next fetch waits for a read.
+    grace: Duration,
 }
 
 impl Cursor {
@@ -84,6 +101,7 @@ impl Cursor {
             retained: Range::default(),
             bytes_max: 0,
             used: Instant::now(),
+            grace: READ_GRACE,
         }
     }
 
@@ -238,7 +256,7 @@ impl Request<'_> {
                 memory.append(&mut cursor.memory);
                 cursor.buffered.start = cursor.buffered.end;
             }
-            cursor.used = Instant::now();
+            (cursor.used, cursor.grace) = (Instant::now(), READ_GRACE);
             kept.0.insert((cursor.stream.id, cursor.shard), cursor);
         }
         let mut response = self.header.respond(&response)?;
@@ -262,7 +280,7 @@ impl Request<'_> {
             }
             for cursor in cursors.iter_mut() {
                 if let State::Reading(started, _) = cursor.state {
-                    let _ = timeout_at(started + READ_GRACE, cursor.progress()).await;
+                    let _ = timeout_at(started + cursor.grace, cursor.progress()).await;
                 }
             }
             if is_enough(cursors) || Instant::now() >= deadline || cursors.is_empty() {

@@ -26,6 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import kafka
 import pytest
 
 OUTAGE_SECONDS = int(os.environ.get("MAINSTEM_TEST_OUTAGE_SECONDS", "6"))
@@ -257,8 +258,10 @@ def tiered(site: Site, home: Path, bucket: str, endpoint: str) -> Iterator[Site]
     """Yields a node whose stream `s` has offloaded 300 messages."""
     site.s3("PUT", bucket)
     env = {name: value for name, value in site.env.items() if name.startswith("AWS_")} | {"AWS_ENDPOINT_URL": endpoint}
-    dev = (PROGRAM, "dev", "--data-dir", "data", "--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0")
-    with server(home, "node", *dev, **env) as address:
+    listeners = (f"--{name}=127.0.0.1:0" for name in ("listen", "monitor-listen", "kafka-listen"))
+    with server(home, "node", PROGRAM, "server", "--data-dir=data", "--ports-file=ports.json", *listeners, **env):
+        wait_until((home / "ports.json").exists)
+        address = json.loads((home / "ports.json").read_text())["client"]
         node = Site(home, address, site.endpoint.removeprefix("http://"))
         assert "cluster tier set" in node.cli("stream create s --local-bytes 1", code=2)
         assert ("AccessDenied" if WEED else "NoSuchBucket") in node.cli("cluster tier set s3://absent", code=2)
@@ -368,6 +371,25 @@ def test_slow_tier_download_is_not_abandoned(site: Site, tmp_path: Path) -> None
     with proxy(site, trickle) as endpoint, tiered(site, tmp_path, "trickle", endpoint) as node:
         armed.set()
         assert node.cli("sub s --count 1 --raw --retry-for 0s") == random_lines(300)[:10_001]
+
+
+def test_rare_kafka_fetches_receive_offloaded_records(site: Site, tmp_path: Path) -> None:
+    def delay(request: http.server.BaseHTTPRequestHandler) -> None:
+        time.sleep("Range" in request.headers)
+
+    with proxy(site, delay) as endpoint, tiered(site, tmp_path, "rare", endpoint) as node:
+        node.cli("stream create live")
+        node.cli("pub live", stdin=random_lines(10))
+        broker = json.loads((tmp_path / "ports.json").read_text())["kafka"]
+        options = {"auto_offset_reset": "earliest", "max_partition_fetch_bytes": 1}
+        with contextlib.closing(kafka.KafkaConsumer("s", "live", bootstrap_servers=broker, **options)) as consumer:
+            topics = {partition.topic for partition in consumer.poll(TIMEOUT_SECONDS * 1000)}
+            for _ in range(3):
+                if "s" not in topics:
+                    # The node drops the read after 5 s, and its frame after 10 s.
+                    time.sleep(13)
+                    topics = {partition.topic for partition in consumer.poll(TIMEOUT_SECONDS * 1000)}
+            assert "s" in topics
 
 
 def test_tier_error_names_its_cause(site: Site, tmp_path: Path) -> None:
