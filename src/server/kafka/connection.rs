@@ -29,6 +29,8 @@ use crate::{Kafka, api};
 /// Kafka's default, which clients stay below.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum age of a connection that is closed because it writes to a mirror.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of produce requests that wait for their acks.
 const IN_FLIGHT_MAX: usize = 16;
 
@@ -100,6 +102,7 @@ async fn read_requests(
     responses: Responses,
 ) -> Result<()> {
     let (namespace, mut pipelines, mut cursors) = (context.nats_namespace(), Pipelines::default(), Cursors::default());
+    let connected = Instant::now();
     loop {
         let (header, frame) = match first.take() {
             Some(first) => first,
@@ -122,6 +125,7 @@ async fn read_requests(
             namespace: &namespace,
             header,
             caught_up: OnceCell::new(),
+            needs_writer: false.into(),
         };
         let response = if request.header.key == ApiKey::Produce {
             request.produce(frame, &mut pipelines).await?
@@ -138,6 +142,10 @@ async fn read_requests(
             }
         };
         responses.send(response).await.map_err(|_| Code::NetworkException)?;
+        // Clients resolve a broker's name only when they connect, so they would never follow it to the new writer.
+        if request.needs_writer.into_inner() && connected.elapsed() >= RECONNECT_INTERVAL {
+            return Ok(());
+        }
         cursors.prune();
     }
 }

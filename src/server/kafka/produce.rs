@@ -162,7 +162,8 @@ impl Request<'_> {
             producer,
             is_oldest: is_retry,
         };
-        let stored = self.service.publish.submit(self.context, stream, sent).await?;
+        let stored = self.service.publish.submit(self.context, stream, sent).await;
+        let stored = stored.map_err(|error| self.write_error(error))?;
         Ok(Box::pin(stored.map(move |stored| match stored.map_err(Error::from) {
             // Some clients treat this error as fatal, even if they are about to retry the preceding batch.
             Err(error) if error.code == Code::OutOfOrderSequenceNumber && !is_retry => {

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -12,10 +13,11 @@ use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use crate::Kafka;
+use crate::base::reason;
 use crate::error::{Code, Error, Result};
 use crate::frame::Header;
 use crate::model::StreamId;
-use crate::service::{Permission, RequestContext, Service, StreamView};
+use crate::service::{Permission, RequestContext, Service, ServiceError, StreamView};
 use crate::wire::kafka::{stream_name, topic_name};
 use crate::wire::spec::check_name;
 use crate::wire::v1::StreamState;
@@ -31,6 +33,8 @@ pub struct Request<'a> {
     pub namespace: &'a str,
     pub header: Header,
     pub caught_up: OnceCell<Result<()>>,
+    /// Set if a write was rejected because another region writes its stream.
+    pub needs_writer: AtomicBool,
 }
 
 impl Request<'_> {
@@ -42,6 +46,13 @@ impl Request<'_> {
             .await
             .clone()
             .map_err(|error| error.if_temporary(Code::NotLeaderOrFollower))
+    }
+
+    /// Converts the error of a write.
+    pub fn write_error(&self, error: ServiceError) -> Error {
+        self.needs_writer
+            .fetch_or(error.reason == reason::STREAM_IS_MIRROR, Ordering::Relaxed);
+        error.into()
     }
 
     /// Looks up a topic that the caller may see. A stale catalog never makes it unknown.

@@ -1,10 +1,11 @@
 """Consumer groups and their offsets."""
 
 import contextlib
+import json
 import subprocess
 
 import pytest
-from confluent_kafka import OFFSET_INVALID, ConsumerGroupTopicPartitions, Producer
+from confluent_kafka import OFFSET_INVALID, Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from servers import ANY_PORT, cli, program, until
@@ -116,7 +117,9 @@ def test_killing_each_node_duplicates_nothing_and_causes_no_rebalance(nodes):
             assert committed(conf, "orders", "orders", partition).offset == sent // 3
 
 
-def test_offsets_follow_a_promotion(tmp_path):
+@pytest.fixture
+def regions(tmp_path):
+    """Yields the writer and the mirror of a topic with three records and a committed offset."""
     with contextlib.ExitStack() as stack:
         eu, us = (
             stack.enter_context(listener(tmp_path / name, "--cluster-name", name, "--gateway-listen", ANY_PORT))
@@ -129,12 +132,43 @@ def test_offsets_follow_a_promotion(tmp_path):
         mirror = [program(), "-s", us.address, "mirror", "create", "shop_orders", "--from=eu"]
         until(lambda: subprocess.run(mirror, check=False, timeout=TIMEOUT).returncode == 0)
         commit(config(eu), "billing", "shop.orders", 2, "note")
-        cli(us.address, "mirror", "promote", "shop_orders", "--yes")
-        found = committed(config(us), "billing", "shop.orders")
-        assert (found.offset, found.metadata) == (2, "note")
-        assert committed(config(us), "billing", "shop.orders", 1).offset == OFFSET_INVALID
-        commit(config(us), "billing", "shop.orders", 3)
-        assert produce(config(us), "shop.orders", [{"value": b"v", "partition": 0}]) == [3]
+        yield eu, us
+
+
+def test_offsets_follow_a_promotion(regions):
+    _, us = regions
+    cli(us.address, "mirror", "promote", "shop_orders", "--yes")
+    found = committed(config(us), "billing", "shop.orders")
+    assert (found.offset, found.metadata) == (2, "note")
+    assert committed(config(us), "billing", "shop.orders", 1).offset == OFFSET_INVALID
+    commit(config(us), "billing", "shop.orders", 3)
+    assert produce(config(us), "shop.orders", [{"value": b"v", "partition": 0}]) == [3]
+
+
+def test_former_writer_makes_its_clients_reconnect(regions):
+    eu, us = regions
+
+    def connections(name):
+        return {one["id"] for one in json.loads(cli(eu.address, "client", "ls", "--json")) if one["name"] == name}
+
+    producer = Producer(config(eu, client_id="producer"))
+    producer.produce("shop.orders", b"v")
+    assert producer.flush(TIMEOUT) == 0
+    member = Consumer(config(eu, client_id="member", group_id="billing", enable_auto_commit=False))
+    offsets = [TopicPartition("shop.orders", 0, 3)]
+    member.commit(offsets=offsets, asynchronous=False)
+    cli(us.address, "mirror", "promote", "shop_orders", "--yes")
+    producing, committing = connections("producer"), connections("member")
+    producer.produce("shop.orders", b"v")
+
+    def commit_again():
+        error_of(member.commit, offsets=offsets, asynchronous=False)
+        return connections("member") - committing
+
+    until(commit_again)
+    until(lambda: connections("producer") - producing)
+    producer.purge()
+    member.close()
 
 
 def test_member_waits_for_an_offline_partition(nodes):

@@ -112,17 +112,12 @@ impl<'a> Request<'a> {
                         next: sequence_of(wanted.committed_offset).get(),
                         metadata,
                     });
-                    Ok::<_, Error>(
-                        offsets
-                            .commit(
-                                wanted.partition_index as u32,
-                                pb::OffsetCommit {
-                                    offset,
-                                    revision: *revision,
-                                },
-                            )
-                            .await?,
-                    )
+                    let commit = pb::OffsetCommit {
+                        offset,
+                        revision: *revision,
+                    };
+                    let committed = offsets.commit(wanted.partition_index as u32, commit).await;
+                    committed.map_err(|error| self.write_error(error))
                 };
                 OffsetCommitResponsePartition::default()
                     .with_partition_index(wanted.partition_index)
