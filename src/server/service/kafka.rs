@@ -39,7 +39,8 @@ impl Service {
         self.broker.view().stream_by_id(id)
     }
 
-    /// Returns the active streams of a namespace that the caller may see.
+    /// Returns the active streams of a namespace that the caller may see. Copies that were set aside are omitted, because
+    /// a subscription by pattern would receive their history again.
     pub fn active_streams(&self, context: &RequestContext, namespace: &str) -> Vec<Arc<StreamView>> {
         let request = v1::ListStreamsRequest {
             namespace: namespace.to_owned(),
@@ -48,7 +49,13 @@ impl Service {
         let mut streams = self
             .streams
             .visible_streams(context, &request, crate::model::limits::STREAMS_MAX);
-        streams.retain(|stream| stream.state == v1::StreamState::Active && !stream.is_restoring());
+        streams.retain(|stream| {
+            let is_aside = stream
+                .copy
+                .as_ref()
+                .is_some_and(|copy| copy.role() == pb::CopyRole::Aside);
+            stream.state == v1::StreamState::Active && !stream.is_restoring() && !is_aside
+        });
         streams
     }
 

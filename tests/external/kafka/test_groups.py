@@ -145,6 +145,18 @@ def test_offsets_follow_a_promotion(regions):
     assert produce(config(us), "shop.orders", [{"value": b"v", "partition": 0}]) == [3]
 
 
+def test_copy_that_was_set_aside_is_read_only_by_name(regions):
+    eu, us = regions
+    cli(us.address, "gateway", "pause", "eu")
+    produce(config(eu), "shop.orders", [{"value": b"only in eu", "partition": 1}])
+    cli(us.address, "mirror", "promote", "shop_orders", "--force", "--yes")
+    cli(us.address, "gateway", "resume", "eu")
+    rejoin = [program(), "-s", eu.address, "mirror", "rejoin", "shop_orders", "--yes"]
+    until(lambda: subprocess.run(rejoin, check=False, timeout=TIMEOUT).returncode == 0)
+    assert [one.value() for one in read(config(eu), "shop_orders-aside-1", partition=1)] == [b"only in eu"]
+    assert "shop_orders-aside-1" not in AdminClient(config(eu)).list_topics(timeout=TIMEOUT).topics
+
+
 def test_former_writer_makes_its_clients_reconnect(regions):
     eu, us = regions
 
