@@ -41,6 +41,7 @@ impl RestoreOptions {
             spec.name.clone_from(name);
             spec.subjects.clear();
             spec.transform = None;
+            spec.kafka_topic.clear();
         }
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
         if self.no_tier {

@@ -308,6 +308,9 @@ fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
             restored.stream, restored.namespace
         ));
     }
+    if restored.stream != plan.spec.name && plan.spec.compact_after_us.is_some() {
+        warnings.push("the messages keep their subjects, so new messages and tombstones do not replace them; restore the stream under its own name to write to it".into());
+    }
     warnings
 }
 
