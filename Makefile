@@ -185,13 +185,13 @@ test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Up
 	    MAINSTEM_RELEASED="$$binary" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture; done
 
 check: lint tidy ## Check formatting, lints, project rules and API documentation
+	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable
+	@$(WITH_ENV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --keep-going --workspace --no-deps --document-private-items
 
-# The checks that `make test` does not repeat.
+# The formatters, linters and type checks.
 lint: deps
 	cargo fmt --all --check
 	@$(WITH_ENV) cargo clippy --locked --keep-going --workspace --all-targets -- -D warnings
-	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable
-	@$(WITH_ENV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --keep-going --workspace --no-deps --document-private-items
 	src/python/check.sh
 
 tidy: deps ## Check only the project's own lint rules
