@@ -118,13 +118,15 @@ impl Cursor {
         let State::Idle(reader) = &mut self.state else { return };
         let (reader, handler, context) = (reader.take(), request.service.read.clone(), request.context.clone());
         let (stream, shard, next) = (self.stream.clone(), self.shard, self.buffered.end);
-        let bytes_max = share.min(self.bytes_max - self.records.len());
+        // A batch is larger in storage than in a request, and splitting it would cost as much as converting it. As in
+        // Kafka, the limit of a partition is therefore not strict.
+        let bytes_max = share.min(self.bytes_max + self.bytes_max / 4 - self.records.len());
         let read = async move {
             let mut reader = match reader {
                 Some(reader) => reader,
                 None => Box::new(Box::pin(handler.open_partition(context, stream.clone(), shard, next)).await?),
             };
-            let (mapping, mut encoder, mut memory) = (Mapping::new(&stream), Encoder::default(), None);
+            let (mapping, mut encoder, mut memory) = (Mapping::new(&stream), Encoder::with_capacity(bytes_max), None);
             if reader.has_more() {
                 memory = Some(
                     reader

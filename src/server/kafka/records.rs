@@ -247,6 +247,7 @@ fn unsnap(stored: &[u8], bytes_max: usize) -> Result<Vec<u8>> {
 #[derive(Default)]
 pub struct Encoder {
     out: Vec<u8>,
+    capacity: usize,
     open: Option<OpenBatch>,
 }
 
@@ -260,6 +261,14 @@ struct OpenBatch {
 }
 
 impl Encoder {
+    /// The memory is allocated with the first record, because a read can wait for a long time.
+    pub fn with_capacity(capacity: usize) -> Self {
+        Self {
+            capacity,
+            ..Self::default()
+        }
+    }
+
     /// Returns the number of added bytes.
     pub fn push(&mut self, offset: i64, record: &Record<'_>) -> usize {
         let before = self.out.len();
@@ -290,6 +299,7 @@ impl Encoder {
     pub fn finish(mut self, last_offset: i64) -> Vec<u8> {
         self.extend_to(last_offset, -1);
         self.close();
+        self.out.shrink_to_fit();
         self.out
     }
 
@@ -303,6 +313,7 @@ impl Encoder {
         }
         let open = self.open.get_or_insert_with(|| {
             let start = self.out.len();
+            self.out.reserve(std::mem::take(&mut self.capacity));
             self.out.resize(start + HEADER_BYTES, 0);
             OpenBatch {
                 start,
