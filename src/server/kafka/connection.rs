@@ -1,5 +1,6 @@
 //! Serves the requests of one connection in order. Only produce requests overlap.
 
+use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use mainstem_protocol::feature::Feature;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc::{self, Sender};
 use tokio::sync::{OnceCell, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::base::Principal;
 use crate::base::io::PeerStream;
@@ -33,6 +34,9 @@ const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of produce requests that wait for their acks.
 const IN_FLIGHT_MAX: usize = 16;
+/// The number of requests that an idempotent producer has in flight, and the time to wait for them.
+const CLIENT_WINDOW: usize = 5;
+const WINDOW_TIMEOUT: Duration = Duration::from_millis(5);
 
 type Responses = Sender<BoxFuture<'static, Result<Response>>>;
 
@@ -98,14 +102,15 @@ async fn read_requests(
     kafka: &Arc<Kafka>,
     context: &RequestContext,
     mut input: impl AsyncBufRead + Unpin,
-    mut first: Option<(Header, Frame)>,
+    first: Option<(Header, Frame)>,
     responses: Responses,
 ) -> Result<()> {
     let (namespace, mut pipelines, mut cursors) = (context.nats_namespace(), Pipelines::default(), Cursors::default());
     let connected = Instant::now();
+    let (mut received, mut is_saturated) = (VecDeque::from_iter(first.map(Ok)), false);
     loop {
-        let (header, frame) = match first.take() {
-            Some(first) => first,
+        let (header, frame) = match received.pop_front() {
+            Some(request) => request?,
             None => {
                 let since = Instant::now();
                 while timeout(fetch::UNUSED_TIMEOUT, input.fill_buf()).await.is_err() {
@@ -114,8 +119,13 @@ async fn read_requests(
                         return Ok(());
                     }
                 }
-                let mut frame = timeout(IDLE_TIMEOUT, Frame::read(&mut input, Some(&kafka.request_memory))).await??;
-                (frame.header()?, frame)
+                received.push_back(read_request(kafka, &mut input).await);
+                // The channel counts neither this request nor the one whose ack the writer awaits.
+                is_saturated |= IN_FLIGHT_MAX - responses.capacity() + 2 >= CLIENT_WINDOW;
+                if is_saturated {
+                    is_saturated = read_window(kafka, &mut input, &mut received).await;
+                }
+                continue;
             }
         };
         let request = Request {
@@ -148,6 +158,34 @@ async fn read_requests(
         }
         cursors.prune();
     }
+}
+
+async fn read_request(kafka: &Kafka, input: &mut (impl AsyncBufRead + Unpin)) -> Result<(Header, Frame)> {
+    let mut frame = timeout(IDLE_TIMEOUT, Frame::read(input, Some(&kafka.request_memory))).await??;
+    Ok((frame.header()?, frame))
+}
+
+/// Waits for the other requests of a producer that has a backlog, so that they share one round of replication. Returns
+/// whether they arrived in time.
+async fn read_window(
+    kafka: &Kafka,
+    input: &mut (impl AsyncBufRead + Unpin),
+    received: &mut VecDeque<Result<(Header, Frame)>>,
+) -> bool {
+    let deadline = Instant::now() + WINDOW_TIMEOUT;
+    while let Some(Ok((header, frame))) = received.back()
+        && header.key == ApiKey::Produce
+        && frame.is_small()
+    {
+        if received.len() == CLIENT_WINDOW {
+            return true;
+        }
+        if timeout_at(deadline, input.fill_buf()).await.is_err() {
+            break;
+        }
+        received.push_back(read_request(kafka, input).await);
+    }
+    false
 }
 
 /// Waits until the earlier responses have been written, so that the next request observes their effects.

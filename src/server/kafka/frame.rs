@@ -31,7 +31,7 @@ pub fn invalid(why: impl Into<String>) -> Error {
 /// A request without its length.
 pub struct Frame {
     pub bytes: Bytes,
-    _memory: Option<BytePermit>,
+    memory: Option<BytePermit>,
 }
 
 impl Frame {
@@ -50,7 +50,7 @@ impl Frame {
                     "a request has {length} bytes, but at most {max} are allowed; check the client's TLS settings and request size"
                 )));
             }
-            let _memory = match memory {
+            let memory = match memory {
                 Some(memory) if length > SMALL_BYTES_MAX => memory.acquire(length).await.ok(),
                 Some(_) | None => None,
             };
@@ -63,10 +63,15 @@ impl Frame {
             }
             Ok(Self {
                 bytes: bytes.into_inner().freeze(),
-                _memory,
+                memory,
             })
         };
         timeout(TRANSFER_TIMEOUT, read).await?
+    }
+
+    /// Returns whether the request needs no memory permit, so that keeping it cannot block another.
+    pub fn is_small(&self) -> bool {
+        self.memory.is_none()
     }
 
     /// Removes the header. Fails if the API or its version is not supported.
