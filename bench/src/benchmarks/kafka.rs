@@ -21,6 +21,8 @@ const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 128;
 /// The limit of idempotent producers.
 const IN_FLIGHT: u64 = 5;
+/// librdkafka doubles its backoff with each reconnection to a broker, and resets it only after 10 s without one.
+const BACKOFF_RESET_TIME: Duration = Duration::from_secs(15);
 
 /// Also returns the list of brokers.
 async fn cluster(lab: &Lab) -> Result<(Server, String)> {
@@ -148,7 +150,7 @@ pub async fn failover(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         .zip(consumer.stdout.take())
         .context("kcat has no pipes")?;
     let (mut output, mut seconds) = (BufReader::new(output).lines(), Vec::new());
-    for number in 0..=if lab.quick { 3 } else { 20 } {
+    for number in 0..=if lab.quick { 3 } else { 10 } {
         let (leader, begin) = (server.leader(STREAM).await?, Instant::now());
         if number > 0 {
             server.kill(leader)?;
@@ -164,6 +166,9 @@ pub async fn failover(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             seconds.push(begin.elapsed().as_secs_f64());
             server.restart(leader).await?;
             server.healthy().await?;
+            if !lab.quick {
+                tokio::time::sleep(BACKOFF_RESET_TIME).await;
+            }
         }
     }
     rows.condition(
