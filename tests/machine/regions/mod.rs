@@ -82,7 +82,8 @@ fn search(promotions: Promotions, part: u64) {
         failed.len(),
         failed.join("\n")
     );
-    if count < usual_seeds() {
+    // Other seeds can miss the rarest event, which occurs in about one of a hundred schedules.
+    if count < usual_seeds() || number_in("SEED").is_some() {
         return;
     }
     let by_force: &[_] = match promotions {
