@@ -36,7 +36,7 @@ const YIELD_EVERY: u64 = 64;
 const PUBLISHER_BYTES: usize = 128 << 10;
 const BATCH_BYTES: usize = 32 << 10;
 
-fn stream(n: usize) -> String {
+pub(super) fn stream(n: usize) -> String {
     format!("s{n}")
 }
 

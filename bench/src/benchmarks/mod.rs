@@ -35,6 +35,7 @@ mod scrub;
 mod selective;
 mod shards;
 mod shared_names;
+mod spread;
 mod tiering;
 mod unary;
 
@@ -394,6 +395,12 @@ pub const ALL: &[Benchmark] = &[
         about: "publish to 1,000 replicated streams. Target: 0.7 x the throughput of one stream with 1,000 publishers",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(many_streams::publishing(lab, name)),
+    },
+    Benchmark {
+        name: "spread",
+        about: "32 busy streams on three and five nodes. Target: every node uses at least half of the mean CPU time",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(spread::busy_streams(lab, name)),
     },
     Benchmark {
         name: "create-r3",
