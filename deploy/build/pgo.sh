@@ -56,9 +56,10 @@ compile() (
     # Cargo ignores configured flags if one of these variables is set.
     [[ ! -v RUSTFLAGS ]] || RUSTFLAGS+=" $1"
     [[ ! -v CARGO_ENCODED_RUSTFLAGS ]] || CARGO_ENCODED_RUSTFLAGS+=${CARGO_ENCODED_RUSTFLAGS:+$'\x1f'}$1
-    # Both builds use LTO, because the setting changes the symbol names to which the profile refers.
+    # Both builds need the same settings, because those change the symbol names to which the profile refers. Installing and
+    # packaging would discard the debug information.
     cargo build --release --locked --workspace --bin mainstem --target "$host" --target-dir "$dir" \
-        --config "target.$host.rustflags=['$1']" --config "profile.release.lto='thin'" "${@:2}"
+        --config "target.$host.rustflags=['$1']" --config "profile.release.lto='thin'" --config profile.release.debug=false "${@:2}"
 )
 
 # `train NAME BENCHMARKS SECONDS` records NAME.profdata.
@@ -70,6 +71,15 @@ train() {
 }
 
 profdata=$(find_profdata)
+
+# RocksDB is compiled without a profile, so the server shares the library of the benchmark driver.
+if [[ -z ${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-} ]]; then
+    cargo fetch --locked
+    rocksdb=$(deploy/build/rocksdb.sh "$CARGO_TARGET_DIR/release/build" release)
+    link=$dir/$host/release/build/${rocksdb##*/}
+    mkdir -p "${link%/*}"
+    [[ -d $link ]] || ln -sfn -- "$rocksdb" "$link"
+fi
 
 echo "PGO 1/3: building the instrumented binary"
 # The counters are inserted before linking, so this build can skip the slow optimisations of the link step.
