@@ -56,7 +56,7 @@ SEEDS ?= 500
 FIGURE ?=
 OPTIONS ?=
 
-.PHONY: help deps env python build build-dev install dist demo demo-regions check lint tidy fix bench torture clean-data
+.PHONY: help deps env python build build-dev install dist dist-check demo demo-regions check lint tidy fix bench torture clean-data
 .PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-kafka test-dist test-kubernetes test-upgrade soak
 
 help: ## List the targets
@@ -96,7 +96,10 @@ install: build ## Install the optimised binary in ~/.local/bin, or under another
 	@echo "installed $(PREFIX)/bin/mainstem"
 	@[[ ":$$PATH:" == *":$(PREFIX)/bin:"* ]] || echo "add it to your PATH: export PATH=\"$(PREFIX)/bin:\$$PATH\""
 
-dist: $(if $(PROGRAM),,build) ## Build a tarball, a .deb and the Python wheel in DIST=dir; PROGRAM=file packages another binary
+dist-check:
+	@deploy/build/dist.sh --check
+
+dist: $(if $(PROGRAM),,dist-check build) ## Build a tarball, a .deb and the Python wheel in DIST=dir; PROGRAM=file packages another binary
 	@deploy/build/dist.sh "$(or $(PROGRAM),$(MAINSTEM))" "$(DIST)"
 
 NEXT_STEPS := @[[ -n "$(PROGRAM)" ]] || printf '%s\n' '' \

@@ -2,6 +2,7 @@
 # Packages a binary into DIR: a tarball, a Debian package, the Python wheel, and their checksums in SHA256SUMS.
 #
 #   deploy/build/dist.sh BINARY DIR
+#   deploy/build/dist.sh --check    only checks the settings and tools, before a long build
 #
 #   FORMATS="tar deb wheel"    the packages to build
 #   COMPRESSION=fast           larger packages in less time
@@ -15,10 +16,14 @@ die() {
     exit 1
 }
 
-[[ $# == 2 && -n $2 ]] || die 'usage: deploy/build/dist.sh BINARY DIR'
-[[ -f $1 && -x $1 ]] || die "$1 is not an executable file"
-binary=$(realpath -- "$1")
-out=$(realpath -m -- "$2")
+if [[ $* == --check ]]; then
+    [[ -z ${ROCKSDB_PREFIX:-} || ${ALLOW_LOCAL_LIBRARIES:-} == 1 ]] || die 'packages must contain RocksDB: unset ROCKSDB_PREFIX'
+else
+    [[ $# == 2 && -n $2 ]] || die 'usage: deploy/build/dist.sh BINARY DIR'
+    [[ -f $1 && -x $1 ]] || die "$1 is not an executable file"
+    binary=$(realpath -- "$1")
+    out=$(realpath -m -- "$2")
+fi
 cd "$(dirname "$0")/../.."
 
 read -ra formats <<<"${FORMATS:-tar deb wheel}"
@@ -31,6 +36,8 @@ best) gzip_level=9 deb_compression=(-Zxz) ;;
 fast) gzip_level=1 deb_compression=(-Zgzip -z1) ;;
 *) die "COMPRESSION must be best or fast, not '$COMPRESSION'" ;;
 esac
+deploy/build/deps.sh python
+[[ $* != --check ]] || exit 0
 
 [[ $("$binary" --version) =~ ^mainstem\ ([0-9.]+)(\ \(([0-9a-f]+)(-dirty)?\))?$ ]] || die "$binary is not a Mainstem binary"
 version=${BASH_REMATCH[1]} commit=${BASH_REMATCH[3]} dirty=${BASH_REMATCH[4]}
@@ -41,7 +48,6 @@ if [[ $dynamic =~ librocksdb|\((RPATH|RUNPATH)\) ]]; then
     echo "dist: $problem; do not distribute these packages" >&2
     local_libraries=yes
 fi
-deploy/build/deps.sh python
 if [[ -z ${SOURCE_DATE_EPOCH:-} ]]; then
     SOURCE_DATE_EPOCH=$(git show --no-patch --format=%ct "${commit:-HEAD}" 2>/dev/null || stat -c %Y "$binary")
 fi

@@ -275,6 +275,17 @@ def test_invalid_settings_are_rejected(program: Path, tmp_path: Path, setting: s
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.parametrize(
+    ("setting", "message"), [("FORMATS=rpm", "unknown format 'rpm'"), ("ROCKSDB_PREFIX=/usr", "unset ROCKSDB_PREFIX")]
+)
+def test_settings_are_checked_before_compiling(tmp_path: Path, setting: str, message: str) -> None:
+    # Without the check, the missing tool would stop the build.
+    build = ["PROGRAM=", "ALLOW_LOCAL_LIBRARIES=", "ROCKSDB=source", "LLVM_PROFDATA=/missing"]
+    result = attempt("make", "dist", *build, f"CARGO_TARGET_DIR={tmp_path}", setting, cwd=ROOT)
+    assert result.returncode != 0 and message in result.stdout, result.stdout
+    assert not list(tmp_path.iterdir())
+
+
 @pytest.mark.parametrize(("tool", "reason"), [("/missing/llvm-profdata", "not found"), ("/bin/true", "incompatible")])
 def test_pgo_checks_its_tool_before_compiling(tmp_path: Path, tool: str, reason: str) -> None:
     result = attempt(ROOT / "deploy/build/pgo.sh", tmp_path, LLVM_PROFDATA=tool, CARGO_TARGET_DIR=str(tmp_path))
