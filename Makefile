@@ -6,6 +6,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/mainstem/target
+$(if $(word 2,$(CARGO_TARGET_DIR)),$(error CARGO_TARGET_DIR must not contain spaces, but is '$(CARGO_TARGET_DIR)'))
 override CARGO_TARGET_DIR := $(abspath $(CARGO_TARGET_DIR))
 MAKEFLAGS += --no-print-directory
 export PATH := $(PATH):$(HOME)/.cargo/bin

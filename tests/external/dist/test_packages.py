@@ -286,6 +286,11 @@ def test_settings_are_checked_before_compiling(tmp_path: Path, setting: str, mes
     assert not list(tmp_path.iterdir())
 
 
+def test_build_directory_with_a_space_is_rejected(tmp_path: Path) -> None:
+    result = attempt("make", "--dry-run", "build", f"CARGO_TARGET_DIR={tmp_path}/a b", cwd=ROOT)
+    assert result.returncode != 0 and "must not contain spaces" in result.stdout, result.stdout
+
+
 @pytest.mark.parametrize(("tool", "reason"), [("/missing/llvm-profdata", "not found"), ("/bin/true", "incompatible")])
 def test_pgo_checks_its_tool_before_compiling(tmp_path: Path, tool: str, reason: str) -> None:
     result = attempt(ROOT / "deploy/build/pgo.sh", tmp_path, LLVM_PROFDATA=tool, CARGO_TARGET_DIR=str(tmp_path))
