@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mainstem::base::{Alarms, ByteBudget, Clock, RetryClass, Tasks};
 use mainstem::broker::error::{PublishError, ReadError};
-use mainstem::broker::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo};
+use mainstem::broker::publish::ingest::{Item, Outcome, ReplyTo};
 use mainstem::broker::read::get::MessageSelector;
 use mainstem::broker::read::lookup::{Consistency, Start};
 use mainstem::broker::read::reader::Step;
@@ -112,24 +112,18 @@ impl DataPlane {
     }
 
     fn item(&self, batch: Bytes, tag: u64, channel: mpsc::Sender<(u64, Outcome)>) -> Item {
-        Item {
-            permit: self.broker.publish_memory().try_acquire(batch.len()).unwrap(),
+        let permit = self.broker.publish_memory().try_acquire(batch.len()).unwrap();
+        let content = pb::PublishItem {
             batch,
-            digest: None,
-            producer: None,
-            expect: None,
-            source: None,
-            options: BatchOptions::default(),
-            stream_revision: self.stream().revision,
-            relayed: false,
-            deadline: None,
-            reply: ReplyTo::new(tag, Instant::now(), &channel),
-        }
+            stream_revision: self.stream().revision.get(),
+            ..pb::PublishItem::default()
+        };
+        Item::new(content, permit, ReplyTo::new(tag, Instant::now(), &channel))
     }
 
     fn submit_numbered(&self, producer_id: u64, sequence: u64, n: u64, channel: mpsc::Sender<(u64, Outcome)>) {
         let mut item = self.item(batch(n), n, channel);
-        item.producer = Some(pb::ProducerStamp {
+        item.content.producer = Some(pb::ProducerStamp {
             producer_id,
             epoch: 1,
             sequence,
@@ -160,7 +154,7 @@ impl DataPlane {
     pub async fn publish_once(&self, n: u64, expect: Option<v1::Expectation>) -> Outcome {
         let (tx, mut rx) = mpsc::channel(1);
         let mut item = self.item(batch(n), n, tx);
-        item.expect = expect;
+        item.content.expect = expect;
         self.broker.publishes().submit(&self.access(), item);
         let response = tokio::time::timeout(TIMEOUT, rx.recv()).await;
         response.expect("an outcome in time").expect("an outcome").1
@@ -356,7 +350,7 @@ async fn session(plane: &DataPlane, producer: u64, count: u64) -> Vec<u64> {
         while completed < sent || (first_failure.is_none() && completed <= count) {
             while first_failure.is_none() && sent <= count && sent - completed < WINDOW {
                 let mut item = plane.item(batch(producer * 10_000 + sent), sent, tx.clone());
-                item.producer = Some(pb::ProducerStamp {
+                item.content.producer = Some(pb::ProducerStamp {
                     producer_id: producer,
                     epoch: 1,
                     sequence: sent,

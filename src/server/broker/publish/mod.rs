@@ -5,6 +5,7 @@ pub mod counters;
 pub(super) mod forward;
 pub mod ingest;
 pub mod instructions;
+mod item;
 mod linger;
 mod propose;
 mod queue;

@@ -44,12 +44,11 @@ use tokio::time::Instant;
 pub(super) use self::entry::{Entry, Ticket};
 use self::unknown_outcomes::UnknownOutcomes;
 use super::forward::{EntryOutcome, RELAY_TIMEOUT, wait_for_route};
-use super::ingest::{Item, ReplyTo, is_query};
+use super::item::Item;
 use super::rounds::Rounds;
 use crate::base::Backoff;
-use crate::base::budget::BytePermit;
 use crate::error::PublishError;
-use crate::model::{GroupId, NodeId, ShardId, micros};
+use crate::model::{GroupId, NodeId, ShardId};
 use crate::raft::{InFlightGuard, ProposeError};
 use crate::wire::internal as pb;
 
@@ -69,88 +68,6 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which overdue log entries are checked for progress.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A batch that is queued or in flight.
-struct PendingBatch {
-    item: pb::PublishItem,
-    submitted: std::time::Instant,
-    /// The channel for the outcome, and the batch's reserved memory. `None` once the outcome has been sent.
-    reply: Option<(ReplyTo, BytePermit)>,
-    relayed: bool,
-    /// The time after which the batch must not be proposed. See [`Item::deadline`].
-    deadline: Option<std::time::Instant>,
-    /// This item is not a batch, but a resuming producer's query for its last used producer sequence.
-    is_query: bool,
-    /// An earlier attempt may have stored the batch.
-    uncertain: bool,
-    /// The batch was forwarded without a response, so the other node may still store it later.
-    may_be_in_transit: bool,
-    /// Estimated work of applying the batch. Set when the batch is added to a log entry.
-    work: u32,
-}
-
-impl PendingBatch {
-    /// Returns the producer ID, epoch and sequence of a batch that a client sent to this node. Returns `None` for
-    /// batches forwarded by another node and for producer queries. Kafka's producers need no ordering of acks.
-    fn stamp(&self) -> Option<&pb::ProducerStamp> {
-        if self.relayed || self.is_query {
-            return None;
-        }
-        self.item
-            .producer
-            .as_ref()
-            .filter(|stamp| !crate::wire::kafka::counts_records(stamp.epoch))
-    }
-
-    /// Returns `true` if no caller is waiting for the batch and no attempt can have stored it.
-    fn is_abandoned(&self) -> bool {
-        let reply = self.reply.as_ref();
-        !self.uncertain && reply.is_some_and(|(reply, _)| reply.is_abandoned())
-    }
-
-    /// Returns the time left until the batch's deadline. The value is sent along when the batch is forwarded to the
-    /// leader. See [`pb::RelayPublish::within_us`].
-    fn within_us(&self) -> u64 {
-        let left = |until: std::time::Instant| until.saturating_duration_since(std::time::Instant::now());
-        self.deadline.map_or(0, |until| micros(left(until)).max(1))
-    }
-
-    fn producer(&self) -> Option<(u64, u64)> {
-        self.item.producer.as_ref().map(|p| (p.producer_id, p.epoch))
-    }
-}
-
-impl From<Item> for PendingBatch {
-    fn from(item: Item) -> Self {
-        Self {
-            is_query: is_query(item.producer.as_ref()),
-            item: pb::PublishItem {
-                batch: item.batch,
-                digest: item.digest,
-                producer: item.producer,
-                expect: item.expect,
-                stream_revision: item.stream_revision.get(),
-                closed: Vec::new(),
-                source: item.source,
-                divisible: item.options.divisible,
-                atomic: item.options.atomic,
-                increments: item.options.increments,
-                instructions: item.options.instructions,
-                waited: None,
-                ids_share: None,
-                work: item.options.work,
-                earlier_settled: item.options.earlier_settled,
-            },
-            submitted: item.reply.submitted,
-            reply: Some((item.reply, item.permit)),
-            relayed: item.relayed,
-            deadline: item.deadline,
-            uncertain: false,
-            may_be_in_transit: false,
-            work: 0,
-        }
-    }
-}
-
 struct InFlight {
     /// Identifies the entry within its queue.
     number: u64,
@@ -162,7 +79,7 @@ struct InFlight {
     /// The entry was proposed or sent, so it may be in the log.
     was_sent: bool,
     since: Instant,
-    batches: Vec<PendingBatch>,
+    batches: Vec<Item>,
     /// Tells the shard's consumers that a publish is in flight.
     guard: Option<InFlightGuard>,
 }
@@ -180,11 +97,10 @@ pub(super) struct ShardQueue {
     entries: u64,
     in_flight: VecDeque<InFlight>,
     /// Batches to resend, in order, once nothing is in flight.
-    failed: VecDeque<PendingBatch>,
-    waiting: VecDeque<PendingBatch>,
+    failed: VecDeque<Item>,
+    waiting: VecDeque<Item>,
     /// The length of `waiting` according to the metrics.
     reported_waiting: usize,
-    pub reserved: usize,
     pub was_used: bool,
     awaits_route: bool,
     /// Nothing is sent before this time.
@@ -221,7 +137,6 @@ impl ShardQueue {
                 failed: VecDeque::new(),
                 waiting: VecDeque::new(),
                 reported_waiting: 0,
-                reserved: 0,
                 was_used: false,
                 awaits_route: false,
                 resume: None,
@@ -257,7 +172,7 @@ impl ShardQueue {
         if self.rounds.tasks.is_cancelled() {
             return Err(PublishError::Stopping);
         }
-        if self.waiting.len() + self.reserved >= WAITING_MAX {
+        if self.waiting.len() >= WAITING_MAX {
             self.rounds.metrics.queue_overflows.increment(1);
             return Err(PublishError::Overloaded {
                 what: "batches waiting for the shard",
@@ -268,8 +183,8 @@ impl ShardQueue {
 
     pub fn push(&mut self, item: Item) {
         self.was_used = true;
-        self.new_bytes += item.batch.len();
-        self.waiting.push_back(item.into());
+        self.new_bytes += item.content.batch.len();
+        self.waiting.push_back(item);
         self.advance();
     }
 
@@ -320,28 +235,22 @@ impl ShardQueue {
         if !self.in_flight.is_empty() || std::mem::replace(&mut self.awaits_route, true) {
             return;
         }
-        let (
-            router,
-            group,
-            Self {
-                shard, target, resume, ..
-            },
-        ) = (self.rounds.router.clone(), self.group(), &*self);
-        let route = wait_for_route(router, *shard, group, *target, *resume);
+        let router = self.rounds.router.clone();
+        let route = wait_for_route(router, self.shard, self.group(), self.target, self.resume);
         self.after(route, |this, ()| {
             (this.resume, this.target, this.awaits_route) = (None, None, false)
         });
     }
 
     /// Returns `true` if the batch's producer must first resend an earlier batch.
-    fn is_blocked(&self, waiting: &PendingBatch) -> bool {
+    fn is_blocked(&self, waiting: &Item) -> bool {
         waiting
             .stamp()
             .is_some_and(|stamp| self.unknown_outcomes.is_blocked(stamp))
     }
 
     /// Prepares a batch for sending. If an earlier attempt had an unknown outcome, marks the batch as possibly stored.
-    fn begin_attempt(&mut self, mut waiting: PendingBatch) -> PendingBatch {
+    fn begin_attempt(&mut self, mut waiting: Item) -> Item {
         let was_unknown = waiting.stamp().is_some_and(|stamp| self.unknown_outcomes.take(stamp));
         waiting.uncertain |= was_unknown;
         waiting
@@ -354,7 +263,7 @@ impl ShardQueue {
 
     /// Fails the batches that other nodes forwarded to this node, because a batch must not be forwarded twice. Returns
     /// the remaining batches.
-    fn reject_forwarded(&mut self, waiting: Vec<PendingBatch>) -> Vec<PendingBatch> {
+    fn reject_forwarded(&mut self, waiting: Vec<Item>) -> Vec<Item> {
         let (relayed, own): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.relayed);
         let group = self.group();
         for waiting in relayed {
@@ -369,33 +278,17 @@ impl ShardQueue {
         own
     }
 
-    fn finish(&mut self, waiting: Vec<PendingBatch>, group: GroupId, result: EntryOutcome) {
-        match result {
-            EntryOutcome::Each(outcomes) => {
-                let mut outcomes = outcomes.into_iter();
-                for waiting in waiting {
-                    let outcome = outcomes.next();
-                    let outcome = outcome.unwrap_or_else(|| Err(ProposeError::Unknown { group }.into()));
-                    self.handle_outcome(waiting, outcome);
-                }
-            }
-            EntryOutcome::All(error) => {
-                for waiting in waiting {
-                    self.handle_outcome(waiting, Err(error.clone()));
-                }
-            }
-            EntryOutcome::NoResponse(error) => {
-                for mut waiting in waiting {
-                    waiting.may_be_in_transit = true;
-                    self.handle_outcome(waiting, Err(error.clone()));
-                }
-            }
-            EntryOutcome::NoShard => {
-                let error = self.missing_shard_error();
-                for waiting in waiting {
-                    self.handle_outcome(waiting, Err(error.clone()));
-                }
-            }
+    fn finish(&mut self, batches: Vec<Item>, group: GroupId, result: EntryOutcome) {
+        let may_be_in_transit = matches!(result, EntryOutcome::NoResponse(_));
+        let (outcomes, error) = match result {
+            EntryOutcome::Each(outcomes) => (outcomes, ProposeError::Unknown { group }.into()),
+            EntryOutcome::All(error) | EntryOutcome::NoResponse(error) => (Vec::new(), error),
+            EntryOutcome::NoShard => (Vec::new(), self.missing_shard_error()),
+        };
+        let mut outcomes = outcomes.into_iter();
+        for mut waiting in batches {
+            waiting.may_be_in_transit |= may_be_in_transit;
+            self.handle_outcome(waiting, outcomes.next().unwrap_or_else(|| Err(error.clone())));
         }
         // If the shard is moving to the group that was just tried, the responding node is lagging. Do not wait for that
         // group to take over the shard.

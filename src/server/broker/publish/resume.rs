@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::Publishes;
-use super::ingest::{Item, Outcome, QUERY_SEQUENCE, ReplyTo};
+use super::item::{Item, Outcome, QUERY_SEQUENCE, ReplyTo};
 use crate::base::RetryClass;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
@@ -51,18 +50,16 @@ impl Publishes {
             let permit = self.memory.try_acquire(0).ok_or(PublishError::Overloaded {
                 what: "memory for publishes",
             })?;
-            let mut item = Item::new(
-                Bytes::new(),
-                stream.revision,
-                permit,
-                ReplyTo::new(tag, submitted, &channel),
-            );
-            item.producer = Some(pb::ProducerStamp {
-                producer_id,
-                epoch,
-                sequence: QUERY_SEQUENCE,
-            });
-            self.submit(access, item);
+            let query = pb::PublishItem {
+                stream_revision: stream.revision.get(),
+                producer: Some(pb::ProducerStamp {
+                    producer_id,
+                    epoch,
+                    sequence: QUERY_SEQUENCE,
+                }),
+                ..pb::PublishItem::default()
+            };
+            self.submit(access, Item::new(query, permit, ReplyTo::new(tag, submitted, &channel)));
         }
         drop(channel);
         let mut found = UsedSequences {

@@ -17,14 +17,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::error::{PublishError, ReadError};
 use super::publish::forward::BUNDLE_CALLS_MAX;
-use super::publish::ingest::{BatchOptions, Item, Outcome, ReplyTo};
+use super::publish::ingest::{Item, Outcome, ReplyTo};
 
 use super::admin::purge;
 use super::read::remote::{POLL_INTERVAL_MAX, has_advanced};
 use super::{Broker, consume};
 use crate::base::RetryClass;
 use crate::model::limits::ENTRY_ITEMS_MAX;
-use crate::model::{GroupId, LogIndex, NodeId, Revision, Sequence, ShardId, TimeUs, micros};
+use crate::model::{GroupId, LogIndex, NodeId, Sequence, ShardId, TimeUs, micros};
 use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
 use crate::raft::{BarrierError, Group, Groups, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
@@ -225,26 +225,16 @@ fn publish_to_shard(broker: &Broker, call: pb::RelayPublish, submitted: Instant)
     let (tx, mut replies) = mpsc::channel::<(u64, Outcome)>(count.max(1));
     let ingest = broker.publishes.ingest_of(shard, group);
     let mut within = call.within_us.into_iter();
-    for (item, tag) in call.items.into_iter().zip(0..) {
+    for (mut content, tag) in call.items.into_iter().zip(0..) {
         let within = within.next().filter(|us| *us > 0).map(Duration::from_micros);
-        let Some(part) = permit.split(item.batch.len()) else {
+        let Some(part) = permit.split(content.batch.len()) else {
             break;
         };
-        let wishes = BatchOptions::from_item(&item);
-        ingest.mark_closed(item.closed);
-        ingest.submit(Item {
-            options: wishes,
-            batch: item.batch,
-            digest: item.digest,
-            producer: item.producer,
-            expect: item.expect,
-            stream_revision: Revision::new(item.stream_revision),
-            source: item.source,
-            permit: part,
-            relayed: true,
-            deadline: within.and_then(|within| submitted.checked_add(within)),
-            reply: ReplyTo::new(tag, submitted, &tx),
-        });
+        ingest.mark_closed(std::mem::take(&mut content.closed));
+        content.waited = None;
+        let mut item = Item::new(content, part, ReplyTo::new(tag, submitted, &tx));
+        (item.relayed, item.deadline) = (true, within.and_then(|within| submitted.checked_add(within)));
+        ingest.submit(item);
     }
     async move {
         drop(tx);

@@ -14,7 +14,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
-use crate::wire::internal::{Instructions, OriginalPosition, SourceFamily, SourceStamp};
+use crate::wire::internal::{Instructions, OriginalPosition, PublishItem, SourceFamily, SourceStamp};
 
 /// A source sequence that no destination shard ever expects. It is used to query a shard's position in the source: the
 /// shard rejects a write at this sequence, and reports the sequence that it does expect.
@@ -74,9 +74,14 @@ async fn submit(
         let access = accesses.get(shard).ok_or(SourceError::StreamChanged)?;
         broker.publishes().admit(access.place.group)?;
         let reply = ReplyTo::new(tag as u64, Instant::now(), &channel);
-        let mut item = Item::new(batch, stream.revision, permit.ok_or(SourceError::BufferFull)?, reply);
-        item.source = Some(stamp);
-        item.options.instructions = instructions;
+        let content = PublishItem {
+            batch,
+            stream_revision: stream.revision.get(),
+            source: Some(stamp),
+            instructions,
+            ..PublishItem::default()
+        };
+        let item = Item::new(content, permit.ok_or(SourceError::BufferFull)?, reply);
         broker.publishes().submit(access, item);
     }
     drop(channel);

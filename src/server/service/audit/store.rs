@@ -16,7 +16,7 @@ use crate::machine::ItemOutcome;
 use crate::model::TimeUs;
 use crate::model::access::{AUDIT_STREAM, SYSTEM_NAMESPACE};
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields};
-use crate::wire::v1;
+use crate::wire::{internal as pb, v1};
 
 /// The reason why events were not written, or may not have been written.
 #[derive(Debug, thiserror::Error)]
@@ -104,14 +104,14 @@ async fn submit(
         what: "memory for publishes",
     })?;
     let (channel, mut outcomes) = mpsc::channel(1);
-    let mut item = Item::new(
+    let content = pb::PublishItem {
+        work: work::of_records(&stream.spec, &batch, None),
         batch,
-        stream.revision,
-        permit,
-        ReplyTo::new(0, Instant::now(), &channel),
-    );
-    item.options.work = work::of_records(&stream.spec, &item.batch, None);
-    item.expect = expect;
+        expect,
+        stream_revision: stream.revision.get(),
+        ..pb::PublishItem::default()
+    };
+    let item = Item::new(content, permit, ReplyTo::new(0, Instant::now(), &channel));
     broker.publishes().submit(&access, item);
     // The channel closes if the reply is lost.
     drop(channel);

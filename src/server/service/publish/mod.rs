@@ -24,10 +24,9 @@ use super::{Input, ServiceError, SessionKind, SessionStream};
 use crate::access::Rate;
 use crate::admission::Admission;
 use crate::base::RetryClass;
-use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::PublishError;
-use crate::broker::publish::ingest::{Ingest, Outcome, ReplyTo, Reservation};
+use crate::broker::publish::ingest::{Ingest, Item, Outcome, ReplyTo};
 use crate::broker::publish::transform::slot_of;
 use crate::broker::publish::validate::{Unvalidated, check_subject};
 use crate::broker::{Broker, namespace_or_default};
@@ -54,15 +53,6 @@ struct Part {
     shard: u32,
     positions: Vec<usize>,
     builder: BatchBuilder,
-}
-
-/// The messages of a request that go to one shard, validated and with their memory reserved.
-struct PreparedPart {
-    shard: u32,
-    positions: Vec<usize>,
-    batch: ValidatedBatch,
-    permit: BytePermit,
-    ingest: Ingest,
 }
 
 type StreamCheck = dyn Fn(&StreamView) -> Result<(), ServiceError> + Sync;
@@ -188,7 +178,7 @@ impl PublishHandler {
             return Err(ServiceError::new(reason::STOPPING, why));
         }
         let deadline = retry_deadline(&stream, request, received)?;
-        let parts = split(&stream, request.messages.iter())?;
+        let mut parts = split(&stream, request.messages.iter())?;
         if request.atomic || has_new_expectations(request.expect.as_ref()) {
             self.resolver.require(
                 Feature::AtomicPublish,
@@ -212,37 +202,38 @@ impl PublishHandler {
                 ),
             ));
         }
-        let counted = |error: ServiceError| {
-            broker.metrics().record_rejection(error.reason.word);
-            error
+        let (tx, mut rx) = mpsc::channel(parts.len());
+        let mut submit = || {
+            let rights = PublishRights::compile(context, &stream)?;
+            let (mut items, mut bytes) = (Vec::with_capacity(parts.len()), 0);
+            for (part, tag) in parts.iter_mut().zip(0..) {
+                let access = broker.shard(&stream, part.shard)?;
+                let of_request = (request.messages.len(), request.expect.as_ref());
+                let mut batch = self.validate_part((context, &rights), &stream, part, of_request)?;
+                (batch.content.atomic, bytes) = (request.atomic, bytes + batch.bytes() as u64);
+                let permit = batch.reserve(self)?;
+                let mut item = Item::new(batch.content, permit, ReplyTo::new(tag, checked, &tx));
+                item.deadline = deadline;
+                items.push((broker.publishes().ingest(&access), item));
+            }
+            check(&stream)?;
+            context.charge(Rate::Publish, bytes);
+            Ingest::submit_all(items).map_err(ServiceError::from)
         };
-        let ready = self.prepare(context, &stream, parts, request.expect.as_ref());
-        let ready = ready.map_err(counted)?;
-        check(&stream).map_err(counted)?;
-        context.charge(Rate::Publish, ready.iter().map(|part| part.batch.bytes() as u64).sum());
-        let (tx, mut rx) = mpsc::channel(ready.len());
-        let submitted = self.submit_all(ready, (request, checked, deadline), &tx);
-        let places = submitted.map_err(counted)?;
+        submit().inspect_err(|error| broker.metrics().record_rejection(error.reason.word))?;
         // Messages may be stored from here on, so do not return early. The channel closes if a reply is lost.
         drop(tx);
         let mut acks = vec![v1::MessageAck::default(); request.messages.len()];
         let (mut stored, mut is_mirrored) = (0, true);
         let mut failures = Vec::new();
-        while stored + failures.len() < places.len() {
+        while stored + failures.len() < parts.len() {
             let Some((tag, outcome)) = rx.recv().await else {
                 failures.push(lost_outcome());
                 break;
             };
             is_mirrored &= outcome.as_ref().is_ok_and(ItemOutcome::is_mirrored);
-            let result = match usize::try_from(tag).ok().and_then(|tag| places.get(tag)) {
-                Some((shard, places)) => for_each_ack(*shard, places, outcome, |place, ack| {
-                    if let Some(slot) = acks.get_mut(place) {
-                        *slot = ack;
-                    }
-                }),
-                None => Err(lost_outcome()),
-            };
-            match result {
+            let part = &parts[tag as usize];
+            match for_each_ack(part.shard, &part.positions, outcome, |place, ack| acks[place] = ack) {
                 Ok(()) => stored += 1,
                 Err(e) => failures.push(e),
             }
@@ -266,76 +257,32 @@ impl PublishHandler {
         })
     }
 
-    /// Validates the batch for each shard and reserves its memory. Runs before any batch is submitted, so an error here
-    /// means that nothing was stored.
-    fn prepare(
+    /// Builds and validates the batch for one shard of a request with `count` messages.
+    fn validate_part(
         &self,
-        context: &RequestContext,
+        caller: (&RequestContext, &PublishRights),
         stream: &StreamView,
-        parts: Vec<Part>,
-        expect: Option<&v1::Expectation>,
-    ) -> Result<Vec<PreparedPart>, ServiceError> {
-        let broker = &self.broker;
-        let mut ready = Vec::with_capacity(parts.len());
-        let count = parts.iter().map(|part| part.positions.len()).sum();
-        let rights = PublishRights::compile(context, stream)?;
-        for mut part in parts {
-            let access = broker.shard(stream, part.shard)?;
-            broker.publishes().admit(access.place.group)?;
-            let batch = part
-                .builder
-                .build(stream.codec())
-                .ok_or_else(|| ServiceError::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
-            let candidate = Candidate {
-                batch: Unvalidated::Built(&batch),
-                shard: part.shard,
-                map_epoch: stream.map.epoch(),
-                expect,
-            };
-            let batch = ValidatedBatch::new(self, (context, &rights), stream, candidate);
-            let batch = batch.map_err(|rejection| match rejection {
-                Rejection::Records(fault) => {
-                    match fault
-                        .records
-                        .first()
-                        .and_then(|record| part.positions.get(*record as usize))
-                    {
-                        Some(place) => message_error(*place, count, fault.error),
-                        None => fault.error.into(),
-                    }
-                }
-                Rejection::Transform(error) => error.into(),
-                Rejection::Other(error) => error,
-            })?;
-            ready.push(PreparedPart {
-                permit: batch.reserve(self)?,
-                ingest: broker.publishes().ingest(&access),
-                batch,
-                shard: part.shard,
-                positions: part.positions,
-            });
+        part: &mut Part,
+        (count, expect): (usize, Option<&v1::Expectation>),
+    ) -> Result<ValidatedBatch, ServiceError> {
+        if let Some(place) = stream.shards.get(part.shard as usize) {
+            self.broker.publishes().admit(place.group)?;
         }
-        Ok(ready)
-    }
-
-    /// Submits the batch for each shard, or no batch at all if any shard's queue is full. Returns each batch's shard
-    /// and the positions of its messages in the request, indexed by the tag of its reply.
-    fn submit_all(
-        &self,
-        ready: Vec<PreparedPart>,
-        (request, submitted, deadline): (&v1::PublishRequest, Instant, Option<Instant>),
-        replies: &mpsc::Sender<(u64, Outcome)>,
-    ) -> Result<Vec<(u32, Vec<usize>)>, ServiceError> {
-        let ingests: Vec<Ingest> = ready.iter().map(|part| part.ingest.clone()).collect();
-        let slots: Vec<Reservation<'_>> = ingests.iter().map(Ingest::reserve).collect::<Result<_, _>>()?;
-        let mut places = Vec::with_capacity(ready.len());
-        for ((part, slot), tag) in ready.into_iter().zip(slots).zip(0..) {
-            places.push((part.shard, part.positions));
-            let mut item = part.batch.into_item(part.permit, ReplyTo::new(tag, submitted, replies));
-            (item.options.atomic, item.deadline) = (request.atomic, deadline);
-            slot.submit(item);
-        }
-        Ok(places)
+        let batch = part.builder.build(stream.codec());
+        let batch =
+            batch.ok_or_else(|| ServiceError::new(reason::BAD_MESSAGE, "a part of the publish has no messages"))?;
+        let candidate = Candidate {
+            batch: Unvalidated::Built(&batch),
+            shard: part.shard,
+            map_epoch: stream.map.epoch(),
+            expect,
+        };
+        ValidatedBatch::new(self, caller, stream, candidate).map_err(|rejection| match rejection {
+            Rejection::Records(fault) if !fault.records.is_empty() => {
+                message_error(part.positions[fault.records[0] as usize], count, fault.error)
+            }
+            Rejection::Records(_) | Rejection::Transform(_) | Rejection::Other(_) => rejection.into(),
+        })
     }
 }
 

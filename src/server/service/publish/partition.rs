@@ -7,12 +7,12 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::rights::PublishRights;
-use super::validated::{Candidate, Rejection, ValidatedBatch};
+use super::validated::{Candidate, ValidatedBatch};
 use super::{PublishHandler, lost_outcome};
 use crate::access::Rate;
 use crate::base::reason;
 use crate::broker::error::PublishError;
-use crate::broker::publish::ingest::ReplyTo;
+use crate::broker::publish::ingest::{Item, ReplyTo};
 use crate::broker::publish::validate::Unvalidated;
 use crate::machine::ItemOutcome;
 use crate::model::Sequence;
@@ -50,7 +50,18 @@ impl PublishHandler {
         let (started, access) = (Instant::now(), self.broker.shard(stream, sent.shard)?);
         let admit = async {
             self.broker.publishes().admit(access.place.group)?;
-            let batch = self.validate(context, stream, &sent)?;
+            let candidate = Candidate {
+                batch: Unvalidated::Built(&sent.batch),
+                shard: sent.shard,
+                map_epoch: stream.map.epoch(),
+                expect: None,
+            };
+            let rights = PublishRights::compile(context, stream)?;
+            let batch = ValidatedBatch::new(self, (context, &rights), stream, candidate)?;
+            if batch.needs_split(stream) {
+                let why = "the batch has too many records for this stream; use smaller batches";
+                return Err(ServiceError::new(reason::BATCH_TOO_LARGE, why));
+            }
             let permit = match batch.reserve(self) {
                 Ok(permit) => permit,
                 Err(error) => {
@@ -62,17 +73,18 @@ impl PublishHandler {
                         .ok_or(error)?
                 }
             };
-            Ok::<_, ServiceError>((batch, permit))
+            Ok((batch, permit))
         };
         let (batch, permit) = admit
             .await
             .inspect_err(|error| self.broker.metrics().record_rejection(error.reason.word))?;
         context.charge_session(Rate::Publish, batch.bytes() as u64);
         let (reply, mut outcome) = mpsc::channel(1);
-        let mut item = batch.into_item(permit, ReplyTo::new(0, started, &reply));
+        let mut content = batch.content;
         // The shard need not compute a digest.
-        (item.producer, item.digest) = (sent.producer, sent.producer.map(|_| 0));
-        item.options.earlier_settled = sent.is_oldest;
+        (content.producer, content.digest) = (sent.producer, sent.producer.map(|_| 0));
+        content.earlier_settled = sent.is_oldest;
+        let item = Item::new(content, permit, ReplyTo::new(0, started, &reply));
         self.broker.publishes().submit(&access, item);
         Ok(async move {
             match outcome.recv().await.ok_or_else(lost_outcome)?.1? {
@@ -81,30 +93,5 @@ impl PublishHandler {
                 ItemOutcome::AllDuplicates(_) => Err(lost_outcome().into()),
             }
         })
-    }
-
-    fn validate(
-        &self,
-        context: &RequestContext,
-        stream: &StreamView,
-        sent: &PartitionBatch,
-    ) -> Result<ValidatedBatch, ServiceError> {
-        let candidate = Candidate {
-            batch: Unvalidated::Built(&sent.batch),
-            shard: sent.shard,
-            map_epoch: stream.map.epoch(),
-            expect: None,
-        };
-        let rights = PublishRights::compile(context, stream)?;
-        match ValidatedBatch::new(self, (context, &rights), stream, candidate) {
-            Ok(batch) if batch.needs_split(stream) => Err(ServiceError::new(
-                reason::BATCH_TOO_LARGE,
-                "the batch has too many records for this stream; use smaller batches",
-            )),
-            Ok(batch) => Ok(batch),
-            Err(Rejection::Records(fault)) => Err(fault.error.into()),
-            Err(Rejection::Transform(error)) => Err(error.into()),
-            Err(Rejection::Other(error)) => Err(error),
-        }
     }
 }

@@ -25,7 +25,7 @@ use crate::base::RetryClass;
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::error::{PublishError, StreamError};
-use crate::broker::publish::ingest::{Outcome, ReplyTo};
+use crate::broker::publish::ingest::{Item, Outcome, ReplyTo};
 use crate::broker::publish::validate::Unvalidated;
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
@@ -312,7 +312,7 @@ impl Session {
         };
         // An earlier attempt may have stored the batch before the stream's settings changed. The digest of the batch as
         // it was sent lets the shard recognize a retry.
-        let digest = (error.is_some() || validated.is_transformed()).then(|| machine::batch_digest(&batch.batch));
+        let digest = (error.is_some() || validated.is_transformed).then(|| machine::batch_digest(&batch.batch));
         let submitted = self.submit(&batch, validated, digest, replies);
         match (submitted, error) {
             (Ok(tag), Some(error)) => {
@@ -379,8 +379,7 @@ impl Session {
                 error
             }
             Rejection::Transform(_) if can_split => split(),
-            Rejection::Transform(error) => error.into(),
-            Rejection::Other(error) => error,
+            Rejection::Transform(_) | Rejection::Other(_) => rejection.into(),
         })?;
         if let Some(place) = self.stream.shards.get(batch.shard as usize) {
             broker.publishes().admit(place.group)?;
@@ -426,15 +425,20 @@ impl Session {
         self.in_flight
             .insert(tag, (batch.shard, batch.producer_sequence, bytes));
         self.bytes_in_flight += bytes;
-        let mut item = validated.into_item(permit, ReplyTo::new(tag, self.received, replies));
-        (item.options.divisible, item.digest) = (batch.divisible, digest);
-        item.producer = Some(pb::ProducerStamp {
-            producer_id: self.producer,
-            epoch: self.epoch,
-            sequence: batch.producer_sequence,
-        });
+        let mut content = validated.content;
+        (content.divisible, content.digest) = (batch.divisible, digest);
+        content.producer = Some(self.stamp(batch.producer_sequence));
+        let item = Item::new(content, permit, ReplyTo::new(tag, self.received, replies));
         broker.publishes().submit(&access, item);
         Ok(tag)
+    }
+
+    fn stamp(&self, sequence: u64) -> pb::ProducerStamp {
+        pb::ProducerStamp {
+            producer_id: self.producer,
+            epoch: self.epoch,
+            sequence,
+        }
     }
 
     /// Queues a leader hint for the client if the shard's term has changed and another node now leads it.
@@ -459,11 +463,7 @@ impl Session {
         let Some(_claim) = self.claim.hold() else { return };
         for (shard, &sequence) in &self.used {
             if let Some(access) = self.shards.get(shard) {
-                let stamp = pb::ProducerStamp {
-                    producer_id: self.producer,
-                    epoch: self.epoch,
-                    sequence,
-                };
+                let stamp = self.stamp(sequence);
                 self.handler.broker.publishes().ingest(access).mark_closed([stamp]);
             }
         }

@@ -9,11 +9,10 @@ use super::rights::PublishRights;
 use crate::base::budget::BytePermit;
 use crate::broker::error::PublishError;
 use crate::broker::publish::counters::increments;
-use crate::broker::publish::ingest::{BatchOptions, Item, ReplyTo, work};
+use crate::broker::publish::ingest::work;
 use crate::broker::publish::transform::{transform_batch, transform_expectation};
 use crate::broker::publish::validate::{BatchFault, Unvalidated, check_subject_lengths, is_larger_than_stream};
 use crate::control::view::StreamView;
-use crate::model::Revision;
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError};
 
@@ -35,6 +34,15 @@ pub(super) enum Rejection {
     Other(ServiceError),
 }
 
+impl From<Rejection> for ServiceError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Records(BatchFault { error, .. }) | Rejection::Transform(error) => error.into(),
+            Rejection::Other(error) => error,
+        }
+    }
+}
+
 fn other(error: impl Into<ServiceError>) -> Rejection {
     Rejection::Other(error.into())
 }
@@ -42,11 +50,8 @@ fn other(error: impl Into<ServiceError>) -> Rejection {
 /// A batch that may be submitted to its shard, in the form in which it is stored.
 #[derive(Clone)]
 pub(super) struct ValidatedBatch {
-    batch: Bytes,
-    expect: Option<v1::Expectation>,
-    stream_revision: Revision,
-    is_transformed: bool,
-    pub options: BatchOptions,
+    pub content: pb::PublishItem,
+    pub is_transformed: bool,
 }
 
 impl ValidatedBatch {
@@ -76,11 +81,10 @@ impl ValidatedBatch {
         }
         handler.namespace_quota.check(stream, sent).map_err(other)?;
         let transformed = transform_batch(stream, sent).map_err(Rejection::Transform)?;
-        Ok(Self {
-            is_transformed: transformed.is_some(),
-            expect: expect.map(Cow::into_owned),
-            ..Self::of(stream, transformed.unwrap_or_else(|| sent.clone()), instructions)
-        })
+        let is_transformed = transformed.is_some();
+        let mut valid = Self::of(stream, transformed.unwrap_or_else(|| sent.clone()), instructions);
+        (valid.is_transformed, valid.content.expect) = (is_transformed, expect.map(Cow::into_owned));
+        Ok(valid)
     }
 
     /// Returns an empty batch, which stores nothing but uses up the producer sequence of a rejected one.
@@ -90,48 +94,35 @@ impl ValidatedBatch {
 
     fn of(stream: &StreamView, batch: Bytes, instructions: Option<pb::Instructions>) -> Self {
         Self {
-            options: BatchOptions {
+            content: pb::PublishItem {
                 increments: increments(stream, &batch),
                 work: work::of_records(&stream.spec, &batch, instructions.as_ref()),
                 instructions,
-                ..BatchOptions::default()
+                batch,
+                stream_revision: stream.revision.get(),
+                ..pb::PublishItem::default()
             },
-            batch,
-            expect: None,
-            stream_revision: stream.revision,
             is_transformed: false,
         }
     }
 
     /// Returns the size of the encoded messages.
     pub fn bytes(&self) -> usize {
-        self.batch.len()
-    }
-
-    pub fn is_transformed(&self) -> bool {
-        self.is_transformed
+        self.content.batch.len()
     }
 
     /// Returns `true` if the batch is larger than its stream, or too much work for one log entry. A part of it may fit.
     pub fn needs_split(&self, stream: &StreamView) -> bool {
-        is_larger_than_stream(stream, &self.batch)
-            || work::is_excessive(&stream.spec, &self.batch, self.options.instructions.as_ref())
+        let (batch, instructions) = (&self.content.batch, self.content.instructions.as_ref());
+        is_larger_than_stream(stream, batch) || work::is_excessive(&stream.spec, batch, instructions)
     }
 
     /// Reserves the memory that the batch occupies until its outcome is known.
     pub fn reserve(&self, handler: &PublishHandler) -> Result<BytePermit, PublishError> {
-        let bytes = self.bytes() + self.expect.as_ref().map_or(0, prost::Message::encoded_len);
+        let bytes = self.bytes() + self.content.expect.as_ref().map_or(0, prost::Message::encoded_len);
         let permit = handler.broker.publish_memory().try_acquire(bytes);
         permit.ok_or(PublishError::Overloaded {
             what: "memory for publishes",
         })
-    }
-
-    pub fn into_item(self, permit: BytePermit, reply: ReplyTo) -> Item {
-        Item {
-            expect: self.expect,
-            options: self.options,
-            ..Item::new(self.batch, self.stream_revision, permit, reply)
-        }
     }
 }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{InFlight, PendingBatch, ShardQueue};
+use super::{InFlight, Item, ShardQueue};
 use crate::base::RetryClass;
 use crate::error::PublishError;
 use crate::model::batch::BatchHeader;
@@ -111,7 +111,7 @@ impl ShardQueue {
             Route::Local(_) | Route::NoLeader => (None, None, Some(self.no_leader())),
         };
         if error.is_none() {
-            first.item.closed.append(&mut self.closed);
+            first.content.closed.append(&mut self.closed);
         }
         self.entries += 1;
         let number = self.entries;
@@ -132,11 +132,11 @@ impl ShardQueue {
         }
         let has_deadline = entry.batches.iter().any(|batch| batch.deadline.is_some());
         // A standalone node never resends a batch, so it does not keep the bytes.
-        let item_of = |batch: &mut PendingBatch| {
+        let item_of = |batch: &mut Item| {
             if router.is_standalone() {
-                std::mem::take(&mut batch.item)
+                std::mem::take(&mut batch.content)
             } else {
-                batch.item.clone()
+                batch.content.clone()
             }
         };
         Some(Entry {
@@ -145,7 +145,7 @@ impl ShardQueue {
                 .batches
                 .iter()
                 .filter(|_| has_deadline)
-                .map(PendingBatch::within_us)
+                .map(Item::within_us)
                 .collect(),
             work: entry.batches.iter().map(bundle_work).sum(),
             items: entry.batches.iter_mut().map(item_of).collect(),
@@ -162,7 +162,7 @@ impl ShardQueue {
     }
 
     /// Collects the batches for the next entry.
-    fn build_entry(&mut self) -> Vec<PendingBatch> {
+    fn build_entry(&mut self) -> Vec<Item> {
         let (mut bytes, mut body_bytes, mut entry_work) = (0, 0, 0u32);
         let stream = self.rounds.router.view.stream_of(self.shard);
         let mut batches = Vec::with_capacity(self.waiting.len());
@@ -181,10 +181,12 @@ impl ShardQueue {
             } else if self.is_blocked(&waiting) {
                 self.reject_blocked(waiting);
             } else {
-                bytes += waiting.item.encoded_len();
-                body_bytes += body_of(&waiting.item);
-                let item_work = stream.as_ref().map(|stream| work::of_item(&stream.spec, &waiting.item));
-                waiting.work = item_work.unwrap_or(waiting.item.work);
+                bytes += waiting.content.encoded_len();
+                body_bytes += body_of(&waiting.content);
+                let item_work = stream
+                    .as_ref()
+                    .map(|stream| work::of_item(&stream.spec, &waiting.content));
+                waiting.work = item_work.unwrap_or(waiting.content.work);
                 entry_work = entry_work.saturating_add(waiting.work);
                 batches.push(self.begin_attempt(waiting));
             }
@@ -212,6 +214,6 @@ fn body_of(item: &pb::PublishItem) -> usize {
 
 /// Returns the work that a batch adds to an entry that several shards share. The decompressed size is included, so that
 /// such an entry also stays within `ENTRY_BODY_BYTES`.
-fn bundle_work(waiting: &PendingBatch) -> u64 {
-    u64::from(waiting.work) + body_of(&waiting.item) as u64 * u64::from(ENTRY_WORK_MAX) / ENTRY_BODY_BYTES as u64
+fn bundle_work(waiting: &Item) -> u64 {
+    u64::from(waiting.work) + body_of(&waiting.content) as u64 * u64::from(ENTRY_WORK_MAX) / ENTRY_BODY_BYTES as u64
 }

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, PendingBatch, RELAY_TIMEOUT, ShardQueue};
+use super::{Item, LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, RELAY_TIMEOUT, ShardQueue};
 use crate::base::RetryClass;
 use crate::error::{PublishError, Reachability};
 use crate::machine::{ItemOutcome, PublishRejection};
-use crate::publish::ingest::{Outcome, send_outcome};
+use crate::publish::item::Outcome;
 use crate::raft::ProposeError;
 
 impl ShardQueue {
     /// Reports an outcome to the caller, or queues the batch for a retry.
-    pub(super) fn handle_outcome(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
+    pub(super) fn handle_outcome(&mut self, mut waiting: Item, outcome: Outcome) {
         // The caller has already been told that the outcome is unknown.
         if waiting.reply.is_none() {
             return;
@@ -64,7 +64,7 @@ impl ShardQueue {
 
     /// Returns how long a batch with this outcome is retried. A batch with a producer sequence is retried for longer
     /// than a typical failover, because its producer would resend it anyway.
-    fn timeout(&self, waiting: &PendingBatch, outcome: &Outcome) -> Duration {
+    fn timeout(&self, waiting: &Item, outcome: &Outcome) -> Duration {
         if reported_reach(outcome).is_some() || self.rounds.router.without_quorum(self.group()).is_some() {
             NO_QUORUM_TIMEOUT
         } else if waiting.producer().is_some() {
@@ -75,12 +75,12 @@ impl ShardQueue {
     }
 
     /// Fails a batch that no leader accepted. The outcome is unknown if an earlier attempt may have stored it.
-    pub(super) fn reject(&mut self, waiting: PendingBatch) {
+    pub(super) fn reject(&mut self, waiting: Item) {
         self.complete(waiting, Err(self.no_leader()));
     }
 
     /// Rejects a batch because an earlier batch of the same producer has an unknown outcome and must be resent first.
-    pub(super) fn reject_blocked(&mut self, waiting: PendingBatch) {
+    pub(super) fn reject_blocked(&mut self, waiting: Item) {
         let group = self.group();
         let why = match self.rounds.router.without_quorum(group) {
             Some(reach) => PublishError::NoQuorum { group, reach },
@@ -90,7 +90,7 @@ impl ShardQueue {
     }
 
     /// Sends the final outcome of a batch to its caller.
-    pub(super) fn respond(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
+    pub(super) fn respond(&mut self, mut waiting: Item, outcome: Outcome) {
         let group = self.group();
         let stamp = waiting.stamp().copied();
         // An earlier attempt with an unknown outcome makes the batch uncertain, even if the batch is blocked and was
@@ -138,11 +138,9 @@ impl ShardQueue {
             // unknown.
             self.unknown_outcomes.on_resume(producer);
         }
-        let counted = !waiting.relayed && !waiting.is_query;
-        if let Some((reply, permit)) = waiting.reply.take() {
-            let is_unknown = outcome.is_err() && waiting.uncertain;
-            let is_stored = outcome.is_ok();
-            send_outcome(&self.rounds.metrics, counted, reply, permit, outcome);
+        let (is_unknown, is_stored) = (outcome.is_err() && waiting.uncertain, outcome.is_ok());
+        if waiting.reply.is_some() {
+            waiting.respond(&self.rounds.metrics, outcome);
             match stamp {
                 Some(stamp) if is_stored => self.unknown_outcomes.on_outcome(&stamp),
                 Some(stamp) if is_unknown && self.unknown_outcomes.add(&stamp) => self.fail_later_batches(&stamp),

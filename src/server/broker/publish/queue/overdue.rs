@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{InFlight, NO_QUORUM_TIMEOUT, PROGRESS_CHECK_INTERVAL, PendingBatch, RELAY_TIMEOUT, ShardQueue};
+use super::{InFlight, Item, NO_QUORUM_TIMEOUT, PROGRESS_CHECK_INTERVAL, RELAY_TIMEOUT, ShardQueue};
 use crate::wire::internal as pb;
 
 impl ShardQueue {
@@ -77,7 +77,7 @@ impl ShardQueue {
     /// Fails the batches whose callers have waited for `NO_QUORUM_TIMEOUT`. Their log entries stay in the in-flight
     /// queue to preserve the order.
     fn fail_overdue(&mut self) {
-        let is_late = |waiting: &PendingBatch| waiting.submitted.elapsed() >= NO_QUORUM_TIMEOUT;
+        let is_late = |waiting: &Item| waiting.submitted.elapsed() >= NO_QUORUM_TIMEOUT;
         let (mut late, failed): (VecDeque<_>, VecDeque<_>) =
             std::mem::take(&mut self.failed).into_iter().partition(is_late);
         self.failed = failed;
@@ -99,7 +99,7 @@ impl ShardQueue {
     /// Fails the producer's in-flight batches that come after the batch `stamp`, whose outcome is unknown. They must
     /// not be acknowledged before that batch is resent.
     pub(super) fn fail_later_batches(&mut self, stamp: &pb::ProducerStamp) {
-        let is_later = |waiting: &PendingBatch| {
+        let is_later = |waiting: &Item| {
             waiting.stamp().is_some_and(|other| {
                 (other.producer_id, other.epoch) == (stamp.producer_id, stamp.epoch) && other.sequence > stamp.sequence
             })
@@ -117,24 +117,20 @@ impl ShardQueue {
 impl InFlight {
     /// Detaches the reply channels of the selected batches, so that their callers can be failed. The batches stay in
     /// flight.
-    fn detach_replies(&mut self, which: impl Fn(&PendingBatch) -> bool) -> Vec<PendingBatch> {
+    fn detach_replies(&mut self, which: impl Fn(&Item) -> bool) -> Vec<Item> {
         let mut taken = Vec::new();
         for waiting in self.batches.iter_mut().filter(|waiting| which(waiting)) {
-            let Some(reply) = waiting.reply.take() else { continue };
-            taken.push(PendingBatch {
-                item: pb::PublishItem {
-                    producer: waiting.item.producer,
-                    ..pb::PublishItem::default()
-                },
-                submitted: waiting.submitted,
-                reply: Some(reply),
-                relayed: waiting.relayed,
-                deadline: waiting.deadline,
-                is_query: waiting.is_query,
-                uncertain: waiting.uncertain || self.was_sent,
-                may_be_in_transit: waiting.may_be_in_transit,
-                work: 0,
-            });
+            if let Some(reply) = waiting.reply.take() {
+                taken.push(Item {
+                    content: pb::PublishItem {
+                        producer: waiting.content.producer,
+                        ..pb::PublishItem::default()
+                    },
+                    reply: Some(reply),
+                    uncertain: waiting.uncertain || self.was_sent,
+                    ..*waiting
+                });
+            }
         }
         taken
     }

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::outcome::may_be_stored;
-use super::{PendingBatch, ShardQueue};
+use super::{Item, ShardQueue};
 use crate::error::PublishError;
 use crate::machine::{DuplicateItem, ItemOutcome, StoredItem};
 use crate::model::Sequence;
-use crate::publish::ingest::Outcome;
+use crate::publish::item::Outcome;
 use crate::raft::Positions;
 use crate::read::confirmed::STANDBY_TIMEOUT;
 
@@ -40,7 +40,7 @@ impl Condition {
 /// The held outcomes in order. Those without a condition only wait for their turn.
 #[derive(Default)]
 pub(super) struct Unconfirmed {
-    queue: VecDeque<(PendingBatch, Outcome, Option<Condition>)>,
+    queue: VecDeque<(Item, Outcome, Option<Condition>)>,
     /// Whether a task waits for the condition of the first outcome.
     is_awaited: bool,
 }
@@ -53,13 +53,13 @@ impl Unconfirmed {
 
 impl ShardQueue {
     /// Reports the final outcome of a batch, as soon as the stream's durability allows it.
-    pub(super) fn complete(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
+    pub(super) fn complete(&mut self, mut waiting: Item, outcome: Outcome) {
         let condition = self.condition_of(&outcome);
         if waiting.relayed || (condition.is_none() && self.unconfirmed.is_empty()) {
             return self.respond(waiting, outcome);
         }
         // An unavailable standby must not use up the memory that other streams need.
-        waiting.item.batch = Bytes::new();
+        waiting.content.batch = Bytes::new();
         if let Some((reply, permit)) = &mut waiting.reply {
             reply.released_bytes = permit.bytes();
             permit.shrink_to(0);

@@ -12,10 +12,11 @@ use tokio::sync::mpsc;
 use super::{Entry, Receipt, lookups};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::PublishError;
-use crate::broker::publish::ingest::{Outcome, ReplyTo};
+use crate::broker::publish::ingest::{Item, Outcome, ReplyTo};
 use crate::control::view::StreamView;
 use crate::model::limits::SESSION_WINDOW_BATCHES_MAX;
 use crate::publish::producer_usage::consumes_sequence;
+use crate::publish::rights::PublishRights;
 use crate::publish::validated::ValidatedBatch;
 use crate::publish::{PublishHandler, for_each_ack, lost_outcome, split};
 use crate::resolver::{STALE_VIEW_REASONS, check_not_restoring};
@@ -204,40 +205,44 @@ impl<R: Receipt> Producer<R> {
 
     fn encode(&self, entries: &[Entry<R>]) -> Result<ValidatedBatch, ServiceError> {
         let messages: Vec<_> = entries.iter().flat_map(|entry| entry.append.messages()).collect();
-        let parts = split(&self.stream, messages.into_iter())?;
-        let expect = entries.first().and_then(|entry| entry.append.expectation());
+        let (count, first) = (messages.len(), &entries[0].append);
+        let mut part = split(&self.stream, messages.into_iter())?
+            .pop()
+            .ok_or(PublishError::Removed)?;
         // The appender has checked each caller's grants.
-        let mut parts = self
+        let system = RequestContext::system();
+        let caller = (&system, &PublishRights::compile(&system, &self.stream)?);
+        let mut batch = self
             .handler
-            .prepare(&RequestContext::system(), &self.stream, parts, expect)?;
-        let mut batch = parts.pop().ok_or(PublishError::Removed)?.batch;
-        batch.options.divisible = entries.len() > 1;
-        if batch.options.divisible && batch.needs_split(&self.stream) {
+            .validate_part(caller, &self.stream, &mut part, (count, first.expectation()))?;
+        (batch.content.divisible, batch.content.atomic) = (entries.len() > 1, first.has(|unit| unit.is_atomic));
+        if batch.content.divisible && batch.needs_split(&self.stream) {
             return Err(ServiceError::new(reason::BATCH_TOO_LARGE, "the batch must be split"));
         }
-        batch.options.atomic = entries
-            .first()
-            .is_some_and(|entry| entry.append.has(|unit| unit.is_atomic));
         Ok(batch)
     }
 
     fn submit(&mut self, index: usize, replies: &mpsc::Sender<(u64, Outcome)>) -> Result<(), ServiceError> {
-        let mut encoded = match &self.batches[index].sent {
+        let encoded = match &self.batches[index].sent {
             Some(sent) => sent.clone(),
             None => self.encode(&self.batches[index].entries)?,
         };
-        encoded.options.divisible &= index >= self.unknown;
-        encoded.options.earlier_settled = index == 0;
         let broker = &self.handler.broker;
         let (access, permit) = (broker.shard(&self.stream, self.shard)?, encoded.reserve(&self.handler)?);
-        self.batches[index].sent = Some(encoded.clone());
-        let mut item = encoded.into_item(permit, ReplyTo::new(index as u64, Instant::now(), replies));
+        let content = &mut self.batches[index].sent.insert(encoded).content;
+        content.divisible &= index >= self.unknown;
+        content.earlier_settled = index == 0;
         // A batch that is sent again goes to the stream as it is now.
-        item.stream_revision = self.stream.revision;
-        item.producer = Some(pb::ProducerStamp {
+        content.stream_revision = self.stream.revision.get();
+        content.producer = Some(pb::ProducerStamp {
             sequence: self.stamp.sequence + 1 + index as u64,
             ..self.stamp
         });
+        let item = Item::new(
+            content.clone(),
+            permit,
+            ReplyTo::new(index as u64, Instant::now(), replies),
+        );
         broker.publishes().submit(&access, item);
         Ok(())
     }
