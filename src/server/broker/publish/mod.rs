@@ -17,12 +17,14 @@ mod schedules;
 pub mod transform;
 pub mod validate;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use self::ingest::{Ingest, Ingests, Item};
+pub use self::rounds::Feeder;
+use self::rounds::{Member, Rounds};
 use super::ShardAccess;
 use super::error::PublishError;
 use super::read::Replicas;
@@ -43,6 +45,7 @@ pub struct Publishes {
     pub(super) alarms: Alarms,
     /// Memory that batches hold from their arrival until their ack.
     pub(super) memory: ByteBudget,
+    pub(super) rounds: Arc<Rounds>,
     pub(super) ingests: Arc<Mutex<Ingests>>,
 }
 
@@ -96,6 +99,12 @@ impl Publishes {
     /// Submits a validated batch to its shard. The outcome is always sent to the item's reply channel.
     pub fn submit(&self, access: &ShardAccess, item: Item) {
         self.ingest(access).submit(item);
+    }
+
+    /// Announces `bytes` for the next round of `group`, which starts `feeder`. It is `None` if it has yet to take the
+    /// messages of an earlier call.
+    pub fn schedule(&self, group: GroupId, feeder: Option<Weak<dyn Feeder>>, bytes: usize) {
+        self.rounds.schedule(group, feeder.map(Member::Feeder), bytes);
     }
 
     /// Returns the publish queue of a shard, whether its leader is local or remote.

@@ -45,7 +45,7 @@ pub(super) use self::entry::{Entry, Ticket};
 use self::unknown_outcomes::UnknownOutcomes;
 use super::forward::{EntryOutcome, RELAY_TIMEOUT, wait_for_route};
 use super::item::Item;
-use super::rounds::Rounds;
+use super::rounds::{Member, Rounds};
 use crate::base::Backoff;
 use crate::error::PublishError;
 use crate::model::{GroupId, NodeId, ShardId};
@@ -209,7 +209,11 @@ impl ShardQueue {
             self.await_route();
         } else if !self.waiting.is_empty() && !self.is_pipeline_full() {
             let group = self.scheduled_in.unwrap_or_else(|| self.group());
-            let queue = self.scheduled_in.replace(group).is_none().then(|| self.this.clone());
+            let queue = self
+                .scheduled_in
+                .replace(group)
+                .is_none()
+                .then(|| Member::Queue(self.this.clone()));
             self.rounds.schedule(group, queue, std::mem::take(&mut self.new_bytes));
         }
         let reported = std::mem::replace(&mut self.reported_waiting, self.waiting.len());

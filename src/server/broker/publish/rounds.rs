@@ -2,9 +2,13 @@
 //!
 //! A *round* takes one entry from each ready shard of the group, and proposes or forwards them together. Groups share
 //! neither loops nor calls, because a stalled group would delay the others.
+//!
+//! The loop also runs the [`Feeder`]s of its shards, so a shard needs no task to build batches or to answer their callers.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -29,14 +33,32 @@ use crate::router::{DISK_POLL_INTERVAL, Route, Router};
 /// A loop exits after an interval without a round.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Holds messages that it turns into batches only when a round starts.
+pub trait Feeder: Send + Sync {
+    /// Submits the messages, and handles their outcomes. The future runs in the publish loop, so it must not block.
+    fn feed(self: Arc<Self>) -> BoxFuture<'static, ()>;
+}
+
+/// A participant in a round.
+pub(super) enum Member {
+    Queue(Weak<Mutex<ShardQueue>>),
+    Feeder(Weak<dyn Feeder>),
+}
+
 /// The shards that wait for a group's next round.
 #[derive(Default)]
 struct Ready {
-    queues: Vec<Weak<Mutex<ShardQueue>>>,
+    members: Vec<Member>,
     bytes: usize,
     /// The loop is notified only once this many bytes are waiting.
     wanted_bytes: usize,
     filled: Arc<Notify>,
+}
+
+impl Ready {
+    fn is_due(&self) -> bool {
+        self.bytes >= self.wanted_bytes && !self.members.is_empty()
+    }
 }
 
 /// The publish loops of a node.
@@ -71,8 +93,8 @@ impl Rounds {
         }
     }
 
-    /// Adds `bytes` to the next round of `group`. `queue` is `None` if the shard has already joined that round.
-    pub(super) fn schedule(self: &Arc<Self>, group: GroupId, queue: Option<Weak<Mutex<ShardQueue>>>, bytes: usize) {
+    /// Adds `bytes` to the next round of `group`. `member` is `None` if it has already joined that round.
+    pub(super) fn schedule(self: &Arc<Self>, group: GroupId, member: Option<Member>, bytes: usize) {
         let mut all = self.ready.lock();
         let ready = all.entry(group).or_insert_with(|| {
             let ready = Ready::default();
@@ -83,32 +105,33 @@ impl Rounds {
             );
             ready
         });
-        ready.queues.extend(queue);
+        ready.members.extend(member);
         ready.bytes += bytes;
-        if ready.bytes >= ready.wanted_bytes {
+        if ready.is_due() {
             ready.filled.notify_one();
         }
     }
 
     /// Takes the ready shards, if they have at least `wanted_bytes`.
-    fn take(&self, group: GroupId, wanted_bytes: usize) -> Option<Vec<Weak<Mutex<ShardQueue>>>> {
+    fn take(&self, group: GroupId, wanted_bytes: usize) -> Option<Vec<Member>> {
         let mut all = self.ready.lock();
         let ready = all.get_mut(&group)?;
         ready.wanted_bytes = wanted_bytes;
-        (ready.bytes >= wanted_bytes && !ready.queues.is_empty()).then(|| {
+        ready.is_due().then(|| {
             ready.bytes = 0;
-            std::mem::take(&mut ready.queues)
+            std::mem::take(&mut ready.members)
         })
     }
 
     /// Unregisters the loop of a group, unless a shard is ready.
     fn try_exit(&self, group: GroupId) -> bool {
         let mut all = self.ready.lock();
-        all.get(&group).is_some_and(|ready| ready.queues.is_empty()) && all.remove(&group).is_some()
+        all.get(&group).is_some_and(|ready| ready.members.is_empty()) && all.remove(&group).is_some()
     }
 
     async fn run(self: Arc<Self>, group: GroupId, filled: Arc<Notify>) {
         let (mut linger, mut in_flight) = (Linger::default(), FuturesUnordered::new());
+        let mut feeds = FuturesUnordered::new();
         let (mut idle_check, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE_CHECK_INTERVAL)), false);
         loop {
             let wait = if self.router.waits_for_disk(group) {
@@ -116,13 +139,22 @@ impl Rounds {
             } else {
                 linger.wait()
             };
-            if let Some(queues) = self.take(group, wait.map_or(0, |(bytes, _)| bytes)) {
+            if let Some(members) = self.take(group, wait.map_or(0, |(bytes, _)| bytes)) {
+                let mut queues = enlist(members, &mut feeds);
+                if !feeds.is_empty() {
+                    poll_all(&mut feeds).await;
+                    queues.extend(enlist(self.take(group, 0).unwrap_or_default(), &mut feeds));
+                }
+                if queues.is_empty() {
+                    continue;
+                }
                 let mut sending = std::pin::pin!(self.send(group, queues));
                 let (round, outcomes) = loop {
                     tokio::select! {
                         biased;
                         Some(round) = in_flight.next() => linger.completed(round),
                         sent = &mut sending => break sent,
+                        Some(()) = feeds.next() => {}
                     }
                 };
                 was_used = true;
@@ -138,10 +170,11 @@ impl Rounds {
             tokio::select! {
                 biased;
                 Some(round) = in_flight.next() => linger.completed(round),
+                Some(()) = feeds.next() => {}
                 () = filled.notified() => {}
                 Some(()) = timeout => {}
                 () = &mut idle_check => {
-                    if !std::mem::take(&mut was_used) && in_flight.is_empty() && self.try_exit(group) {
+                    if !std::mem::take(&mut was_used) && in_flight.is_empty() && feeds.is_empty() && self.try_exit(group) {
                         return;
                     }
                     idle_check.as_mut().reset(Instant::now() + IDLE_CHECK_INTERVAL);
@@ -172,5 +205,30 @@ impl Rounds {
             (Route::Remote(_) | Route::NoLeader, _) => std::future::ready(()).boxed(),
         };
         (round, outcomes)
+    }
+}
+
+type Feeds = FuturesUnordered<BoxFuture<'static, ()>>;
+
+/// Starts the feeders among `members`, and returns the queues.
+fn enlist(members: Vec<Member>, feeds: &mut Feeds) -> Vec<Weak<Mutex<ShardQueue>>> {
+    let mut queues = Vec::with_capacity(members.len());
+    for member in members {
+        match member {
+            Member::Queue(queue) => queues.push(queue),
+            Member::Feeder(feeder) => feeds.extend(feeder.upgrade().map(Feeder::feed)),
+        }
+    }
+    queues
+}
+
+/// Runs the feeders until they all wait, so that their batches share a round.
+async fn poll_all(feeds: &mut Feeds) {
+    loop {
+        while let Poll::Ready(Some(())) = poll_fn(|cx| Poll::Ready(feeds.poll_next_unpin(cx))).await {}
+        if tokio::task::coop::has_budget_remaining() {
+            return;
+        }
+        tokio::task::yield_now().await;
     }
 }

@@ -1,7 +1,7 @@
 //! Stores single messages for protocols that have no batches or producers.
 //!
 //! All callers on a node share one queue for each shard. A [`Producer`] turns the queue into batches, and keeps its
-//! order through retries.
+//! order through retries. It runs in the publish loop of the shard's group.
 
 mod lookups;
 mod producer;
@@ -10,15 +10,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::producer::Producer;
 use super::rights::PublishRights;
 use super::{PublishHandler, split};
 use crate::access::Rate;
 use crate::base::reason;
+use crate::broker::publish::Feeder;
 use crate::broker::publish::transform::slot_of;
 use crate::broker::publish::validate::Unvalidated;
 use crate::control::view::StreamView;
@@ -34,9 +36,9 @@ const NODE_BYTES_MAX: usize = 128 << 20;
 const STAGED_BYTES_MAX: usize = 128 << 20;
 /// Approximate memory of a queued message besides its content.
 const MESSAGE_OVERHEAD: usize = 384;
-/// Time after which an unused producer is closed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-const DRAINING_IDLE_TIMEOUT: Duration = Duration::from_millis(1);
+/// A producer is closed after an interval in which it was not used.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const DRAINING_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Receives the outcome of an [`Append`]. The ack is that of its last stored message.
 pub trait Receipt: Send + Sync + 'static {
@@ -128,7 +130,25 @@ struct Entry<R> {
 struct Queue<R> {
     entries: Mutex<Vec<Entry<R>>>,
     memory: Arc<Semaphore>,
-    filled: Notify,
+    /// Entries are taken only under this lock, which keeps them in order.
+    producer: tokio::sync::Mutex<Producer<R>>,
+}
+
+impl<R> Queue<R> {
+    /// Returns `true` if a message has no outcome yet.
+    fn is_busy(&self) -> bool {
+        self.memory.available_permits() < SHARD_BYTES_MAX
+    }
+}
+
+impl<R: Receipt> Feeder for Queue<R> {
+    fn feed(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut producer = self.producer.lock().await;
+            let entries = std::mem::take(&mut *self.entries.lock());
+            producer.store(entries).await;
+        })
+    }
 }
 
 type Queues<R> = HashMap<(StreamId, u32), Arc<Queue<R>>>;
@@ -179,21 +199,25 @@ impl<R: Receipt> Appender<R> {
             let bytes: usize = appends.iter().map(Append::bytes).sum();
             context.charge_session(Rate::Publish, bytes as u64);
             let count: usize = appends.iter().map(Append::count).sum();
-            let bytes = (bytes + count * MESSAGE_OVERHEAD).min(SHARD_BYTES_MAX) as u32;
+            let permits = (bytes + count * MESSAGE_OVERHEAD).min(SHARD_BYTES_MAX) as u32;
             let queue = self.queue(stream, shard);
             let memory = [
-                queue.memory.clone().acquire_many_owned(bytes).await.ok(),
-                self.memory.clone().acquire_many_owned(bytes).await.ok(),
+                queue.memory.clone().acquire_many_owned(permits).await.ok(),
+                self.memory.clone().acquire_many_owned(permits).await.ok(),
             ];
             let admitted = Arc::new(Admitted {
                 at: Instant::now(),
                 _memory: memory,
             });
-            queue.entries.lock().extend(appends.into_iter().map(|append| Entry {
+            let mut entries = queue.entries.lock();
+            let feeder = entries.is_empty().then(|| Arc::downgrade(&queue) as _);
+            entries.extend(appends.into_iter().map(|append| Entry {
                 append,
                 admitted: admitted.clone(),
             }));
-            queue.filled.notify_one();
+            drop(entries);
+            let group = stream.shards[shard as usize].group;
+            self.handler.broker.publishes().schedule(group, feeder, bytes);
         }
     }
 
@@ -204,7 +228,7 @@ impl<R: Receipt> Appender<R> {
             .shards
             .iter()
             .filter_map(|place| queues.get(&(stream.id, place.index)));
-        queues.any(|queue| queue.memory.available_permits() < SHARD_BYTES_MAX)
+        queues.any(|queue| queue.is_busy())
     }
 
     /// Checks the caller's grants, which cannot be checked for a batch that several callers share. Returns the shard.
@@ -254,50 +278,40 @@ impl<R: Receipt> Appender<R> {
 
     fn queue(self: &Arc<Self>, stream: &Arc<StreamView>, shard: u32) -> Arc<Queue<R>> {
         let mut queues = self.queues.lock();
+        if queues.is_empty() {
+            let tasks = &self.handler.admission.tasks;
+            tasks.spawn_cancellable("appender", self.clone().close_idle());
+        }
         let queue = queues.entry((stream.id, shard)).or_insert_with(|| {
-            let queue = Arc::new(Queue {
+            Arc::new(Queue {
                 entries: Mutex::default(),
                 memory: Arc::new(Semaphore::new(SHARD_BYTES_MAX)),
-                filled: Notify::new(),
-            });
-            let run = self.clone().run(stream.clone(), shard, queue.clone());
-            self.handler.admission.tasks.spawn_cancellable("appender", run);
-            queue
+                producer: Producer::new(self.handler.clone(), stream.clone(), shard).into(),
+            })
         });
         queue.clone()
     }
 
-    async fn run(self: Arc<Self>, stream: Arc<StreamView>, shard: u32, queue: Arc<Queue<R>>) {
-        let (key, mut draining) = ((stream.id, shard), self.handler.admission.draining.clone());
-        let mut producer = Producer::new(self.handler.clone(), stream, shard);
-        // Both outlive an iteration, so that a message touches neither the timer nor the watch channel.
-        let mut idle = std::pin::pin!(tokio::time::sleep(IDLE_TIMEOUT));
-        let mut drain = std::pin::pin!(drained(&mut draining));
-        let (mut timeout, mut used_at) = (IDLE_TIMEOUT, tokio::time::Instant::now());
+    /// Removes unused queues until none is left. A node that is shutting down waits for this task.
+    async fn close_idle(self: Arc<Self>) {
+        let mut draining = self.handler.admission.draining.clone();
         loop {
-            let entries = std::mem::take(&mut *queue.entries.lock());
-            if !entries.is_empty() {
-                producer.store(entries).await;
-                used_at = tokio::time::Instant::now();
-                continue;
-            }
-            tokio::select! {
-                biased;
-                () = queue.filled.notified() => continue,
-                () = &mut idle => {}
-                () = &mut drain, if timeout == IDLE_TIMEOUT => timeout = DRAINING_IDLE_TIMEOUT,
-            }
-            let left = timeout.checked_sub(used_at.elapsed()).filter(|left| !left.is_zero());
-            idle.as_mut()
-                .reset(tokio::time::Instant::now() + left.unwrap_or(timeout));
-            if left.is_some() {
-                continue;
+            let drain = tokio::time::timeout(IDLE_CHECK_INTERVAL, drained(&mut draining));
+            if drain.await.is_ok() {
+                tokio::time::sleep(DRAINING_CHECK_INTERVAL).await;
             }
             let mut queues = self.queues.lock();
-            // Any reference besides the map's and this task's belongs to a caller that is about to add entries.
-            if Arc::strong_count(&queue) == 2 && queue.entries.lock().is_empty() {
-                queues.remove(&key);
-                return producer.close();
+            queues.retain(|_, queue| {
+                // Another reference can belong to a caller that is about to add entries, so check for it first.
+                let is_idle = Arc::strong_count(queue) == 1 && !queue.is_busy();
+                !(is_idle
+                    && queue
+                        .producer
+                        .try_lock()
+                        .is_ok_and(|mut producer| producer.close_if_unused()))
+            });
+            if queues.is_empty() {
+                return;
             }
         }
     }

@@ -55,6 +55,7 @@ pub(super) struct Producer<R> {
     unknown: usize,
     /// The catalog has been read since the current entries were queued.
     is_view_current: bool,
+    was_used: bool,
 }
 
 impl<R: Receipt> Producer<R> {
@@ -72,6 +73,7 @@ impl<R: Receipt> Producer<R> {
             batches: VecDeque::new(),
             unknown: 0,
             is_view_current: false,
+            was_used: false,
         }
     }
 
@@ -99,7 +101,7 @@ impl<R: Receipt> Producer<R> {
                 }
             }
         }
-        self.is_view_current = false;
+        (self.is_view_current, self.was_used) = (false, true);
         while !self.batches.is_empty() {
             if let Err(error) = self.round().await {
                 self.recover(&error).await;
@@ -107,8 +109,11 @@ impl<R: Receipt> Producer<R> {
         }
     }
 
-    /// Lets the shard forget the producer early.
-    pub fn close(&self) {
+    /// Lets the shard forget the producer early, unless it was used since the last call. Returns `true` if it is closed.
+    pub fn close_if_unused(&mut self) -> bool {
+        if std::mem::take(&mut self.was_used) {
+            return false;
+        }
         let broker = &self.handler.broker;
         if self.stamp.sequence > 0
             && !self.stream.removal.is_cancelled()
@@ -116,6 +121,7 @@ impl<R: Receipt> Producer<R> {
         {
             broker.publishes().ingest(&access).mark_closed([self.stamp]);
         }
+        true
     }
 
     /// Sends the first batches, and completes them up to the first one that needs recovery. Returns that batch's error.
