@@ -52,23 +52,25 @@ type Output = mpsc::Sender<Result<v1::PublishSessionResponse, ServiceError>>;
 pub async fn run(
     handler: Arc<PublishHandler>,
     context: RequestContext,
-    mut input: Input<v1::PublishSessionRequest>,
+    input: Input<v1::PublishSessionRequest>,
     output: Output,
 ) {
-    let mut session = match open(&handler, context, &mut input).await {
-        Ok(Some((session, opened))) => {
-            if send(&output, Out::Opened(opened)).await.is_err() {
-                return;
-            }
-            session
-        }
-        Ok(None) => return,
-        Err(error) => {
-            // Ignore the error if the client has disconnected.
-            let _ = output.send(Err(error)).await;
-            return;
-        }
+    if let Err(error) = serve(&handler, context, input, &output).await {
+        // The client may have disconnected.
+        let _ = output.send(Err(error)).await;
+    }
+}
+
+async fn serve(
+    handler: &Arc<PublishHandler>,
+    context: RequestContext,
+    mut input: Input<v1::PublishSessionRequest>,
+    output: &Output,
+) -> Result<(), ServiceError> {
+    let Some((mut session, opened)) = open(handler, context, &mut input).await? else {
+        return Ok(());
     };
+    send(output, Out::Opened(opened)).await?;
     tracing::debug!(user = session.context.user(), "opened a publish session");
     let (reply_tx, mut replies) = mpsc::channel(WINDOW_BATCHES);
     let mut draining = handler.admission.draining.clone();
@@ -83,14 +85,10 @@ pub async fn run(
         tokio::select! {
             biased;
             Some((tag, outcome)) = replies.recv() => {
-                if send(&output, session.response_frame(tag, outcome)).await.is_err() {
-                    return;
-                }
+                send(output, session.response_frame(tag, outcome)).await?;
                 if let Some(leader) = session.new_leader.take() {
                     let leaders = v1::ShardLeaders { leaders: vec![leader] };
-                    if send(&output, Out::Leaders(leaders)).await.is_err() {
-                        return;
-                    }
+                    send(output, Out::Leaders(leaders)).await?;
                 }
             }
             () = crate::drained(&mut draining), if !asked_to_leave => {
@@ -100,14 +98,10 @@ pub async fn run(
                     reason: "the node is stopping".into(),
                     addresses: handler.topology.other_addresses(&session.stream.shards),
                 };
-                if send(&output, Out::GoAway(away)).await.is_err() {
-                    return;
-                }
+                send(output, Out::GoAway(away)).await?;
             }
             Ok(()) = addresses.changed() => {
-                if send(&output, Out::Nodes(v1::ServerNodes { nodes: handler.topology.nodes() })).await.is_err() {
-                    return;
-                }
+                send(output, Out::Nodes(v1::ServerNodes { nodes: handler.topology.nodes() })).await?;
             }
             () = until(deadline), if reading => reading = false,
             frame = session.next_frame(&mut input), if reading => match frame {
@@ -115,8 +109,7 @@ pub async fn run(
                 // message IDs may have left the deduplication window.
                 Ok(Some(_)) if handler.broker.clock().paused_since(opened) => {
                     let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";
-                    let _ = output.send(Err(ServiceError::new(reason::STOPPING, message))).await;
-                    return;
+                    return Err(ServiceError::new(reason::STOPPING, message));
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Done(_)) })) => is_done = session.in_flight.is_empty(),
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Batch(batch)) })) => {
@@ -130,29 +123,20 @@ pub async fn run(
                     if let Err(error) = session.receive(batch, &reply_tx).await {
                         // End the session, so that the client reconnects to the cluster that now writes the stream.
                         if error.reason == reason::STREAM_IS_MIRROR {
-                            let _ = output.send(Err(error)).await;
-                            return;
+                            return Err(error);
                         }
                         handler.broker.metrics().record_rejection(error.reason.word);
                         let mut frame = error.into_frame(shard, sequence);
                         frame.records = std::mem::take(&mut session.invalid_records);
-                        if send(&output, Out::Error(frame)).await.is_err() {
-                            return;
-                        }
+                        send(output, Out::Error(frame)).await?;
                     }
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: Some(In::Open(_)) })) => {
-                    let error = ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame");
-                    let _ = output.send(Err(error)).await;
-                    return;
+                    return Err(ServiceError::new(reason::ALREADY_OPEN, "a session is opened once, by its first frame"));
                 }
                 Ok(Some(v1::PublishSessionRequest { frame: None })) => {
-                    let error = ServiceError::new(
-                        reason::UNKNOWN_FRAME,
-                        "the frame is neither `open` nor `batch`; this server may be older than the client",
-                    );
-                    let _ = output.send(Err(error)).await;
-                    return;
+                    let why = "the frame is neither `open` nor `batch`; this server may be older than the client";
+                    return Err(ServiceError::new(reason::UNKNOWN_FRAME, why));
                 }
                 Ok(None) => reading = false,
                 // For example, an oversized frame. Respond to all earlier batches first.
@@ -166,10 +150,7 @@ pub async fn run(
     if is_done {
         session.close();
     }
-    if let Some(error) = broken {
-        // The client may have disconnected.
-        let _ = output.send(Err(error)).await;
-    }
+    broken.map_or(Ok(()), Err)
 }
 
 async fn until(deadline: Option<tokio::time::Instant>) {
@@ -179,11 +160,10 @@ async fn until(deadline: Option<tokio::time::Instant>) {
     }
 }
 
-async fn send(output: &Output, frame: Out) -> Result<(), ()> {
-    output
-        .send(Ok(v1::PublishSessionResponse { frame: Some(frame) }))
-        .await
-        .map_err(|_| ())
+/// Fails if the client has disconnected.
+async fn send(output: &Output, frame: Out) -> Result<(), ServiceError> {
+    let response = v1::PublishSessionResponse { frame: Some(frame) };
+    output.send(Ok(response)).await.map_err(|_| ServiceError::stopping())
 }
 
 struct Session {

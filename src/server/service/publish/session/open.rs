@@ -23,16 +23,15 @@ pub(super) async fn open(
     context: RequestContext,
     input: &mut Input<v1::PublishSessionRequest>,
 ) -> Result<Option<(Session, v1::PublishOpened)>, ServiceError> {
-    let first = match tokio::time::timeout(OPEN_TIMEOUT, input.message()).await {
-        Ok(Ok(Some(frame))) => frame,
-        Ok(Ok(None)) => return Ok(None),
-        Ok(Err(error)) => return Err(error),
-        Err(_) => {
-            return Err(ServiceError::new(
-                reason::NO_OPEN,
-                "timed out waiting for the session's first frame, `open`",
-            ));
-        }
+    let late = |_| {
+        ServiceError::new(
+            reason::NO_OPEN,
+            "timed out waiting for the session's first frame, `open`",
+        )
+    };
+    let first = tokio::time::timeout(OPEN_TIMEOUT, input.message()).await;
+    let Some(first) = first.map_err(late)?? else {
+        return Ok(None);
     };
     let Some(In::Open(open)) = first.frame else {
         return Err(ServiceError::new(
