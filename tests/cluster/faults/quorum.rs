@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mainstem::client::{Client, ClientConfig};
 use mainstem::wire::v1;
 use mainstem::wire::v1::publish_session_response::Frame;
 
@@ -235,6 +236,28 @@ async fn session_without_quorum_gets_errors_promptly() {
         .map(|m| String::from_utf8_lossy(&m.record.payload).into_owned());
     let numbers: Vec<u64> = numbers.filter_map(|text| text.parse().ok()).collect();
     assert_eq!(numbers, (1..FIRST + sent.len() as u64).collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_has_just_joined_counts_as_live() {
+    let mut cluster = Cluster::start(3, Options::plain()).await;
+    let api = cluster[0].api().await;
+    // A drained node does not count, whether it is live or not.
+    let client = Client::new(ClientConfig::new([cluster[2].client_addr()])).unwrap();
+    let id = client.server_info().await.unwrap().node_id;
+    client.drain_node(&id.to_string()).await.unwrap();
+    cluster.wait().settled().await;
+    // A new catalog leader assumes for three seconds that every connected node is live.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    // The frozen node delays each of the planner's rounds of pings.
+    cluster.pause(2);
+    cluster.join().await;
+    let spec = v1::StreamSpec {
+        name: "wanted".into(),
+        replicas: 3,
+        ..v1::StreamSpec::default()
+    };
+    api.create(spec).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

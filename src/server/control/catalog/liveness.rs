@@ -163,6 +163,13 @@ impl Liveness {
             .collect()
     }
 
+    /// Pings the nodes now, and records their responses.
+    pub async fn refresh(&self) {
+        for (node, pong) in self.ping_nodes(&[], PING_TIMEOUT).await {
+            self.record_response(node, &pong.damaged);
+        }
+    }
+
     /// Returns the replicas that have failed and may never run again. A Raft group with too many failed replicas
     /// receives no new shards. Call this only on the catalog leader.
     pub fn failed_replica_ids(&self) -> Vec<u64> {

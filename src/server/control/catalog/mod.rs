@@ -321,7 +321,13 @@ impl Catalog {
             let answer = self.enrich_and_propose(command.clone()).await?;
             // The membership changed between validation and commit. Validate again.
             let is_late = removes && matches!(answer.1, MetaOutcome::Rejected(MetaRejection::StaleEpoch { .. }));
-            if !is_late || again == MAX_REMOVAL_RETRIES {
+            if let MetaOutcome::Rejected(MetaRejection::NotEnoughNodes { nodes, live, .. }) = answer.1
+                && live < nodes
+                && again == 0
+            {
+                // A node may have joined or recovered since the planner's last ping.
+                self.liveness.refresh().await;
+            } else if !is_late || again == MAX_REMOVAL_RETRIES {
                 return Ok(answer);
             }
             again += 1;
