@@ -79,6 +79,27 @@ async fn next(reader: &mut ShardReader, messages: u64) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn waiting_reader_leaves_a_stopped_replica() {
+    let (cluster, planes) = start_cluster().await;
+    publish(&cluster, &["a"]).await;
+    let follower = planes[..OUTSIDER]
+        .iter()
+        .flatten()
+        .find(|plane| !plane.broker.groups().get(GROUP).unwrap().is_leader());
+    let (broker, access) = follower.map(|plane| (plane.broker.clone(), plane.access())).unwrap();
+    retry_read(|| broker.replicas().barrier(&access)).await.unwrap();
+    let mut reader = broker.replicas().reader(&access, Sequence::FIRST, None);
+    assert_eq!(next(&mut reader, 1).await, [1]);
+    let woken = tokio::time::timeout(TIMEOUT, reader.wait_for_message());
+    let (woken, _) = tokio::join!(woken, broker.groups().stop(GROUP));
+    woken.expect("the stopped replica will never receive a message");
+    publish(&cluster, &["a"]).await;
+    assert_eq!(next(&mut reader, 1).await, [2]);
+    drop((reader, access, broker));
+    shutdown(cluster, planes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn remote_reader_skips_prefetched_messages_after_deletion() {
     let (cluster, planes) = start_cluster().await;
     let plane = planes[OUTSIDER].as_ref().unwrap();

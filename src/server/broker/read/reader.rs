@@ -534,9 +534,9 @@ impl ShardReader {
         }
     }
 
-    /// Waits until the tail is beyond the reader's position, or the shard is removed.
+    /// Waits until the tail is beyond the reader's position, the shard is removed, or the reader must switch replicas.
     pub async fn wait_for_message(&mut self) {
-        while self.positions().tail <= self.next && !self.positions().removed {
+        while self.positions().tail <= self.next && !self.positions().removed && !self.needs_other_replica() {
             self.changed().await;
         }
     }
