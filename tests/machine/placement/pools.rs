@@ -1,5 +1,7 @@
 //! Pools start with one group, and grow with their load and their cluster.
 
+use std::collections::BTreeSet;
+
 use mainstem::machine::CLUSTER_VERSION;
 
 use super::*;
@@ -52,6 +54,31 @@ fn busy_groups_are_split_until_the_pool_is_full() {
         world.check_converged().unwrap();
         assert_eq!(shards(&world), [3, 6, 3]);
     }
+}
+
+#[test]
+fn degraded_group_is_not_moved_for_balance() {
+    let mut world = with_streams(CLUSTER_VERSION, 3, 0);
+    (0..6).for_each(|_| drop(world.create(3, 1, true)));
+    world.settle().unwrap();
+    let nodes = |world: &World| -> BTreeSet<u64> {
+        let groups = world.machine.groups().filter(|group| group.replica_count == 3);
+        groups
+            .flat_map(|group| &group.replicas)
+            .map(|replica| replica.node_id)
+            .collect()
+    };
+    world.up.insert(NodeId::new(3), false);
+    for second in 0..15 {
+        if second == 5 {
+            world.join(4, "a");
+        }
+        world.tick().unwrap();
+    }
+    assert_eq!(nodes(&world), [1, 2, 3].into());
+    world.up.insert(NodeId::new(3), true);
+    world.settle().unwrap();
+    assert_eq!(nodes(&world), [1, 2, 3, 4].into());
 }
 
 #[test]

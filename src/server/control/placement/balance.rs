@@ -161,7 +161,8 @@ impl Planner<'_> {
         false
     }
 
-    /// Returns true if the group's replica can move between the two nodes without worsening the zone spread.
+    /// Returns true if the group's replica can move between the two nodes without worsening the zone spread. A
+    /// group with an offline or lagging replica stays in place, because it depends on all of its other replicas.
     fn may_move(&self, group: &GroupShape, from: NodeId, to: NodeId) -> bool {
         let Some(replica) = group.voters().find(|replica| replica.node == from) else {
             return false;
@@ -175,6 +176,7 @@ impl Planner<'_> {
             || group.leaving.contains(&to)
             || group.nodes_after().any(|node| node == to)
             || self.health(group).blocker().is_some()
+            || self.unavailable_replica(group).is_some()
         {
             return false;
         }
