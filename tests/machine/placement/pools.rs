@@ -46,6 +46,16 @@ fn sharded_stream_uses_every_group_and_prevents_no_split() {
 }
 
 #[test]
+fn group_with_almost_twice_its_share_is_split_in_a_full_pool() {
+    let mut world = with_streams(CLUSTER_VERSION, 3, 10);
+    (0..4).for_each(|_| drop(world.create(3, 3, false)));
+    assert_eq!(shards(&world), [14, 4, 4]);
+    make_busy(&mut world);
+    world.settle().unwrap();
+    assert_eq!(shards(&world), [7, 4, 4, 7]);
+}
+
+#[test]
 fn busy_groups_are_split_until_the_pool_is_full() {
     let mut world = with_streams(CLUSTER_VERSION, 3, 12);
     for _ in 0..2 {
