@@ -124,6 +124,29 @@ mod tests {
     use crate::wire::internal as pb;
 
     #[tokio::test]
+    async fn busy_feeder_does_not_stop_the_rounds() {
+        struct Busy;
+        impl Feeder for Busy {
+            fn feed(self: Arc<Self>) -> futures_util::future::BoxFuture<'static, ()> {
+                Box::pin(async {
+                    loop {
+                        tokio::task::consume_budget().await;
+                    }
+                })
+            }
+        }
+        let (test, busy) = (TestBroker::start(0).await, Arc::new(Busy));
+        let (publishes, stream) = (test.broker.publishes(), test.broker.stream("", "s").expect("exists"));
+        publishes.schedule(stream.shards[0].group, Some(Arc::downgrade(&busy) as _), 0);
+        let query = tokio::time::timeout(
+            Duration::from_secs(30),
+            publishes.producer_sequences(&stream, 1, 1, false),
+        );
+        assert!(matches!(query.await, Ok(Ok(_))));
+        test.shutdown().await;
+    }
+
+    #[tokio::test]
     async fn idle_queue_is_removed_once_no_caller_holds_it() {
         let test = TestBroker::start(0).await;
         let publishes = test.broker.publishes();

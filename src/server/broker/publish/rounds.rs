@@ -32,10 +32,15 @@ use crate::router::{DISK_POLL_INTERVAL, Route, Router};
 
 /// A loop exits after an interval without a round.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of times that the feeders use up the task's cooperative budget before a round starts.
+const FEED_PASSES_MAX: usize = 8;
+
+type Queues = Vec<Weak<Mutex<ShardQueue>>>;
+type Feeds = FuturesUnordered<BoxFuture<'static, ()>>;
 
 /// Holds messages that it turns into batches only when a round starts.
 pub trait Feeder: Send + Sync {
-    /// Submits the messages, and handles their outcomes. The future runs in the publish loop, so it must not block.
+    /// Submits the messages, and handles their outcomes. The future runs in the publish loop, so its work must be small.
     fn feed(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
@@ -112,15 +117,22 @@ impl Rounds {
         }
     }
 
-    /// Takes the ready shards, if they have at least `wanted_bytes`.
-    fn take(&self, group: GroupId, wanted_bytes: usize) -> Option<Vec<Member>> {
+    /// Takes the ready queues and starts the ready feeders, if they have at least `wanted_bytes`.
+    fn take(&self, group: GroupId, wanted_bytes: usize, queues: &mut Queues, feeds: &mut Feeds) -> bool {
         let mut all = self.ready.lock();
-        let ready = all.get_mut(&group)?;
+        let Some(ready) = all.get_mut(&group) else { return false };
         ready.wanted_bytes = wanted_bytes;
-        ready.is_due().then(|| {
-            ready.bytes = 0;
-            std::mem::take(&mut ready.members)
-        })
+        if !ready.is_due() {
+            return false;
+        }
+        ready.bytes = 0;
+        for member in ready.members.drain(..) {
+            match member {
+                Member::Queue(queue) => queues.push(queue),
+                Member::Feeder(feeder) => feeds.extend(feeder.upgrade().map(Feeder::feed)),
+            }
+        }
+        true
     }
 
     /// Unregisters the loop of a group, unless a shard is ready.
@@ -131,24 +143,18 @@ impl Rounds {
 
     async fn run(self: Arc<Self>, group: GroupId, filled: Arc<Notify>) {
         let (mut linger, mut in_flight) = (Linger::default(), FuturesUnordered::new());
-        let mut feeds = FuturesUnordered::new();
+        let (mut queues, mut feeds) = (Vec::new(), FuturesUnordered::new());
         let (mut idle_check, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE_CHECK_INTERVAL)), false);
         loop {
-            let wait = if self.router.waits_for_disk(group) {
-                Some((usize::MAX, Instant::now() + DISK_POLL_INTERVAL))
-            } else {
-                linger.wait()
-            };
-            if let Some(members) = self.take(group, wait.map_or(0, |(bytes, _)| bytes)) {
-                let mut queues = enlist(members, &mut feeds);
-                if !feeds.is_empty() {
-                    poll_all(&mut feeds).await;
-                    queues.extend(enlist(self.take(group, 0).unwrap_or_default(), &mut feeds));
-                }
-                if queues.is_empty() {
-                    continue;
-                }
-                let mut sending = std::pin::pin!(self.send(group, queues));
+            let (wanted_bytes, mut wake_at) = linger.wait().unzip();
+            if self.take(group, wanted_bytes.unwrap_or(0), &mut queues, &mut feeds) && !feeds.is_empty() {
+                poll_all(&mut feeds).await;
+                self.take(group, 0, &mut queues, &mut feeds);
+            }
+            if !queues.is_empty() && self.router.waits_for_disk(group) {
+                wake_at = Some(Instant::now() + DISK_POLL_INTERVAL);
+            } else if !queues.is_empty() {
+                let mut sending = std::pin::pin!(self.send(group, std::mem::take(&mut queues)));
                 let (round, outcomes) = loop {
                     tokio::select! {
                         biased;
@@ -164,27 +170,29 @@ impl Rounds {
                 continue;
             }
             let timeout = async {
-                tokio::time::sleep_until(wait?.1).await;
+                tokio::time::sleep_until(wake_at?).await;
                 Some(())
             };
             tokio::select! {
                 biased;
                 Some(round) = in_flight.next() => linger.completed(round),
-                Some(()) = feeds.next() => {}
                 () = filled.notified() => {}
                 Some(()) = timeout => {}
                 () = &mut idle_check => {
-                    if !std::mem::take(&mut was_used) && in_flight.is_empty() && feeds.is_empty() && self.try_exit(group) {
+                    let is_idle = in_flight.is_empty() && queues.is_empty() && feeds.is_empty();
+                    if !std::mem::take(&mut was_used) && is_idle && self.try_exit(group) {
                         return;
                     }
                     idle_check.as_mut().reset(Instant::now() + IDLE_CHECK_INTERVAL);
                 }
+                // Last, because a feeder can use up the task's budget.
+                Some(()) = feeds.next() => {}
             }
         }
     }
 
     /// Starts a round. The returned future passes its outcomes to the queues.
-    async fn send(&self, group: GroupId, queues: Vec<Weak<Mutex<ShardQueue>>>) -> (Round, BoxFuture<'static, ()>) {
+    async fn send(&self, group: GroupId, queues: Queues) -> (Round, BoxFuture<'static, ()>) {
         let route = self.router.route(group);
         if matches!(route, Route::Local(_)) {
             self.clock.settled().await;
@@ -208,23 +216,9 @@ impl Rounds {
     }
 }
 
-type Feeds = FuturesUnordered<BoxFuture<'static, ()>>;
-
-/// Starts the feeders among `members`, and returns the queues.
-fn enlist(members: Vec<Member>, feeds: &mut Feeds) -> Vec<Weak<Mutex<ShardQueue>>> {
-    let mut queues = Vec::with_capacity(members.len());
-    for member in members {
-        match member {
-            Member::Queue(queue) => queues.push(queue),
-            Member::Feeder(feeder) => feeds.extend(feeder.upgrade().map(Feeder::feed)),
-        }
-    }
-    queues
-}
-
-/// Runs the feeders until they all wait, so that their batches share a round.
+/// Runs the feeders until they all wait, so that their batches share a round. A busy feeder cannot hold the round back.
 async fn poll_all(feeds: &mut Feeds) {
-    loop {
+    for _ in 0..FEED_PASSES_MAX {
         while let Poll::Ready(Some(())) = poll_fn(|cx| Poll::Ready(feeds.poll_next_unpin(cx))).await {}
         if tokio::task::coop::has_budget_remaining() {
             return;

@@ -19,7 +19,7 @@ use self::producer::Producer;
 use super::rights::PublishRights;
 use super::{PublishHandler, split};
 use crate::access::Rate;
-use crate::base::reason;
+use crate::base::{Tasks, reason};
 use crate::broker::publish::Feeder;
 use crate::broker::publish::transform::slot_of;
 use crate::broker::publish::validate::Unvalidated;
@@ -36,6 +36,8 @@ const NODE_BYTES_MAX: usize = 128 << 20;
 const STAGED_BYTES_MAX: usize = 128 << 20;
 /// Approximate memory of a queued message besides its content.
 const MESSAGE_OVERHEAD: usize = 384;
+/// A larger queue is stored by a task of its own, so that it neither delays the group's rounds nor is limited to one core.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 /// A producer is closed after an interval in which it was not used.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const DRAINING_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -131,22 +133,28 @@ struct Queue<R> {
     entries: Mutex<Vec<Entry<R>>>,
     memory: Arc<Semaphore>,
     /// Entries are taken only under this lock, which keeps them in order.
-    producer: tokio::sync::Mutex<Producer<R>>,
+    producer: Arc<tokio::sync::Mutex<Producer<R>>>,
+    tasks: Tasks,
 }
 
 impl<R> Queue<R> {
-    /// Returns `true` if a message has no outcome yet.
-    fn is_busy(&self) -> bool {
-        self.memory.available_permits() < SHARD_BYTES_MAX
+    /// Returns the size of the messages that have no outcome yet.
+    fn bytes(&self) -> usize {
+        SHARD_BYTES_MAX - self.memory.available_permits()
     }
 }
 
 impl<R: Receipt> Feeder for Queue<R> {
     fn feed(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut producer = self.producer.lock().await;
+            let mut producer = self.producer.clone().lock_owned().await;
             let entries = std::mem::take(&mut *self.entries.lock());
-            producer.store(entries).await;
+            let store = async move { producer.store(entries).await };
+            if self.bytes() > INLINE_BYTES_MAX {
+                self.tasks.spawn_cancellable("append", store);
+            } else {
+                store.await;
+            }
         })
     }
 }
@@ -158,6 +166,19 @@ pub struct Appender<R> {
     queues: Mutex<Queues<R>>,
     staged: Arc<Semaphore>,
     memory: Arc<Semaphore>,
+}
+
+/// Drops the queues if the node stops first, because the receipts of their messages can refer to the appender.
+struct Discard<R>(Option<Arc<Appender<R>>>);
+
+impl<R> Drop for Discard<R> {
+    fn drop(&mut self) {
+        let queues = self
+            .0
+            .as_ref()
+            .map(|appender| std::mem::take(&mut *appender.queues.lock()));
+        drop(queues);
+    }
 }
 
 impl<R: Receipt> Appender<R> {
@@ -228,7 +249,7 @@ impl<R: Receipt> Appender<R> {
             .shards
             .iter()
             .filter_map(|place| queues.get(&(stream.id, place.index)));
-        queues.any(|queue| queue.is_busy())
+        queues.any(|queue| queue.bytes() > 0)
     }
 
     /// Checks the caller's grants, which cannot be checked for a batch that several callers share. Returns the shard.
@@ -278,22 +299,26 @@ impl<R: Receipt> Appender<R> {
 
     fn queue(self: &Arc<Self>, stream: &Arc<StreamView>, shard: u32) -> Arc<Queue<R>> {
         let mut queues = self.queues.lock();
-        if queues.is_empty() {
-            let tasks = &self.handler.admission.tasks;
-            tasks.spawn_cancellable("appender", self.clone().close_idle());
-        }
+        let tasks = &self.handler.admission.tasks;
+        let is_first = queues.is_empty();
         let queue = queues.entry((stream.id, shard)).or_insert_with(|| {
             Arc::new(Queue {
                 entries: Mutex::default(),
                 memory: Arc::new(Semaphore::new(SHARD_BYTES_MAX)),
-                producer: Producer::new(self.handler.clone(), stream.clone(), shard).into(),
+                producer: Arc::new(Producer::new(self.handler.clone(), stream.clone(), shard).into()),
+                tasks: tasks.clone(),
             })
         });
-        queue.clone()
+        let queue = queue.clone();
+        drop(queues);
+        if is_first {
+            tasks.spawn_cancellable("appender", self.clone().close_idle(Discard(Some(self.clone()))));
+        }
+        queue
     }
 
     /// Removes unused queues until none is left. A node that is shutting down waits for this task.
-    async fn close_idle(self: Arc<Self>) {
+    async fn close_idle(self: Arc<Self>, mut discard: Discard<R>) {
         let mut draining = self.handler.admission.draining.clone();
         loop {
             let drain = tokio::time::timeout(IDLE_CHECK_INTERVAL, drained(&mut draining));
@@ -303,7 +328,7 @@ impl<R: Receipt> Appender<R> {
             let mut queues = self.queues.lock();
             queues.retain(|_, queue| {
                 // Another reference can belong to a caller that is about to add entries, so check for it first.
-                let is_idle = Arc::strong_count(queue) == 1 && !queue.is_busy();
+                let is_idle = Arc::strong_count(queue) == 1 && queue.bytes() == 0;
                 !(is_idle
                     && queue
                         .producer
@@ -311,6 +336,7 @@ impl<R: Receipt> Appender<R> {
                         .is_ok_and(|mut producer| producer.close_if_unused()))
             });
             if queues.is_empty() {
+                discard.0 = None;
                 return;
             }
         }
