@@ -182,7 +182,7 @@ impl Step {
             Step::FinishMove { shard, .. } => format!("{shard}: finish the move"),
             Step::SetMetaVoters { voters, .. } => format!("catalog: set the voters to {}", list(voters)),
             Step::ReplaceMetaReplica { node, replica } => format!("catalog: replace {replica} on {}", name(*node)),
-            Step::Hold { group, .. } => format!("{group}: no action is possible"),
+            Step::Hold { group, .. } => format!("{group}: the next step"),
         }
     }
 }
