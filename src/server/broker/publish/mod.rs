@@ -125,19 +125,29 @@ mod tests {
 
     #[tokio::test]
     async fn busy_feeder_does_not_stop_the_rounds() {
-        struct Busy;
-        impl Feeder for Busy {
+        struct Endless {
+            is_busy: bool,
+        }
+        impl Feeder for Endless {
             fn feed(self: Arc<Self>) -> futures_util::future::BoxFuture<'static, ()> {
-                Box::pin(async {
+                Box::pin(async move {
+                    if !self.is_busy {
+                        std::future::pending::<()>().await;
+                    }
                     loop {
                         tokio::task::consume_budget().await;
                     }
                 })
             }
         }
-        let (test, busy) = (TestBroker::start(0).await, Arc::new(Busy));
+        let test = TestBroker::start(0).await;
         let (publishes, stream) = (test.broker.publishes(), test.broker.stream("", "s").expect("exists"));
-        publishes.schedule(stream.shards[0].group, Some(Arc::downgrade(&busy) as _), 0);
+        // `FuturesUnordered` wakes its task early after it has polled every future, which would hide a stall.
+        let feeders = [false, true].map(|is_busy| Arc::new(Endless { is_busy }));
+        for feeder in &feeders {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            publishes.schedule(stream.shards[0].group, Some(Arc::downgrade(feeder) as _), 0);
+        }
         let query = tokio::time::timeout(
             Duration::from_secs(30),
             publishes.producer_sequences(&stream, 1, 1, false),
