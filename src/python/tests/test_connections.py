@@ -6,7 +6,6 @@ import asyncio
 import os
 import queue
 import re
-import signal
 import ssl
 import subprocess
 import sys
@@ -20,7 +19,7 @@ import mainstem
 from mainstem import Client, ConnectionState, aio, rpc
 from mainstem.errors import error_of_rpc
 from mainstem.v1 import admin_pb2, admin_pb2_grpc
-from servers import Server, program
+from servers import Server, freeze, program
 
 from .proxy import Proxy
 
@@ -85,7 +84,7 @@ def test_a_publish_without_an_id_does_not_wait_for_a_frozen_node(own_server: Ser
     assert own_server.process
     with Client([own_server.address, server.address]) as client:
         client.create_stream("s")
-        own_server.process.send_signal(signal.SIGSTOP)
+        freeze(own_server.process)
         started = time.monotonic()
         try:
             with pytest.raises(mainstem.Unavailable, match="not responding") as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,7 +13,7 @@ import pytest
 
 import mainstem
 from mainstem import Client, Message, Start, aio
-from servers import Server
+from servers import Server, freeze
 
 T = TypeVar("T")
 MESSAGES = 60_000
@@ -198,7 +197,7 @@ def test_a_client_fails_over_from_a_paused_node(cluster: list[Server]) -> None:
             publisher.publish("s", "0")
             client.publish("s", "1", id="1")
             assert [next(reader).payload for _ in range(2)] == [b"0", b"1"]
-            process.send_signal(signal.SIGSTOP)
+            freeze(process)
             single = start(lambda: client.publish("s", "2", id="2"))
             steady = start(lambda: publisher.publish("s", "2"))
             assert [next(reader).payload for _ in range(2)] == [b"2", b"2"]

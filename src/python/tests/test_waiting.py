@@ -13,7 +13,7 @@ import pytest
 
 import mainstem
 from mainstem import Client, Message, aio
-from servers import Server
+from servers import Server, freeze
 
 from .fake import ACK_WAIT, Fake, Fault, with_fake
 
@@ -263,7 +263,7 @@ def test_order_survives_a_late_ack_wait_extension(server: Server, client: Client
         next(consumer).ack(confirm=True)
         time.sleep(1.5)
         # The client requests an extension after 2 s and stops waiting for it after 2.7 s.
-        server.process.send_signal(signal.SIGSTOP)
+        freeze(server.process)
         time.sleep(1.35)
         server.process.send_signal(signal.SIGCONT)
         seen: list[int] = []

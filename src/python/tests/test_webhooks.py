@@ -2,7 +2,6 @@
 
 import hmac
 import json
-import signal
 import subprocess
 import time
 import urllib.error
@@ -12,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from mainstem import Client
-from servers import cli
+from servers import cli, freeze
 
 BODY = '{"ref": "v1.0", "sender": "Zoë"}\n'.encode()
 
@@ -76,7 +75,7 @@ def test_node_retries_a_publish_with_an_id_across_a_leader_change(cluster):
             return json.load(response)["sequence"]
 
     post(0)
-    leader.process.send_signal(signal.SIGSTOP)
+    freeze(leader.process)
     with ThreadPoolExecutor() as pool:
         sequences = pool.map(post, range(1, 5))
         time.sleep(0.2)

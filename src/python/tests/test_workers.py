@@ -2,7 +2,6 @@
 
 import asyncio
 import queue
-import signal
 import subprocess
 import sys
 import threading
@@ -14,7 +13,7 @@ import pytest
 
 from mainstem import Client
 from mainstem.v1 import decoded_pb2, decoded_pb2_grpc
-from servers import ANY_PORT, Server, cli
+from servers import ANY_PORT, Server, cli, freeze
 
 
 @pytest.fixture
@@ -128,7 +127,7 @@ def test_frozen_worker_does_not_use_up_the_attempts(jobs, server):
     with subprocess.Popen(command, stdout=subprocess.PIPE) as worker, jobs.consumer("jobs", "w") as standby:
         try:
             assert worker.stdout.readline() == b"1\n"
-            worker.send_signal(signal.SIGSTOP)
+            freeze(worker)
             assert standby.next(40).payload == b"1"
         finally:
             worker.kill()

@@ -13,7 +13,7 @@ from nats.js.errors import APIError
 
 from mainstem import Client
 from regions import admin, http_call, key_of, link, mirrored, region, says
-from servers import program, until
+from servers import freeze, program, until
 from support import TIMEOUT, run
 
 
@@ -38,7 +38,7 @@ async def test_nothing_is_acknowledged_or_visible_without_the_standby(raised):
 
     async with await nats.connect(eu.nats, token=key_of(eu)) as connection:
         js = connection.jetstream(timeout=TIMEOUT)
-        us.process.send_signal(signal.SIGSTOP)
+        freeze(us.process)
         with ThreadPoolExecutor(4) as pool:
             calls = [pool.submit(says, eu, "pub orders hidden --msg-id same") for _ in range(2)]
             calls.append(pool.submit(http_call, eu, "POST", "/v1/pub/orders", "hidden"))
