@@ -155,6 +155,7 @@ features! {
     BucketIds = 5, "A new bucket accepts more than 16,666 writes per second and shard.";
     GroupSplits = 5, "Streams fill one pooled group, which is split when it is busy or the cluster grows.";
     ZeroFilledWal = 5, "The WAL is filled with zeros ahead of small writes.";
+    EmbeddedProducers = 5, "A shard's record includes the records of its latest producers.";
     Tiering = 5, "Tiered storage";
     StreamCompression = 5, "`stream create --compression`";
     ExplicitShards = 5, "`stream create --explicit-shards`";

@@ -147,7 +147,7 @@ pub struct ShardState {
     pub group: GroupId,
     /// An encoded `ShardRecord`.
     pub record: Bytes,
-    /// Encoded `ProducerRecord`s by producer ID.
+    /// The separate encoded `ProducerRecord`s by producer ID. `record` may embed newer ones.
     pub producers: Vec<(u64, Bytes)>,
     /// The blocks of message IDs, as encoded `IdBlock`s in ascending order of their first sequence.
     pub id_blocks: Vec<(Sequence, Bytes)>,
@@ -183,6 +183,7 @@ pub trait ShardSink {
     fn drop_ids(&mut self, shard: ShardId, below: Sequence);
     /// Writes an encoded `ProducerRecord`.
     fn put_producer(&mut self, shard: ShardId, producer: u64, record: &[u8]);
+    /// Deletes a producer's separate record, if it has one.
     fn drop_producer(&mut self, shard: ShardId, producer: u64);
     /// Writes the consumer's record with number `part`, or deletes that record if `record` is `None`.
     fn put_consumer(&mut self, shard: ShardId, consumer: u64, part: u64, record: Option<&[u8]>);

@@ -258,12 +258,14 @@ impl Mirroring {
                 true
             });
             scanned.map_err(storage)?;
-            let producers = if range.from < range.trimmed_upto {
-                state.producers(shard).map_err(storage)?
+            let (record, producers) = if range.from < range.trimmed_upto {
+                let found = state.shard_record(shard).map_err(storage)?;
+                let (_, record) = found.ok_or(ReadError::ReplicaUnavailable)?;
+                (record, state.producers(shard).map_err(storage)?)
             } else {
-                Vec::new()
+                Default::default()
             };
-            dedup_page(range, blocks, upto, &producers).map_err(|e| ReadError::Storage(e.to_string()))
+            dedup_page(range, blocks, upto, record, &producers).map_err(|e| ReadError::Storage(e.to_string()))
         });
         let page = found.await.map_err(|e| ReadError::Storage(e.to_string()))??;
         self.lookups.ensure_still_local(shared)?;

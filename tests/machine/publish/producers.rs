@@ -3,10 +3,12 @@
 //! In the random histories, producers restart with the same id and epoch while batches are in flight, retry
 //! unacknowledged batches, and reuse the sequences of rejected batches.
 
+mod embedded;
+
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
 use bytes::Bytes;
-use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, PublishRejection, batch_digest};
+use mainstem::machine::{FEATURE_LEVEL, GroupMachine, GroupOutcome, ItemOutcome, PublishRejection, batch_digest};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, Term};
 use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
@@ -278,6 +280,7 @@ proptest! {
     #[test]
     fn ack_refers_to_the_bytes_that_were_sent(limits in limits(), steps in steps()) {
         Scenario::run(2, limits, &steps)?;
+        Scenario::run(FEATURE_LEVEL, limits, &steps)?;
     }
 }
 

@@ -96,7 +96,7 @@ fn config() -> impl Strategy<Value = pb::ShardConfig> {
         limits,
         prop::sample::select(vec![0u64, 50, 300, 1_000]),
         1u32..10,
-        1u32..4,
+        1u32..7,
         50u64..1_000,
         prop::bool::weighted(0.8),
         // A limit so low that most deletions need several entries.
@@ -142,7 +142,7 @@ fn item() -> impl Strategy<Value = PlannedItem> {
         prop::option::weighted(
             0.5,
             (
-                1u64..5,
+                1u64..7,
                 1u64..3,
                 prop::sample::select(vec![0i64, 0, 0, 0, 1, -1, -2, -5]),
             ),
@@ -169,7 +169,7 @@ fn op() -> impl Strategy<Value = Op> {
         12 => (
             advance(),
             prop::collection::vec(item(), 1..5),
-            prop::option::weighted(0.2, (1u64..5, prop::sample::select(vec![0i64, 0, 0, -1, 1]))),
+            prop::option::weighted(0.2, (1u64..7, prop::sample::select(vec![0i64, 0, 0, -1, 1]))),
         ).prop_map(|(advance, items, closed)| Op::Publish { advance, items, closed }),
         4 => advance().prop_map(|advance| Op::Expire { advance }),
         3 => (

@@ -306,7 +306,7 @@ impl ShardSink for Store {
 
     fn drop_producer(&mut self, _: ShardId, producer: u64) {
         self.log(format_args!("drop producer {producer}"));
-        assert!(self.0.borrow_mut().producers.remove(&producer).is_some());
+        self.0.borrow_mut().producers.remove(&producer);
     }
 
     fn put_consumer(&mut self, _: ShardId, consumer: u64, part: u64, record: Option<&[u8]>) {

@@ -68,7 +68,7 @@ impl Deduplication {
             stamped: or_clock(record.stamped_us),
             ids: IdWindow::load(id_blocks, window, config.duplicate_window_us)?,
             ids_purged: record.ids_purged,
-            producers: Producers::load(producers)?,
+            producers: Producers::load(record, producers)?,
         })
     }
 
@@ -77,6 +77,7 @@ impl Deduplication {
         record.window_us = unless_clock(self.window);
         record.stamped_us = unless_clock(self.stamped);
         record.ids_purged = self.ids_purged;
+        self.producers.save(record);
     }
 
     pub fn ids(&self) -> &IdWindow {
@@ -116,9 +117,9 @@ impl Deduplication {
     }
 
     /// Writes the IDs and producers of a publish command that has stored the sequences in `stored`.
-    pub fn finish_publish(&mut self, sink: &mut dyn ShardSink, stored: Range<Sequence>, term: Term) {
+    pub fn finish_publish(&mut self, sink: &mut dyn ShardSink, level: u32, stored: Range<Sequence>, term: Term) {
         self.write_ids(sink, stored.start, self.stamped);
-        self.write_producers(sink, stored.end, term);
+        self.write_producers(sink, level, stored.end, term);
     }
 
     /// Adds a message ID. If the ID is a duplicate, returns the sequence of the original message as the error.
@@ -191,14 +192,9 @@ impl Deduplication {
         self.producers.close(stamp);
     }
 
-    /// Deletes the evicted producers from disk, and writes the producers that have changed.
-    pub fn write_producers(&mut self, sink: &mut dyn ShardSink, tail: Sequence, term: Term) {
-        let shard = self.shard;
-        for id in self.producers.take_evicted() {
-            sink.drop_producer(shard, id);
-        }
-        self.producers
-            .write_dirty(tail, term, |id, record| sink.put_producer(shard, id, record));
+    /// See [`Producers::write`].
+    pub fn write_producers(&mut self, sink: &mut dyn ShardSink, level: u32, tail: Sequence, term: Term) {
+        self.producers.write(sink, self.shard, level, tail, term);
     }
 
     /// Expires message IDs and producers. Returns the number of expired producers.
@@ -371,7 +367,7 @@ impl Deduplication {
                 });
             self.producers.follow_trimmed(batch, level, config.producers_max);
         }
-        self.write_producers(sink, Sequence::new(gap.end), Term::new(0));
+        self.write_producers(sink, level, Sequence::new(gap.end), Term::new(0));
     }
 
     /// Records a mirrored batch as its producer's latest batch. `deleted` holds the offsets of its deleted messages.

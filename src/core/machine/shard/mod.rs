@@ -109,8 +109,8 @@ impl ShardMachine {
         machine
     }
 
-    /// Loads a shard from its encoded `ShardRecord`, its `ProducerRecord`s by producer ID, and its blocks of message
-    /// IDs in ascending order of their first sequence.
+    /// Loads a shard from its encoded `ShardRecord`, its separate `ProducerRecord`s by producer ID, and its blocks of
+    /// message IDs in ascending order of their first sequence.
     pub fn load<'a>(
         shard: ShardId,
         group: GroupId,

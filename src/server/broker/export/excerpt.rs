@@ -107,7 +107,7 @@ fn id_page(
         trimmed_upto: from,
         upto,
     };
-    dedup_page(range, blocks, end, &[]).map_err(damaged)
+    dedup_page(range, blocks, end, Bytes::new(), &[]).map_err(damaged)
 }
 
 /// Returns the IDs of the deleted messages in `batches`. Drops the batches whose IDs do not fit in one page.

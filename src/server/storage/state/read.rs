@@ -287,7 +287,7 @@ impl StateDb {
         Ok(Some((GroupId::new(group), Bytes::copy_from_slice(record))))
     }
 
-    /// Returns the ID and record of every producer of a shard.
+    /// Returns a shard's separate producer records by producer ID. The shard's record may embed newer ones.
     pub fn producers(&self, shard: ShardId) -> Result<Vec<(u64, Bytes)>, StorageError> {
         let mut out = Vec::new();
         self.scan(keys::producers_of(shard), |key, payload| {

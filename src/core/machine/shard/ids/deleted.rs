@@ -17,13 +17,18 @@ use crate::wire::internal::v1 as pb;
 const PAGE_BATCHES_MAX: usize = 4_096;
 
 /// Builds one page of deduplication state from a shard's stored records. `blocks` must be complete below `upto`.
+///
+/// `record` is the shard's record and `producers` are its separate producer records, which must be read in that order.
+/// If both are empty, the page has only message IDs.
 pub fn dedup_page(
     range: pb::DedupRange,
     blocks: Vec<(Sequence, Bytes)>,
     upto: Sequence,
+    record: Bytes,
     producers: &[(u64, Bytes)],
 ) -> Result<pb::DedupPage, LoadError> {
-    let producers = Producers::load(producers.iter().map(|(id, record)| (*id, &record[..])))?;
+    let record = pb::ShardRecord::decode(record).map_err(|error| LoadError::new("the shard's record", error))?;
+    let producers = Producers::load(&record, producers.iter().map(|(id, record)| (*id, &record[..])))?;
     let mut batches = producers.stored_in(range.from..range.trimmed_upto.min(upto.get()));
     let upto = batches.get(PAGE_BATCHES_MAX).map_or(upto.get(), |next| next.first);
     batches.truncate(PAGE_BATCHES_MAX);

@@ -171,7 +171,8 @@ impl MirrorApplier<'_> {
         self.store.put_postings(sink, self.config, subjects, base);
         self.retention.flush_ttls(sink, self.store.shard(), base);
         self.schedules.flush(sink, self.store.shard(), base);
-        self.dedup.write_producers(sink, self.store.tail(), Term::new(0));
+        self.dedup
+            .write_producers(sink, self.store.level(), self.store.tail(), Term::new(0));
         Ok(None)
     }
 

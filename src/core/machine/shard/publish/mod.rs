@@ -202,7 +202,8 @@ impl ShardMachine {
         store.put_postings(sink, &self.config, subjects, base);
         self.retention.flush_ttls(sink, store.shard(), base);
         self.schedules.flush(sink, store.shard(), base);
-        self.dedup.finish_publish(sink, base..store.tail(), entry.term);
+        self.dedup
+            .finish_publish(sink, entry.level, base..store.tail(), entry.term);
         let mut work = store.budget(entry.level);
         self.retention
             .enforce_limits(view, sink, store, epoch_start, &mut work)?;

@@ -4,14 +4,14 @@
 //! producer sequence is rejected.
 
 mod records;
+mod stored;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
+use bytes::Bytes;
 use mainstem_protocol::feature::Feature;
-use prost::Message;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use crate::machine::LoadError;
 use crate::machine::outcome::PublishRejection;
 use crate::model::limits::{PRODUCER_ANSWERS_MAX, PRODUCER_IDLE_PARTS};
 use crate::model::{Sequence, Term, TimeUs};
@@ -120,49 +120,11 @@ pub(crate) struct Producers {
     evicted: Vec<u64>,
     /// Changed producers, in the order of their first change.
     dirty: Vec<u64>,
+    /// The IDs and encoded records of the producers that are stored in the shard's record, oldest first.
+    embedded: Vec<(u64, Bytes)>,
 }
 
 impl Producers {
-    pub fn load<'a>(records: impl IntoIterator<Item = (u64, &'a [u8])>) -> Result<Self, LoadError> {
-        let mut producers = Self::default();
-        for (id, bytes) in records {
-            let fail = |why: &str| LoadError::new(format!("producer {id}"), why);
-            let record = pb::ProducerRecord::decode(bytes).map_err(|error| fail(&error.to_string()))?;
-            let digests = record.digests.len();
-            if record.producer_id != id
-                || record.answers.len() % 4 != 0
-                || (digests != 0 && digests * 4 != record.answers.len())
-            {
-                return Err(fail("the record is malformed or belongs to another producer"));
-            }
-            let digests = record.digests.iter().copied().chain(std::iter::repeat(0));
-            let responses = record
-                .answers
-                .chunks_exact(4)
-                .zip(digests.map(Digest))
-                .map(|(numbers, digest)| Some((decode_response(&record, numbers)?, digest)))
-                .collect::<Option<VecDeque<_>>>()
-                .ok_or_else(|| fail("a stored response is of an unknown kind"))?;
-            let time = TimeUs::new(record.time_us);
-            producers.by_time.insert((time, id));
-            if record.closed {
-                producers.closed.insert((time, id));
-            }
-            producers.known.insert(
-                id,
-                Producer {
-                    epoch: record.epoch,
-                    sequence: record.sequence,
-                    time,
-                    responses,
-                    closed: record.closed,
-                    dirty: false,
-                },
-            );
-        }
-        Ok(producers)
-    }
-
     pub fn len(&self) -> usize {
         self.known.len()
     }
@@ -348,11 +310,18 @@ impl Producers {
     }
 
     fn forget_oldest(&mut self) {
-        if let Some((time, id)) = self.by_time.pop_first() {
-            self.closed.remove(&(time, id));
-            self.known.remove(&id);
+        if let Some(&(time, id)) = self.by_time.first() {
+            self.remove(time, id);
             self.evicted.push(id);
         }
+    }
+
+    /// Removes a producer that was last active at `time`. The caller must delete its separate record.
+    fn remove(&mut self, time: TimeUs, id: u64) {
+        self.by_time.remove(&(time, id));
+        self.closed.remove(&(time, id));
+        self.known.remove(&id);
+        self.embedded.retain(|(embedded, _)| *embedded != id);
     }
 
     /// Marks a producer as closed, which makes it the first choice for eviction. `stamp` identifies the last batch for
@@ -387,19 +356,12 @@ impl Producers {
         let closed = self.closed.first().copied().filter(is_over);
         let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(limits.idle_us / PRODUCER_IDLE_PARTS) <= limits.slowest;
         let idle = || self.by_time.first().copied().filter(is_idle);
-        let Some(last_used) = closed.or_else(idle) else {
+        let Some((time, id)) = closed.or_else(idle) else {
             return false;
         };
-        self.by_time.remove(&last_used);
-        self.closed.remove(&last_used);
-        self.known.remove(&last_used.1);
-        self.evicted.push(last_used.1);
+        self.remove(time, id);
+        self.evicted.push(id);
         true
-    }
-
-    /// Returns the evicted producers. The caller must delete them from disk before it writes any producer record.
-    pub fn take_evicted(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.evicted)
     }
 
     fn touch(&mut self, id: u64, time: TimeUs) {
@@ -418,36 +380,6 @@ impl Producers {
         }
     }
 
-    /// Passes the record of each producer that changed since the last call to `write`.
-    pub fn write_dirty(&mut self, tail: Sequence, term: Term, mut write: impl FnMut(u64, &[u8])) {
-        for id in self.dirty.drain(..) {
-            // A producer that the current log entry closed may have been evicted since.
-            let Some(producer) = self.known.get_mut(&id) else {
-                continue;
-            };
-            producer.dirty = false;
-            let mut record = pb::ProducerRecord {
-                producer_id: id,
-                epoch: producer.epoch,
-                sequence: producer.sequence,
-                time_us: producer.time.get(),
-                answers: Vec::with_capacity(producer.responses.len() * 4),
-                term: term.get(),
-                tail: tail.get(),
-                digests: Vec::new(),
-                closed: producer.closed,
-            };
-            for (response, _) in &producer.responses {
-                let numbers = encode_response(&record, response);
-                record.answers.extend_from_slice(&numbers);
-            }
-            if producer.responses.iter().any(|(_, digest)| *digest != Digest::UNKNOWN) {
-                record.digests = producer.responses.iter().map(|(_, digest)| digest.0).collect();
-            }
-            write(id, &record.encode_to_vec());
-        }
-    }
-
     /// Forgets producers that were idle for `idle_us`, and passes each to `dropped`.
     pub fn forget(&mut self, clock: TimeUs, idle_us: u64, mut dropped: impl FnMut(u64)) -> u64 {
         let mut count = 0;
@@ -455,9 +387,7 @@ impl Producers {
             if time.plus_us(idle_us) > clock {
                 break;
             }
-            self.by_time.pop_first();
-            self.closed.remove(&(time, id));
-            self.known.remove(&id);
+            self.remove(time, id);
             dropped(id);
             count += 1;
         }
@@ -495,44 +425,4 @@ impl Producers {
     pub fn oldest(&self) -> Option<TimeUs> {
         self.by_time.first().map(|(time, _)| *time)
     }
-}
-
-fn encode_response(record: &pb::ProducerRecord, response: &BatchResponse) -> [u64; 4] {
-    match *response {
-        BatchResponse::Stored {
-            first,
-            count,
-            time,
-            term,
-        } => [
-            count * 2,
-            record.tail - first.get(),
-            record.time_us.wrapping_sub(time.get()),
-            // The subtraction can wrap after a shard move, because each Raft group counts its own terms.
-            record.term.wrapping_sub(term.get()),
-        ],
-        BatchResponse::Rejected(rejection) => {
-            let (code, value) = rejection
-                .to_stored()
-                .expect("only rejections that consume a sequence are stored");
-            [code * 2 + 1, value, 0, 0]
-        }
-    }
-}
-
-fn decode_response(record: &pb::ProducerRecord, numbers: &[u64]) -> Option<BatchResponse> {
-    let &[kind, value, time, term] = numbers else {
-        return None;
-    };
-    if kind % 2 == 1 {
-        return PublishRejection::from_stored(kind / 2, value).map(BatchResponse::Rejected);
-    }
-    Some(BatchResponse::Stored {
-        first: Sequence::new(record.tail.checked_sub(value)?),
-        count: kind / 2,
-        // The subtraction can wrap. The producer record's timestamp may have been moved back to correct a fast clock,
-        // so the append time can be later.
-        time: TimeUs::new(record.time_us.wrapping_sub(time)),
-        term: Term::new(record.term.wrapping_sub(term)),
-    })
 }
