@@ -44,7 +44,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.02)
 
 
-def freeze(process: subprocess.Popen) -> None:
+def freeze(process: subprocess.Popen[bytes]) -> None:
     """Sends SIGSTOP and waits until all threads have stopped. Until then, the process can still answer requests."""
     process.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
