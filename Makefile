@@ -177,7 +177,7 @@ soak: $(if $(PROGRAM),,build-dev) python ## Check that memory, files and disk us
 	$(TESTED) src/python/venv.sh pytest -s tests/external/soak
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
-RELEASED ?= 3a0114e 3f70641 4385113 5a186d64
+RELEASED ?= 3a0114e 3f70641 4385113 5a186d64 373eedb9
 
 $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
 	@$(WITH_ENV) deploy/build/released.sh "$*" "$@"
