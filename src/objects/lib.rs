@@ -19,6 +19,11 @@ pub enum SetupError {
     InvalidSetting { name: &'static str, problem: &'static str },
     #[error("the S3 endpoint does not use TLS")]
     InsecureEndpoint,
+    #[error(
+        "cannot verify the S3 endpoint, because the system has no CA certificates; install the ca-certificates package, \
+         or set SSL_CERT_FILE to a readable PEM file"
+    )]
+    NoTrustStore,
 }
 
 /// Where objects are stored. The enum is exhaustive, because each kind of location needs its own backend.

@@ -64,5 +64,23 @@ pub fn builder(bucket: &str) -> Result<AmazonS3Builder, SetupError> {
             return Err(SetupError::InsecureEndpoint);
         }
     }
-    Ok(builder)
+    check_trust_store(builder)
+}
+
+/// Without system CA certificates, the library fails with "builder error", even for an endpoint that does not use TLS.
+/// The error has no distinct type, so this function checks whether a client that trusts no CA can be built instead.
+fn check_trust_store(builder: AmazonS3Builder) -> Result<AmazonS3Builder, SetupError> {
+    let key = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
+    let without_roots = builder.clone().with_config(key, "true");
+    if builder.clone().build().is_ok() || without_roots.clone().build().is_err() {
+        return Ok(builder);
+    }
+    let endpoint = builder
+        .get_config_value(&AmazonS3ConfigKey::S3Endpoint)
+        .or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
+    if endpoint.is_some_and(|url| url.starts_with("http://")) {
+        Ok(without_roots)
+    } else {
+        Err(SetupError::NoTrustStore)
+    }
 }

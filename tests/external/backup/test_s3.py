@@ -175,6 +175,21 @@ def test_wrong_settings_give_clear_errors(site: Site) -> None:
         assert name in site.cli("backup ls --from s3://empty", "", 2, **{name: value})
 
 
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_only_tls_needs_a_trust_store(site: Site, tmp_path: Path, scheme: str) -> None:
+    site.s3("PUT", scheme)
+    (tmp_path / "certs").mkdir()
+    env = {name: value for name, value in site.env.items() if name.startswith("AWS_")}
+    env |= {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": str(tmp_path / "certs")}
+    # This variable overrides AWS_ENDPOINT_URL, which does not use TLS.
+    env["AWS_ENDPOINT_URL_S3"] = site.endpoint.replace("http", scheme)
+    listeners = ("--listen=127.0.0.1:0", "--monitor-listen=127.0.0.1:0")
+    with server(tmp_path, "node", PROGRAM, "dev", "--data-dir=data", *listeners, **env) as node:
+        for line in (f"backup ls --from s3://{scheme}", f"cluster tier set s3://{scheme}"):
+            output = site.cli(line, "", 2 if scheme == "https" else 0, MAINSTEM_SERVER=node, **env)
+            assert ("install the ca-certificates package" in output) == (scheme == "https")
+
+
 @contextlib.contextmanager
 def proxy(site: Site, fault: Callable[[http.server.BaseHTTPRequestHandler], int | None]) -> Iterator[str]:
     """Yields an endpoint that forwards each request to the S3 server, unless `fault` returns a status for it."""

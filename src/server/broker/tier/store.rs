@@ -109,7 +109,9 @@ impl Store {
                 {
                     builder = builder.with_unsigned_payload(true);
                 }
-                let client = builder.build().map_err(|error| TierError::Invalid(error.to_string()))?;
+                let client = builder
+                    .build()
+                    .map_err(|error| TierError::Invalid(error_chain(&error)))?;
                 let inner = Path::from(prefix.as_str());
                 Backend::S3(PrefixStore::new(
                     client,
