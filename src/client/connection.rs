@@ -4,6 +4,7 @@
 //! node accepts any request, so the client uses one address until it fails. If a response identifies the leader of a
 //! stream, requests for that stream go to the leader for as long as it is reachable.
 
+mod call;
 mod certificates;
 mod channel;
 mod identity;
@@ -14,15 +15,14 @@ pub(crate) mod redirect;
 mod version;
 
 use std::collections::{HashMap, HashSet};
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::{Response, Status};
 
+use self::call::{AnyResponse, Attempt};
 use self::certificates::Certificates;
 pub(crate) use self::channel::Channel;
 pub(crate) use self::key::Bearer;
@@ -406,41 +406,13 @@ impl Connection {
         wanted.map(|a| a.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Makes a call, retrying when that is safe until it succeeds or `retry_for` has elapsed. Every address is tried at
-    /// least once.
-    pub(crate) async fn call<T, F, Fut>(&self, repeat: Idempotency, mut f: F) -> Result<T, ClientError>
-    where
-        F: FnMut(Channel) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.call_with_retries(None, repeat, &mut f).await
-    }
-
-    /// Like [`call`](Self::call), but prefers the leader that [`follow`](Self::follow) has cached under `key`.
-    pub(crate) async fn call_leader<T, F, Fut>(
-        &self,
-        key: &str,
-        repeat: Idempotency,
-        mut f: F,
-    ) -> Result<T, ClientError>
-    where
-        F: FnMut(Channel) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.call_with_retries(Some(key), repeat, &mut f).await
-    }
-
     /// Makes a call with retries, without following redirects to linked clusters.
-    async fn call_with_retries<T, F, Fut>(
+    async fn call_with_retries(
         &self,
         stream: Option<&str>,
         repeat: Idempotency,
-        f: &mut F,
-    ) -> Result<T, ClientError>
-    where
-        F: FnMut(Channel) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+        attempt: &mut Attempt<'_>,
+    ) -> Result<AnyResponse, ClientError> {
         let started = Instant::now();
         let mut backoff = retry_backoff();
         let mut failed_here = 0;
@@ -456,7 +428,7 @@ impl Connection {
             }
             let error = match ready {
                 Ok(()) => {
-                    let call = f(channel.clone());
+                    let call = attempt(channel.clone());
                     // The only server gets the full call timeout, because it may be starting or briefly paused.
                     let response = if self.address_count() > 1 {
                         with_liveness_check(&channel, repeat.is_safe() && has_next, call).await
@@ -467,7 +439,7 @@ impl Connection {
                         Ok(response) => {
                             self.mark_reachable(index);
                             self.discover_nodes(index, channel).await;
-                            return Ok(response.into_inner());
+                            return Ok(response);
                         }
                         Err(status) => ClientError::from(status),
                     }
@@ -521,7 +493,7 @@ pub(crate) fn retry_backoff() -> Backoff {
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
+    use tonic::{Code, Response, Status};
     use tonic_types::{ErrorDetails, StatusExt as _};
 
     use super::*;

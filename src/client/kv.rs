@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 
 use mainstem_protocol::kv::{BucketName, BucketSettings, Entry, format};
@@ -135,14 +136,18 @@ impl Bucket {
     }
 
     /// Calls a method of `KeyValueService` that is safe to retry, in the cluster that writes the bucket.
-    pub(crate) async fn call<T, F>(&self, call: impl Fn(KeyValueServiceClient<Channel>) -> F) -> Result<T, ClientError>
+    pub(crate) fn call<'a, T, F>(
+        &'a self,
+        call: impl Fn(KeyValueServiceClient<Channel>) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<T, ClientError>>
     where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+        T: Send + 'static,
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send + 'a,
     {
-        let (connection, call) = (&self.client.connection, |channel| {
-            call(KeyValueServiceClient::new(channel))
-        });
-        Box::pin(connection.call_for_stream(Some(&self.stream), Idempotency::Safe, call)).await
+        let call = move |channel| call(KeyValueServiceClient::new(channel));
+        self.client
+            .connection
+            .call_for_stream(Some(&self.stream), Idempotency::Safe, call)
     }
 
     async fn last(&self, key: &str) -> Result<Option<StoredMessage>, ClientError> {

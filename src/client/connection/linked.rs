@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use tonic::{Code, Response, Status};
+use tonic::Code;
 
-use super::{Channel, Connection, DISCOVERY_INTERVAL, Idempotency, LEADERS_MAX};
+use super::{AnyResponse, Attempt, Connection, DISCOVERY_INTERVAL, Idempotency, LEADERS_MAX};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{LINKED_CLUSTERS, v1};
@@ -42,29 +42,22 @@ impl Connection {
         Ok(())
     }
 
-    /// The variant of [`call`](Self::call) for publishes and reads. The call goes to the stream's leader if known, and follows
-    /// a redirect to a linked cluster.
-    ///
-    /// Administrative calls must not use this, because a redirect could make them delete data in another region.
-    pub(crate) async fn call_for_stream<T, F, Fut>(
+    /// Makes a call with retries, and follows a redirect to a linked cluster.
+    pub(super) async fn call_with_redirects(
         &self,
         stream: Option<&str>,
         repeat: Idempotency,
-        mut f: F,
-    ) -> Result<T, ClientError>
-    where
-        F: FnMut(Channel) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+        attempt: &mut Attempt<'_>,
+    ) -> Result<AnyResponse, ClientError> {
         let known = stream.and_then(|stream| self.remote_streams.lock().get(stream).cloned());
         if let Some(other) = known {
-            match other.call_with_retries(stream, repeat, &mut f).await {
+            match other.call_with_retries(stream, repeat, attempt).await {
                 // The stream may have moved again, so forget its cached location and ask the client's own cluster.
                 Err(error) if error.retry != RetryClass::MayHaveHappened => drop(self.forget_remote_stream(stream)),
                 response => return response,
             }
         }
-        let error = match self.call_with_retries(stream, repeat, &mut f).await {
+        let error = match self.call_with_retries(stream, repeat, attempt).await {
             Err(error) if error.cluster().is_some() => error,
             response => return response,
         };
@@ -74,11 +67,11 @@ impl Connection {
         // An attempt in the client's own cluster may have been stored before the region failover.
         let may_have = error.retry == RetryClass::MayHaveHappened;
         let after_all = |error| repeat.final_error(error, may_have);
-        let response = other.call_with_retries(stream, repeat, &mut f).await;
+        let response = other.call_with_retries(stream, repeat, attempt).await;
         let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
         if response.as_ref().is_err_and(has_moved) {
             // Another failover has happened in the meantime, most likely back to the client's own cluster.
-            return self.call_with_retries(stream, repeat, &mut f).await.map_err(after_all);
+            return self.call_with_retries(stream, repeat, attempt).await.map_err(after_all);
         }
         if response.is_ok()
             && let Some(stream) = stream

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
-use tonic::{Code, Response, Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::{Channel, Connection};
 use crate::error::{ClientError, reason};
@@ -124,8 +124,8 @@ pub(crate) fn session_stalled() -> Status {
 pub(super) async fn with_liveness_check<T>(
     channel: &Channel,
     can_move: bool,
-    call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<Response<T>, Status> {
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let silent = async {
         if can_move {
             sleep(CALL_PROBE_DELAY).await;
