@@ -1,5 +1,6 @@
 //! Helpers for running blocking work from async code.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,7 +32,13 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     if runs_in_place() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await
+    let result = spawn_blocking(Box::new(|| Box::new(work()))).await?;
+    Ok(*result.downcast().expect("the task returns the result of `work`"))
+}
+
+/// Erases the types of the work, so that Tokio's code for a task is compiled only once.
+fn spawn_blocking(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> JoinHandle<Box<dyn Any + Send>> {
+    tokio::task::spawn_blocking(work)
 }
 
 /// Awaits a future that is completed by another thread. In a simulation this blocks the current thread instead of

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -94,12 +95,16 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.start(name.into(), ExitPolicy::MayExit, task);
+        self.start(name.into(), ExitPolicy::MayExit, Box::pin(task));
     }
 
     /// Like [`spawn`](Self::spawn), but drops the task when the group is cancelled.
     pub fn spawn_cancellable(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.token().run_until_cancelled_owned(Box::pin(task));
+        self.start_cancellable(name, Box::pin(task));
+    }
+
+    fn start_cancellable(&self, name: &'static str, task: BoxFuture<'static, ()>) {
+        let task = self.token().run_until_cancelled_owned(task);
         self.spawn(name, async move { task.await.unwrap_or_default() });
     }
 
@@ -108,13 +113,11 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.start(name.into(), ExitPolicy::Vital, task);
+        self.start(name.into(), ExitPolicy::Vital, Box::pin(task));
     }
 
-    fn start<F>(&self, name: Cow<'static, str>, policy: ExitPolicy, task: F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
+    /// Takes a boxed future, so that Tokio's code for a task is compiled only once.
+    fn start(&self, name: Cow<'static, str>, policy: ExitPolicy, task: BoxFuture<'static, ()>) {
         let inner = &*self.inner;
         let entry = Entry::new(&inner.live, format!("{}/{name}", inner.name));
         let (id, token, failures) = (entry.id, inner.token.clone(), inner.failures.clone());
