@@ -33,5 +33,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     }
     builder.compile_fds(released)?;
+    // As in the protocol crate, all unary methods share one implementation.
+    let generated = std::path::Path::new(&std::env::var("OUT_DIR")?).join("mainstem.v1.rs");
+    let code = std::fs::read_to_string(&generated)?;
+    let call = "mainstem_protocol::wire::unary::call(&mut self.inner, ";
+    std::fs::write(generated, code.replace("self.inner.unary(", call))?;
     Ok(())
 }

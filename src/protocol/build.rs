@@ -16,6 +16,7 @@ impl ServiceGenerator for Stubs {
 
     fn finalize(&mut self, code: &mut String) {
         self.0.iter_mut().for_each(|generator| generator.finalize(code));
+        *code = code.replace("self.inner.unary(", "crate::wire::unary::call(&mut self.inner, ");
     }
 }
 

@@ -3,11 +3,12 @@
 mod ack;
 mod clients;
 mod code;
-mod codec;
+pub mod codec;
 mod convert_partition;
 mod durability;
 pub mod jetstream_keys;
 pub mod options;
+pub mod unary;
 mod version;
 
 pub use code::code_name;
