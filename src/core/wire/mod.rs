@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod ancestor;
+pub mod connector;
 pub mod consumer_spec;
 pub mod jetstream;
 pub mod kafka;

@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{TryFutureExt as _, stream};
-use hyper_util::rt::TokioIo;
+use futures_util::stream;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -21,6 +20,7 @@ use crate::base::retry::cause;
 use crate::base::{Backoff, error_chain};
 use crate::model::{NodeId, ReplicaId};
 use crate::raft::transport::Dial;
+use crate::wire::connector::{self, Connector};
 use crate::wire::internal as pb;
 use pb::join_frame::Step;
 use pb::joining_client::JoiningClient;
@@ -336,20 +336,14 @@ impl Joining {
         let endpoint = Endpoint::from_shared(format!("http://{called}"))
             .map_err(|e| AttemptError::Rejected(format!("invalid address: {e}")))?
             .connect_timeout(CONNECT_TIMEOUT);
-        let connected = match self.dial.clone() {
-            None => endpoint.connect().await,
-            Some(dial) => {
-                let place = place.clone();
-                let connector = tower::service_fn(move |_| {
-                    let dialled = match place.at {
-                        Some(at) => dial.dial_at(&place.address, at),
-                        None => dial.dial(&place.address),
-                    };
-                    dialled.map_ok(TokioIo::new)
-                });
-                endpoint.connect_with_connector(connector).await
-            }
-        };
+        let dial = self.dial.clone().map(|dial| {
+            let place = place.clone();
+            Connector::new(move || match place.at {
+                Some(at) => dial.dial_at(&place.address, at),
+                None => dial.dial(&place.address),
+            })
+        });
+        let connected = connector::connect(&endpoint, dial).await;
         connected.map_err(|e| transient(self.with_hint(&e, error_chain(&e))))
     }
 

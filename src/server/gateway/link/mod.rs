@@ -12,8 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::TryFutureExt as _;
-use hyper_util::rt::TokioIo;
 use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
@@ -32,6 +30,7 @@ use super::version;
 use crate::base::{Backoff, error_chain};
 use crate::machine::meta::addresses_to_keep;
 use crate::model::micros;
+use crate::wire::connector::{self, Connector};
 use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::LinkState;
 use crate::wire::{internal as pb, v1};
@@ -469,15 +468,10 @@ impl Link {
         let endpoint = endpoint(address).map_err(|error| down(error.to_string()))?;
         let dial = links.dial.clone().map(|dial| {
             let (address, cluster) = (address.to_owned(), self.remote.name.clone());
-            tower::service_fn(move |_| dial.dial(address.clone(), cluster.clone()).map_ok(TokioIo::new))
+            Connector::new(move || dial.dial(address.clone(), cluster.clone()))
         });
         let connect = async || {
-            let connecting = async {
-                match dial.clone() {
-                    None => endpoint.connect().await,
-                    Some(dial) => endpoint.connect_with_connector(dial).await,
-                }
-            };
+            let connecting = connector::connect(&endpoint, dial.clone());
             tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
                 .await
                 .map_err(|_| down(format!("no connection within {RESPONSE_TIMEOUT:?}")))?
@@ -493,10 +487,7 @@ impl Link {
             let endpoint = (endpoint.clone())
                 .initial_stream_window_size(stream_window)
                 .initial_connection_window_size(connection_window);
-            match dial.clone() {
-                None => endpoint.connect_lazy(),
-                Some(dial) => endpoint.connect_with_connector_lazy(dial),
-            }
+            connector::connect_lazily(&endpoint, dial.clone())
         };
         let mut hello = GatewayClient::new(connect().await?);
         let silent = CancellationToken::new();

@@ -5,8 +5,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::TryFutureExt as _;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::net::TcpStream;
@@ -27,6 +25,7 @@ use super::snapshot::progress::{SnapshotDirection, SnapshotProgress, Transfers};
 use crate::base::{Backoff, Tasks};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::model::{GroupId, NodeId, ReplicaId};
+use crate::wire::connector::{self, Connector};
 use crate::wire::internal as pb;
 use pb::peer_client::PeerClient;
 
@@ -495,14 +494,11 @@ impl PeersInner {
             .http2_keep_alive_interval(self.config.keepalive_interval)
             .keep_alive_timeout(self.config.keepalive_timeout)
             .keep_alive_while_idle(true);
-        let connected = match self.config.dial.clone() {
-            None => endpoint.connect().await,
-            Some(dial) => {
-                let address = address.to_owned();
-                let connector = tower::service_fn(move |_| dial.dial(&address).map_ok(TokioIo::new));
-                endpoint.connect_with_connector(connector).await
-            }
-        };
+        let dial = self.config.dial.clone().map(|dial| {
+            let address = address.to_owned();
+            Connector::new(move || dial.dial(&address))
+        });
+        let connected = connector::connect(&endpoint, dial).await;
         connected.map_err(ConnectError::Transport)
     }
 
