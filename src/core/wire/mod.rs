@@ -10,6 +10,7 @@ pub mod jetstream;
 pub mod kafka;
 pub mod outline;
 pub mod raised_limits;
+pub mod server;
 pub mod settled;
 pub mod spec;
 pub mod spec_details;

@@ -114,7 +114,6 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
 /// The internal gRPC service that nodes of other clusters call.
 pub struct LinkService(pub Arc<Gateway>);
 
-#[tonic::async_trait]
 impl gateway_server::Gateway for LinkService {
     async fn hello(&self, request: Call<pb::GatewayHello>) -> Result<Response<pb::GatewayWelcome>, Status> {
         let certified = request.extensions().get::<CertifiedNames>().cloned();

@@ -45,7 +45,7 @@ impl MessageLinks {
     }
 
     /// Returns the gRPC service for the calls of other clusters.
-    pub fn server(&self) -> GatewayBusServer<Self> {
+    pub fn server(&self) -> GatewayBusServer {
         GatewayBusServer::new(self.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
     }
 
@@ -92,7 +92,6 @@ impl MessageLinks {
     }
 }
 
-#[tonic::async_trait]
 impl GatewayBus for MessageLinks {
     type MessageSessionStream = BoxStream<'static, Result<TunnelFrame, Status>>;
 

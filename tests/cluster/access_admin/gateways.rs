@@ -263,7 +263,6 @@ impl ServerService for EarlierRelease {
     }
 }
 
-#[tonic::async_trait]
 impl Gateway for EarlierRelease {
     async fn hello(&self, _: Request<pb::GatewayHello>) -> Result<Response<pb::GatewayWelcome>, Status> {
         Ok(Response::new(pb::GatewayWelcome {

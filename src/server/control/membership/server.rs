@@ -88,12 +88,11 @@ impl JoinServer {
     }
 
     /// Returns the service to add to the peer listener.
-    pub fn service(&self) -> pb::joining_server::JoiningServer<JoinServer> {
+    pub fn service(&self) -> pb::joining_server::JoiningServer {
         pb::joining_server::JoiningServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_MAX)
     }
 }
 
-#[tonic::async_trait]
 impl pb::joining_server::Joining for JoinServer {
     type JoinStream = Pin<Box<dyn Stream<Item = Result<pb::JoinFrame, Status>> + Send>>;
 
@@ -292,7 +291,7 @@ pub struct NoPeer;
 
 impl NoPeer {
     /// Returns the service to add to the peer listener.
-    pub fn service() -> pb::peer_server::PeerServer<NoPeer> {
+    pub fn service() -> pb::peer_server::PeerServer {
         pb::peer_server::PeerServer::new(NoPeer)
     }
 
@@ -304,7 +303,6 @@ impl NoPeer {
     }
 }
 
-#[tonic::async_trait]
 impl pb::peer_server::Peer for NoPeer {
     type SessionStream = stream::Empty<Result<pb::PeerFrame, Status>>;
     type SnapshotStream = stream::Empty<Result<pb::SnapshotFrame, Status>>;

@@ -1,29 +1,26 @@
 //! Authenticates each gRPC request before its body is read.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use http::{Extensions, HeaderMap};
 use tonic::body::Body;
-use tonic::server::NamedService;
 use tonic::{Request, Status};
 
 use crate::service::{Credentials, Permission, RequestContext, Service, ServiceError};
 use crate::wire::CLUSTER_ID_HEADER;
+use crate::wire::server::Server;
 
 /// The only method that a closed cluster serves without a credential.
 const WHO_AM_I_PATH: &str = "/mainstem.v1.AccessService/WhoAmI";
 
 /// Wraps a gRPC service, and adds a [`RequestContext`] to the extensions of each request.
 #[derive(Clone)]
-pub(super) struct Authenticated<S> {
-    pub inner: S,
+pub(super) struct Authenticated {
+    pub server: Server,
     pub service: Arc<Service>,
-}
-
-impl<S: NamedService> NamedService for Authenticated<S> {
-    const NAME: &'static str = S::NAME;
 }
 
 async fn admit(
@@ -52,30 +49,24 @@ async fn admit(
     Ok(context)
 }
 
-impl<S> tower::Service<http::Request<Body>> for Authenticated<S>
-where
-    S: tower::Service<http::Request<Body>, Response = http::Response<Body>> + Clone + Send + 'static,
-    S::Future: Send,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
+impl tower::Service<axum::extract::Request> for Authenticated {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.server.poll_ready(cx)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        // Call the service that `poll_ready` was called on, and keep the clone.
-        let spare = self.clone();
-        let Self { mut inner, service } = std::mem::replace(self, spare);
+    fn call(&mut self, request: axum::extract::Request) -> Self::Future {
+        let Self { mut server, service } = self.clone();
         Box::pin(async move {
             let (mut parts, body) = request.into_parts();
             match admit(&service, parts.uri.path(), &parts.headers, &parts.extensions).await {
                 Ok(context) => {
                     service.clients.attach_http(&parts, &context, "grpc");
                     parts.extensions.insert(context);
-                    inner.call(http::Request::from_parts(parts, body)).await
+                    server.call(http::Request::from_parts(parts, Body::new(body))).await
                 }
                 Err(error) => Ok(error.into_status().into_http()),
             }

@@ -13,14 +13,13 @@ use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Service, ServiceError, Usage};
 use crate::wire::v1;
 
+use crate::wire::server::v1::decoded_service_server::DecodedService;
 use v1::consume_session_request::Frame;
 use v1::decoded_service_client::DecodedServiceClient;
-use v1::decoded_service_server::DecodedService;
 
 /// Time that a client has to send the first frame, which determines the region.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[tonic::async_trait]
 impl DecodedService for Grpc {
     type TailStream = Frames<v1::TailResponse>;
 

@@ -11,8 +11,8 @@ use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{BucketGeneration, Service, ServiceError, Usage};
 use crate::wire::v1;
 
+use crate::wire::server::v1::key_value_service_server::KeyValueService;
 use v1::key_value_service_client::KeyValueServiceClient;
-use v1::key_value_service_server::KeyValueService;
 
 grpc!(KeyValueService {
     kv.create_bucket: CreateBucketRequest -> CreateBucketResponse;

@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
 use tonic::codec::CompressionEncoding;
+use tonic::server::NamedService as _;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) use self::decoded::tail;
@@ -26,27 +28,28 @@ use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::base::reason;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Input, Service, ServiceError};
+use crate::wire::server::v1 as stubs;
 use crate::wire::v1;
 
-use v1::access_service_server::{AccessService, AccessServiceServer};
-use v1::backup_service_server::{BackupService, BackupServiceServer};
-use v1::cluster_service_server::{ClusterService, ClusterServiceServer};
-use v1::consumer_service_server::{ConsumerService, ConsumerServiceServer};
-use v1::decoded_service_server::DecodedServiceServer;
-use v1::delivery_service_server::{DeliveryService, DeliveryServiceServer};
-use v1::gateway_service_server::{GatewayService, GatewayServiceServer};
-use v1::integrity_service_server::{IntegrityService, IntegrityServiceServer};
-use v1::key_value_service_server::KeyValueServiceServer;
-use v1::link_policy_service_server::{LinkPolicyService, LinkPolicyServiceServer};
-use v1::publish_service_server::{PublishService, PublishServiceServer};
-use v1::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
-use v1::read_service_server::{ReadService, ReadServiceServer};
-use v1::region_service_server::{RegionService, RegionServiceServer};
-use v1::server_service_server::{ServerService, ServerServiceServer};
-use v1::settings_service_server::{SettingsService, SettingsServiceServer};
-use v1::shared_user_service_server::{SharedUserService, SharedUserServiceServer};
-use v1::stream_service_server::{StreamService, StreamServiceServer};
-use v1::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
+use stubs::access_service_server::{AccessService, AccessServiceServer};
+use stubs::backup_service_server::{BackupService, BackupServiceServer};
+use stubs::cluster_service_server::{ClusterService, ClusterServiceServer};
+use stubs::consumer_service_server::{ConsumerService, ConsumerServiceServer};
+use stubs::decoded_service_server::DecodedServiceServer;
+use stubs::delivery_service_server::{DeliveryService, DeliveryServiceServer};
+use stubs::gateway_service_server::{GatewayService, GatewayServiceServer};
+use stubs::integrity_service_server::{IntegrityService, IntegrityServiceServer};
+use stubs::key_value_service_server::KeyValueServiceServer;
+use stubs::link_policy_service_server::{LinkPolicyService, LinkPolicyServiceServer};
+use stubs::publish_service_server::{PublishService, PublishServiceServer};
+use stubs::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
+use stubs::read_service_server::{ReadService, ReadServiceServer};
+use stubs::region_service_server::{RegionService, RegionServiceServer};
+use stubs::server_service_server::{ServerService, ServerServiceServer};
+use stubs::settings_service_server::{SettingsService, SettingsServiceServer};
+use stubs::shared_user_service_server::{SharedUserService, SharedUserServiceServer};
+use stubs::stream_service_server::{StreamService, StreamServiceServer};
+use stubs::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
 
 /// Maximum size of a request to the access service, which decodes `WhoAmI` requests of unauthenticated callers.
 const ACCESS_REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -112,7 +115,6 @@ macro_rules! call {
 /// methods follow the list. Another region can serve a method that is marked with `#[routed]`.
 macro_rules! grpc {
     ($service:ident { $($(#[$route:ident])? $handler:ident.$call:ident: $request:ident -> $response:ident $(, $details:ident)?;)* } $($other:tt)*) => {
-        #[tonic::async_trait]
         impl $service for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
@@ -156,7 +158,6 @@ macro_rules! adopted {
 /// value when it creates a mirror.
 macro_rules! stream_service {
     ($($(#[$route:ident])? $call:ident: $request:ident -> $response:ident.$streams:ident $(, $details:ident)?;)*) => {
-        #[tonic::async_trait]
         impl StreamService for Grpc {
             $(
                 async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
@@ -410,7 +411,6 @@ grpc!(ConsumerService {
     }
 );
 
-#[tonic::async_trait]
 impl ServerService for Grpc {
     async fn get_server_info(
         &self,
@@ -420,46 +420,47 @@ impl ServerService for Grpc {
     }
 }
 
-/// Wraps a service with the common settings: message size limits, request compression and authentication.
+/// Returns the routes of all gRPC services, for a tonic server.
 ///
 /// Responses are never compressed, because most gRPC libraries advertise support for compression whether or not the
 /// application wants it.
-macro_rules! served {
-    ($server:ident, $grpc:expr) => {
-        served!($server, $grpc, GRPC_MESSAGE_BYTES_MAX)
-    };
-    ($server:ident, $grpc:expr, $request_bytes_max:expr) => {
-        Authenticated {
-            inner: $server::new($grpc.clone())
-                .max_decoding_message_size($request_bytes_max)
-                .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX)
-                .accept_compressed(CompressionEncoding::Gzip)
-                .accept_compressed(CompressionEncoding::Deflate),
-            service: $grpc.0.clone(),
-        }
-    };
-}
-
-/// Returns the routes of all gRPC services, for a tonic server.
-pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
-    let grpc = Grpc(service);
-    tonic::service::Routes::new(served!(PublishServiceServer, grpc))
-        .add_service(served!(ReadServiceServer, grpc))
-        .add_service(served!(ConsumerServiceServer, grpc))
-        .add_service(served!(DecodedServiceServer, grpc))
-        .add_service(served!(DeliveryServiceServer, grpc))
-        .add_service(served!(KeyValueServiceServer, grpc))
-        .add_service(served!(StreamServiceServer, grpc))
-        .add_service(served!(ClusterServiceServer, grpc))
-        .add_service(served!(GatewayServiceServer, grpc))
-        .add_service(served!(SettingsServiceServer, grpc))
-        .add_service(served!(LinkPolicyServiceServer, grpc))
-        .add_service(served!(RegionServiceServer, grpc))
-        .add_service(served!(ServerServiceServer, grpc))
-        .add_service(served!(IntegrityServiceServer, grpc))
-        .add_service(served!(QuarantineServiceServer, grpc))
-        .add_service(served!(AccessServiceServer, grpc, ACCESS_REQUEST_BYTES_MAX))
-        .add_service(served!(SharedUserServiceServer, grpc))
-        .add_service(served!(BackupServiceServer, grpc))
-        .add_service(served!(UpgradeServiceServer, grpc))
+pub fn routes(service: Arc<Service>) -> Routes {
+    let grpc = || Grpc(service.clone());
+    let servers = [
+        PublishServiceServer::new(grpc()).into_parts(),
+        ReadServiceServer::new(grpc()).into_parts(),
+        ConsumerServiceServer::new(grpc()).into_parts(),
+        DecodedServiceServer::new(grpc()).into_parts(),
+        DeliveryServiceServer::new(grpc()).into_parts(),
+        KeyValueServiceServer::new(grpc()).into_parts(),
+        StreamServiceServer::new(grpc()).into_parts(),
+        ClusterServiceServer::new(grpc()).into_parts(),
+        GatewayServiceServer::new(grpc()).into_parts(),
+        SettingsServiceServer::new(grpc()).into_parts(),
+        LinkPolicyServiceServer::new(grpc()).into_parts(),
+        RegionServiceServer::new(grpc()).into_parts(),
+        ServerServiceServer::new(grpc()).into_parts(),
+        IntegrityServiceServer::new(grpc()).into_parts(),
+        QuarantineServiceServer::new(grpc()).into_parts(),
+        AccessServiceServer::new(grpc()).into_parts(),
+        SharedUserServiceServer::new(grpc()).into_parts(),
+        BackupServiceServer::new(grpc()).into_parts(),
+        UpgradeServiceServer::new(grpc()).into_parts(),
+    ];
+    let mut router = Routes::default().into_axum_router();
+    for (name, server) in servers {
+        let request_bytes_max = if name == AccessServiceServer::NAME {
+            ACCESS_REQUEST_BYTES_MAX
+        } else {
+            GRPC_MESSAGE_BYTES_MAX
+        };
+        let server = server
+            .max_decoding_message_size(request_bytes_max)
+            .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+            .accept_compressed(CompressionEncoding::Gzip)
+            .accept_compressed(CompressionEncoding::Deflate);
+        let service = service.clone();
+        router = router.route_service(&format!("/{name}/{{*rest}}"), Authenticated { server, service });
+    }
+    router.into()
 }

@@ -48,7 +48,7 @@ impl PeerServer {
     }
 
     /// Returns the gRPC service to add to the peer listener.
-    pub fn service(&self) -> pb::peer_server::PeerServer<PeerServer> {
+    pub fn service(&self) -> pb::peer_server::PeerServer {
         pb::peer_server::PeerServer::new(self.clone())
             .max_decoding_message_size(FRAME_BYTES_LIMIT)
             .max_encoding_message_size(FRAME_BYTES_LIMIT)
@@ -77,7 +77,6 @@ impl PeerServer {
 
 type FrameStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-#[tonic::async_trait]
 impl pb::peer_server::Peer for PeerServer {
     type SessionStream = FrameStream<pb::PeerFrame>;
     type SnapshotStream = FrameStream<pb::SnapshotFrame>;

@@ -97,12 +97,11 @@ impl Peers {
 
 impl PeerServer {
     /// Returns the gRPC service for tunnels, to add to the peer listener.
-    pub fn tunnel_service(&self) -> PeerTunnelServer<Self> {
+    pub fn tunnel_service(&self) -> PeerTunnelServer {
         PeerTunnelServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_LIMIT)
     }
 }
 
-#[tonic::async_trait]
 impl PeerTunnel for PeerServer {
     type OpenStream = BoxStream<'static, Result<TunnelFrame, Status>>;
 
