@@ -185,8 +185,8 @@ def test_only_tls_needs_a_trust_store(site: Site, tmp_path: Path, scheme: str) -
     env["AWS_ENDPOINT_URL_S3"] = site.endpoint.replace("http", scheme)
     listeners = ("--listen=127.0.0.1:0", "--monitor-listen=127.0.0.1:0")
     with server(tmp_path, "node", PROGRAM, "dev", "--data-dir=data", *listeners, **env) as node:
-        for line in (f"backup ls --from s3://{scheme}", f"cluster tier set s3://{scheme}"):
-            output = site.cli(line, "", 2 if scheme == "https" else 0, MAINSTEM_SERVER=node, **env)
+        for line, code in [(f"backup ls --from s3://{scheme}", 3), (f"cluster tier set s3://{scheme}", 0)]:
+            output = site.cli(line, "", 2 if scheme == "https" else code, MAINSTEM_SERVER=node, **env)
             assert ("install the ca-certificates package" in output) == (scheme == "https")
 
 
