@@ -64,6 +64,18 @@ backup:
   # Credentials for S3: a Secret with AWS_* variables, or a service account with a cloud identity.
   secret: ""
   serviceAccountName: ""
+  # Like the nodes' settings of the same names, which do not apply to the backup pod.
+  env: {}
+  extraVolumes: []
+  extraVolumeMounts: []
+
+# The nodes' service account, for example with a cloud identity for tiered storage.
+serviceAccount:
+  create: false
+  # The default is the release's name with `create`, and otherwise the namespace's default account.
+  name: ""
+  # Requires `create`.
+  annotations: {}
 
 storage:
   size: 20Gi
@@ -81,6 +93,9 @@ clientResources:
 env: {}
 # A Secret with further environment variables, such as the S3 credentials for tiered storage.
 envSecret: ""
+# Further volumes of the nodes, such as a private CA or a shared directory for tiered storage.
+extraVolumes: []
+extraVolumeMounts: []
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

@@ -24,6 +24,17 @@
 {{- prepend .Values.extraHosts (include "mainstem.names" (list . .Release.Name)) | join "," -}}
 {{- end }}
 
+{{/* Empty for the default account. The section is absent if `--reuse-values` upgrades an earlier chart. */}}
+{{- define "mainstem.serviceAccount" -}}
+{{- with .Values.serviceAccount }}{{ if .name }}{{ .name }}{{ else if .create }}{{ $.Release.Name }}{{ end }}{{ end -}}
+{{- end }}
+
+{{/* Takes a volume. Kubernetes would silently replace one that has the name of a volume claim template. */}}
+{{- define "mainstem.extraVolume" -}}
+{{- if has .name (list "data" "config" "backup") }}{{ fail (print "the volume name " .name " is reserved") }}{{ end }}
+{{- toJson . -}}
+{{- end }}
+
 {{- define "mainstem.podDefaults" -}}
 # Otherwise Kubernetes sets variables such as MAINSTEM_PORT, which look like settings.
 enableServiceLinks: false

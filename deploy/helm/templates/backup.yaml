@@ -39,6 +39,9 @@ spec:
             - --connect-for=5m
           env:
             {{- include "mainstem.clientEnv" "cluster" | nindent 12 }}
+            {{- range $name, $value := $backup.env }}
+            - { name: {{ $name }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
+            {{- end }}
           {{- with $backup.secret }}
           envFrom:
             - secretRef: { name: {{ . }} }
@@ -49,7 +52,13 @@ spec:
             {{- if $backup.claim }}
             - { name: backup, mountPath: /var/lib/backup }
             {{- end }}
+            {{- range $backup.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
+        {{- range $backup.extraVolumes }}
+        - {{ include "mainstem.extraVolume" . }}
+        {{- end }}
         {{- include "mainstem.clientVolume" . | nindent 8 }}
         {{- with $backup.claim }}
         - name: backup

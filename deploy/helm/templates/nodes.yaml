@@ -79,6 +79,9 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "mainstem.podDefaults" . | nindent 6 }}
+      {{- with include "mainstem.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       # Time for a node to transfer its leaderships, drain its clients and close its store.
       terminationGracePeriodSeconds: 90
       {{- if .Values.onePodPerHost }}
@@ -157,7 +160,13 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/mainstem }
             - { name: config, mountPath: /etc/mainstem, readOnly: true }
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
+        {{- range .Values.extraVolumes }}
+        - {{ include "mainstem.extraVolume" . }}
+        {{- end }}
         - name: config
           projected:
             defaultMode: 0440

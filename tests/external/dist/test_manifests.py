@@ -15,6 +15,10 @@ import yaml
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 KUBERNETES = DEPLOY / "kubernetes/cluster.yml"
+EXTRAS = (
+    "{0}extraVolumes[0].name=ca,{0}extraVolumes[0].configMap.name=ca,{0}env.SSL_CERT_DIR=/ca,"
+    "{0}extraVolumeMounts[0].name=ca,{0}extraVolumeMounts[0].mountPath=/ca"
+)
 
 
 def check_node(program: Path, arguments: list[str], environment: dict[str, str], secrets: set[str]) -> None:
@@ -46,7 +50,7 @@ def check_kubernetes(program: Path, manifest: str, directory: Path) -> None:
     for variable in container["env"]:
         value = variable.get("value", "mainstem")
         environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], value)
-    (volume,) = pod["volumes"]
+    (volume,) = (volume for volume in pod["volumes"] if "projected" in volume)
     (mount,) = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == volume["name"])
     sources = [source for entry in volume["projected"]["sources"] for source in entry.values()]
     files = {f"{mount}/{item['path']}" for source in sources for item in source["items"]}
@@ -82,6 +86,7 @@ def helm(command: str, values: str) -> subprocess.CompletedProcess[str]:
     [
         "tls.enabled=false,nats.enabled=false,scaleGuard=false,backup.claim=backups",
         "tls.secret=tls,zones=true,podMonitor.enabled=true,backup.url=s3://acme/prod,backup.secret=aws,"
+        f"serviceAccount.create=true,{EXTRAS.format('')},{EXTRAS.format('backup.')},"
         "gateway.secret=links,gateway.remotes={us us:7414 allow=read},env.MAINSTEM_MESSAGE_IDS_MAX=64000000",
     ],
     ids=["plaintext", "everything"],
@@ -97,6 +102,9 @@ def test_helm_chart(program: Path, tmp_path: Path, values: str) -> None:
 @pytest.mark.parametrize(
     ("values", "error"),
     [
+        ("serviceAccount.annotations.role=tier", "requires serviceAccount.create"),
+        ("extraVolumes[0].name=data", "data is reserved"),
+        ("extraVolumeMounts[0].name=ca", "mountPath"),
         ("replicas=2", "replicas"),
         ("replicaCount=5", "replicaCount"),
         ("tls.secret=", "set tls.secret"),
@@ -108,3 +116,42 @@ def test_helm_chart_rejects_unsafe_values(values: str, error: str) -> None:
     result = helm("template mainstem", f"tls.secret=tls,{values}")
     assert result.returncode != 0
     assert error in result.stderr
+
+
+def resources(values: str) -> dict[str, Any]:
+    rendered = helm("template shop", f"tls.secret=tls,backup.url=s3://acme,{values}")
+    assert rendered.returncode == 0, rendered.stderr
+    return {document["kind"]: document for document in yaml.safe_load_all(rendered.stdout)}
+
+
+@pytest.mark.parametrize(
+    ("values", "name"),
+    [
+        ("", None),
+        # `helm upgrade --reuse-values` does not add the defaults of a newer chart.
+        ("serviceAccount=null,extraVolumes=null,extraVolumeMounts=null", None),
+        ("serviceAccount.name=own", "own"),
+        ("serviceAccount.create=true,serviceAccount.annotations.role=tier", "shop"),
+        ("serviceAccount.create=true,serviceAccount.annotations.role=tier,serviceAccount.name=own", "own"),
+    ],
+)
+def test_helm_service_account(values: str, name: str | None) -> None:
+    found = resources(values)
+    # The hook runs before an upgrade creates the account.
+    for kind, expected in {"StatefulSet": name, "Deployment": None, "Job": None}.items():
+        assert found[kind]["spec"]["template"]["spec"].get("serviceAccountName") == expected
+    if "create" in values:
+        metadata = found["ServiceAccount"]["metadata"]
+        assert (metadata["name"], metadata["annotations"]) == (name, {"role": "tier"})
+    else:
+        assert "ServiceAccount" not in found
+
+
+@pytest.mark.parametrize(("section", "kind"), [("", "StatefulSet"), ("backup.", "Deployment")])
+def test_helm_extra_volumes(section: str, kind: str) -> None:
+    found = resources(EXTRAS.format(section))
+    pod = found[kind]["spec"]["template"]["spec"]
+    pod["volumes"].remove({"name": "ca", "configMap": {"name": "ca"}})
+    pod["containers"][0]["volumeMounts"].remove({"name": "ca", "mountPath": "/ca"})
+    pod["containers"][0]["env"].remove({"name": "SSL_CERT_DIR", "value": "/ca"})
+    assert found == resources("")
