@@ -37,6 +37,12 @@ RUN make install MAINSTEM_COMMIT="$COMMIT" CARGO_TARGET_DIR=/src/target PREFIX=/
 RUN deploy/build/deps.sh python && deploy/build/licenses.py >/out/THIRD-PARTY-LICENSES
 
 FROM ${BASE}
+# TLS connections to S3 need CA certificates. A base without apt must already have them.
+RUN if [ ! -s /etc/ssl/certs/ca-certificates.crt ] && command -v apt-get; then \
+        apt-get update \
+        && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ca-certificates \
+        && apt-get clean && rm -rf /var/lib/apt/lists/*; \
+    fi
 RUN groupadd --gid 10001 mainstem \
     && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/mainstem --shell /usr/sbin/nologin mainstem \
     && install -d -o mainstem -g mainstem -m 0750 /var/lib/mainstem /certs

@@ -5,8 +5,8 @@
 #   deploy/build/deps.sh --env          prints the `export` lines that cargo needs after the task `build`, if any
 #   deploy/build/deps.sh --pip-wheel    runs the task `python`, and prints the path of a wheel of pip
 #
-# The tasks are build (the default), python, deb, console, monitoring, nats, curl, go, dist-test, network, helm, kubernetes,
-# cargo-deny and actionlint.
+# The tasks are build (the default), python, deb, console, monitoring, nats, curl, go, dist-test, install-test, network, helm,
+# kubernetes, cargo-deny and actionlint.
 # On Debian and Ubuntu, --install installs the missing packages without starting their services. For build and python, root
 # installs them without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian lacks the programs of the
 # last four tasks, so those come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a
@@ -221,6 +221,12 @@ for task in $tasks; do
         need lintian
         need man man-db
         need systemd-analyze systemd
+        ;;
+    install-test)
+        need debootstrap
+        need docker docker.io
+        need openssl
+        [[ -e /usr/share/keyrings/debian-archive-keyring.gpg ]] || packages+=(debian-archive-keyring)
         ;;
     network) need ip iproute2 ;;
     helm | cargo-deny | actionlint) need_download "$task" "$task" ;;

@@ -1,6 +1,6 @@
 # Release artefacts, and the checks that the workflows run besides the tests. No target publishes anything.
 
-.PHONY: tools deny lint-workflows fuzz check-tag crates client image
+.PHONY: tools deny lint-workflows fuzz check-tag crates client image test-install test-image
 
 VERSION := $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' Cargo.toml)
 # Where deploy/build/deps.sh puts the programs that it downloads.
@@ -37,7 +37,20 @@ ifndef PROGRAM
 endif
 	@deploy/build/client.sh "$(or $(PROGRAM),$(CARGO_TARGET_DIR)/release/mainstem-cli)" "$(DIST)"
 
-image: ## Build the container image mainstem:VERSION, and save it in DIST=dir for `docker load`
+image: ## Build the container image mainstem:VERSION, and save it in DIST=dir for `docker load`; PACKAGES=dir reuses `make dist`
+ifdef PACKAGES
+	deploy/build/image.sh "$(PACKAGES)" --tag mainstem:$(VERSION)
+else
 	docker build --file deploy/Dockerfile --build-arg COMMIT="$(MAINSTEM_COMMIT)" --tag mainstem:$(VERSION) .
+endif
 	@mkdir -p "$(DIST)"
 	docker save mainstem:$(VERSION) | gzip >"$(DIST)/mainstem-image-$(VERSION)-linux-$$(uname -m).tar.gz"
+
+TEST_INSTALL := deploy/build/deps.sh python deb install-test; PACKAGES="$(PACKAGES)" src/python/venv.sh --all \
+    pytest -p no:cacheprovider tests/external/install
+
+test-install: $(if $(PROGRAM)$(PACKAGES),,dist-check build) ## Run the image and the .deb on minimal Debian; accepts PROGRAM=file or PACKAGES=dir
+	@export MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM)))"; $(TEST_INSTALL)
+
+test-image: image ## Build the image, and run the tests of test-install with it
+	@export MAINSTEM_IMAGE=mainstem:$(VERSION); $(TEST_INSTALL)
