@@ -1,4 +1,4 @@
-# The steps of .ci/run, in parallel jobs.
+# The steps of .ci/run, in parallel jobs, and the checks that need further builds.
 name: CI
 
 on:
@@ -32,7 +32,7 @@ jobs:
       - run: make lint-workflows
       - run: make deny
       - run: make check
-      - run: make crates
+      - run: deploy/build/release.py libraries dist
 
   test:
     name: ${{ matrix.command }}
@@ -58,3 +58,34 @@ jobs:
           cache: test
           tools: ""
       - run: ${{ matrix.command }}
+
+  compatibility:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { cache: msrv, command: make check-msrv }
+          - { cache: api, command: make check-api }
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          # The API is compared with earlier releases.
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+        with:
+          cache: ${{ matrix.cache }}
+      - run: ${{ matrix.command }}
+
+  # Compiles deploy/Dockerfile, and runs the image and a Debian package of its binary.
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: make tools TOOLS="python deb install-test"
+      - run: make test-image

@@ -1,16 +1,19 @@
-# Builds the artefacts of a tag, and attaches them to the workflow run. It publishes nothing to a registry.
+# Builds the artefacts of a tag, and creates a GitHub release. It also publishes the crates if the repository has the secret
+# CARGO_REGISTRY_TOKEN, and the wheel if it has PYPI_TOKEN. A manual run builds and tests everything, and publishes nothing.
 # The jobs use no cache, so that the artefacts depend only on the tagged sources.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 env:
   DIST: dist
+  MAINTAINER: ${{ vars.MAINTAINER }}
 
 jobs:
   tag:
@@ -18,7 +21,8 @@ jobs:
     timeout-minutes: 5
     steps:
       - uses: actions/checkout@v6
-      - run: make check-tag TAG="$GITHUB_REF_NAME"
+      - if: github.ref_type == 'tag'
+        run: make check-tag TAG="$GITHUB_REF_NAME"
 
   linux:
     name: ${{ matrix.name }}
@@ -26,15 +30,16 @@ jobs:
     runs-on: ubuntu-24.04
     # The binaries need a glibc at least as new as this image's.
     container: rust:1.95-bookworm
-    timeout-minutes: 180
+    # Profile-guided optimisation compiles the server twice, and parts of that use one core.
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
         include:
-          - name: packages-and-wheel
-            command: rustup component add llvm-tools && make dist
-          - name: crates
-            command: make crates
+          - name: packages
+            command: rustup component add llvm-tools && make dist FORMATS="tar deb"
+          - name: libraries
+            command: deploy/build/release.py libraries "$DIST"
           - name: client-linux-x86_64
             command: make client
     steps:
@@ -49,8 +54,7 @@ jobs:
           path: ${{ env.DIST }}
           if-no-files-found: error
 
-  # These jobs need Docker or macOS, so they do not run in a container.
-  host:
+  macos:
     name: ${{ matrix.name }}
     needs: tag
     runs-on: ${{ matrix.runner }}
@@ -59,9 +63,6 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - name: image
-            runner: ubuntu-24.04
-            command: make image
           - name: client-macos-arm64
             runner: macos-15
             command: make client
@@ -70,11 +71,56 @@ jobs:
             command: make client
     steps:
       - uses: actions/checkout@v6
-      - if: runner.os == 'macOS'
-        run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.name }}
           path: ${{ env.DIST }}
           if-no-files-found: error
+
+  # Builds the image from the tarball, and runs the image and the Debian package that will be released.
+  image:
+    needs: linux
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/download-artifact@v7
+        with:
+          name: packages
+          path: packages
+      - run: make tools TOOLS="python deb install-test"
+      - run: make test-image PACKAGES=packages
+      - uses: actions/upload-artifact@v6
+        with:
+          name: image
+          path: ${{ env.DIST }}
+          if-no-files-found: error
+
+  # Each step skips files that are already published, so the job can be repeated after a failure.
+  publish:
+    if: github.event_name == 'push'
+    needs: [linux, macos, image]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v7
+        with:
+          path: ${{ env.DIST }}
+          merge-multiple: true
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: deploy/build/release.py publish-github "$DIST"
+        env:
+          GH_TOKEN: ${{ github.token }}
+      - run: deploy/build/release.py publish-crates
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+      - run: deploy/build/release.py publish-wheel "$DIST"
+        env:
+          TWINE_PASSWORD: ${{ secrets.PYPI_TOKEN }}

@@ -23,7 +23,7 @@ def test_workflows_call_existing_make_targets() -> None:
         for words in re.findall(r"^[^#\n]*\bmake((?: [a-z-]+)+)", path.read_text(), re.MULTILINE)
         for target in words.split()
     }
-    assert {"demo-regions", "test-upgrade", "client", "tools"} <= called
+    assert {"demo-regions", "test-upgrade", "client", "tools", "test-image", "check-msrv", "check-api"} <= called
     assert called <= targets
 
 
@@ -44,3 +44,13 @@ def test_crate_has_its_license_and_no_internal_protocol(crate: str, build_input:
     files = output("cargo", "package", "--locked", "--list", "--allow-dirty", f"--package={crate}").splitlines()
     assert {"LICENSE", "README.md", build_input} <= set(files)
     assert not [file for file in files if "/internal/" in file]
+
+
+def test_images_and_debian_package_install_ca_certificates() -> None:
+    compiled, prebuilt = (
+        re.sub(r"(?m)^(COPY|#) .*\n", "", (ROOT / "deploy" / name).read_text().rpartition("\nFROM ")[2])
+        for name in ("Dockerfile", "Dockerfile.prebuilt")
+    )
+    assert compiled == prebuilt
+    assert re.search(r"apt-get install .* ca-certificates", compiled)
+    assert re.search(r"(?m)^Depends: .* ca-certificates,", (ROOT / "deploy/debian/control").read_text())
