@@ -62,7 +62,10 @@ jobs:
   compatibility:
     name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container:
+      image: rust:1.95-bookworm
+      # check-msrv runs the quick tests.
+      options: --init --privileged
     timeout-minutes: 60
     strategy:
       fail-fast: false
@@ -78,6 +81,7 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           cache: ${{ matrix.cache }}
+          tools: build python curl network
       - run: ${{ matrix.command }}
 
   # Compiles deploy/Dockerfile, and runs the image and a Debian package of its binary.
