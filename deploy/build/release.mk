@@ -53,4 +53,4 @@ test-install: $(if $(PROGRAM)$(PACKAGES),,dist-check build) ## Run the image and
 	@export MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM)))"; $(TEST_INSTALL)
 
 test-image: image ## Build the image, and run the tests of test-install with it
-	@export MAINSTEM_IMAGE=mainstem:$(VERSION); $(TEST_INSTALL)
+	@export TESTED_IMAGE=mainstem:$(VERSION); $(TEST_INSTALL)

@@ -2,7 +2,7 @@
 
 MAINSTEM_PROGRAM   the binary to package
 PACKAGES           a directory of `make dist`, to test instead of new packages
-MAINSTEM_IMAGE     an image to test instead of the Dockerfiles; without PACKAGES, its binary is packaged
+TESTED_IMAGE       an image to test instead of the Dockerfiles; without PACKAGES, its binary is packaged
 MAINSTEM_BASE      an image to use instead of the root from debootstrap
 
 Every S3 client gets static credentials and a loopback endpoint, so none contacts AWS or an instance metadata service.
@@ -29,7 +29,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_SECONDS = 900
 WAIT_TIMEOUT_SECONDS = 120
-IMAGE = os.environ.get("MAINSTEM_IMAGE")
+IMAGE = os.environ.get("TESTED_IMAGE")
 IMAGES = ["existing"] if IMAGE else ["Dockerfile", "Dockerfile.prebuilt"]
 
 # Replaces the stage that compiles, with files at the same paths.
