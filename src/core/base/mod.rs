@@ -19,6 +19,7 @@ pub use alarms::{Alarm, AlarmKind, Alarms};
 pub use budget::{ByteBudget, BytePermit};
 pub use clock::{Clock, ManualClock};
 pub use error_chain::error_chain;
+pub use mainstem_macros::boxed;
 pub use mainstem_protocol::backoff::Backoff;
 pub use mainstem_protocol::retry::{self, RetryClass};
 pub use principal::{ForwardedCaller, ForwardedMode, PeerAddress, Principal};

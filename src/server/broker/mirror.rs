@@ -10,6 +10,7 @@ use super::read::reader::{ShardReader, storage};
 use super::router::Router;
 use super::{ShardAccess, ShardSource};
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::machine::shard::{dedup_page, known_ids};
 use crate::machine::{Epochs, GroupOutcome, MirrorOutcome};
 use crate::model::Sequence;
@@ -58,6 +59,7 @@ impl ChunkReader {
 
     /// Reads the next chunk. It starts with the batch that contains the first retained message at or after the reader's
     /// position.
+    #[boxed]
     pub async fn next(&mut self) -> Result<ShardChunk, ReadError> {
         loop {
             let at = self.reader.positions();
@@ -168,6 +170,7 @@ impl Mirroring {
     }
 
     /// Returns one page of deleted records, in ascending order, for the batches that start at or after `from`.
+    #[boxed]
     pub async fn deleted(&self, access: &ShardAccess, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         match &access.source {
             ShardSource::Local { shared, .. } => self.deleted_local(shared, from).await,
@@ -196,6 +199,7 @@ impl Mirroring {
     }
 
     /// Returns the sequences of the messages whose IDs the shard keeps for deduplication.
+    #[boxed]
     pub async fn known_ids(&self, access: &ShardAccess) -> Result<pb::KnownIds, ReadError> {
         match &access.source {
             ShardSource::Local { shared, .. } => self.known_ids_local(shared).await,
@@ -224,6 +228,7 @@ impl Mirroring {
     }
 
     /// Returns the first page of the deduplication state of a range of sequences. Requires cluster version 4.
+    #[boxed]
     pub async fn dedup_page(&self, access: &ShardAccess, range: pb::DedupRange) -> Result<pb::DedupPage, ReadError> {
         match &access.source {
             ShardSource::Local { shared, .. } => self.dedup_page_local(shared, range).await,

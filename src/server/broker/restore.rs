@@ -10,6 +10,7 @@ use super::error::ReadError;
 use super::relay::{CallResult, encoded, malformed, rejected};
 use super::router::{READ_RETRY_DELAY, Route};
 use super::{Broker, ShardAccess};
+use crate::base::boxed;
 use crate::machine::{MirrorOutcome, MirrorRejection};
 use crate::model::{GroupId, Sequence};
 use crate::raft::transport::{CallFailure, PeerMethod};
@@ -42,6 +43,7 @@ pub enum RestoreError {
 impl Broker {
     /// Stores entries in a shard that is being restored, and returns the shard's tail. The entries are proposed
     /// together, so the caller must limit their number and size. Entries are idempotent, so attempts are repeated.
+    #[boxed]
     pub async fn store_restored(
         &self,
         access: &ShardAccess,

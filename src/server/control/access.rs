@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::catalog::Catalog;
 use super::local::LocalNode;
 use super::{AdminError, Origin, unexpected_response};
+use crate::base::boxed;
 use crate::machine::MetaOutcome;
 use crate::model::micros;
 use crate::node_calls::{NodeCalls, Responder};
@@ -58,6 +59,7 @@ impl AccessAdmin {
     }
 
     /// Commits an access command, and waits until every node has confirmed it or has failed to respond.
+    #[boxed]
     pub async fn change(&self, origin: Origin, op: Op) -> Result<(pb::AccessChange, v1::Propagation), AdminError> {
         let change = self.commit(origin, op).await?;
         let revision = change.revision;

@@ -8,6 +8,7 @@ use mainstem_protocol::feature::Feature;
 use super::streams::{StreamAdmin, stream_of};
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
+use crate::base::boxed;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
@@ -53,6 +54,7 @@ pub(crate) fn with_local_settings(mut spec: v1::StreamSpec, own: &v1::StreamSpec
 impl StreamAdmin {
     /// Creates a mirror of another cluster's stream and waits until its shards exist. `spec` must be normalised. The
     /// returned `bool` is true if the mirror already existed.
+    #[boxed]
     pub async fn create_mirror(
         &self,
         mut spec: v1::StreamSpec,

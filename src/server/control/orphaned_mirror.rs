@@ -6,6 +6,7 @@
 use super::streams::StreamAdmin;
 use super::view::StreamView;
 use super::{AdminError, Origin};
+use crate::base::boxed;
 use crate::model::StreamId;
 use crate::wire::{internal as pb, v1};
 
@@ -41,6 +42,7 @@ impl StreamView {
 
 impl StreamAdmin {
     /// Applies a removal notice from `cluster`. Has no effect unless the stream is a mirror that follows that cluster.
+    #[boxed]
     pub async fn set_orphan_aside(&self, cluster: &str, notice: &pb::DirectoryEntry) -> Result<(), AdminError> {
         let is_orphan = |copy: &pb::StreamCopy| {
             copy.role() == pb::CopyRole::Mirror

@@ -16,6 +16,7 @@ use super::membership::read_admin_key;
 use super::view::View;
 use super::{AdminError, Control, StreamAdmin, clocks, eviction, peer_service, reconcile, version};
 use crate::base::alarms::Alarms;
+use crate::base::boxed;
 use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
 use crate::machine::meta::FIRST_META_REPLICA;
@@ -159,6 +160,7 @@ impl Control {
 
     /// Like [`start`](Self::start), but a cluster that this node founds is closed from its first log entry, and the key
     /// in `key_file` belongs to its administrator. The file is read only in that case.
+    #[boxed]
     pub async fn start_with_admin_key(
         self: &Arc<Self>,
         meta_start: Option<MetaStart>,

@@ -11,6 +11,7 @@ use super::local::LocalNode;
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
 use crate::base::abbreviate_list;
+use crate::base::boxed;
 use crate::machine::placement::Settings;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{Revision, Sequence, ShardId, StreamId};
@@ -132,6 +133,7 @@ impl StreamAdmin {
 
     /// Creates a stream and waits until its shards accept publishes. The returned `bool` is true if the stream already
     /// existed.
+    #[boxed]
     pub async fn create_stream(
         &self,
         requested: v1::StreamSpec,
@@ -267,6 +269,7 @@ impl StreamAdmin {
     }
 
     /// Updates the fields listed in `paths`.
+    #[boxed]
     pub async fn update_stream(
         &self,
         requested: v1::StreamSpec,
@@ -297,6 +300,7 @@ impl StreamAdmin {
 
     /// Lowers a stream's mirrored durability until at least the given time, or restores it for `None`. Fails if `stream`
     /// is not the latest revision.
+    #[boxed]
     pub async fn set_lowered(
         &self,
         stream: &StreamView,
@@ -521,6 +525,7 @@ impl StreamAdmin {
     }
 
     /// Restores a removed stream during its grace period.
+    #[boxed]
     pub async fn undelete_stream(
         &self,
         namespace: &str,

@@ -20,7 +20,7 @@ use super::error::LinkDown;
 use super::link::Lane;
 use super::{Gateway, caller};
 use crate::base::retry::cause;
-use crate::base::{error_chain, metric_names as names, reason};
+use crate::base::{boxed, error_chain, metric_names as names, reason};
 use crate::service::{Credentials, Permission, RequestContext, Service, ServiceError, drained};
 use crate::wire::v1::AccessMode;
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER};
@@ -37,6 +37,7 @@ pub struct Forwarder {
 }
 
 /// Middleware that forwards requests addressed to another cluster and handles all others locally.
+#[boxed]
 pub async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Next) -> Response {
     let Some(cluster) = request.headers().get(CLUSTER_HEADER) else {
         return next.run(request).await;

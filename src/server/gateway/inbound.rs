@@ -13,7 +13,7 @@ use tonic::{Request as Call, Response, Status};
 use super::access::{AccessError, CertifiedNames};
 use super::body::{ResponseBody, is_session};
 use super::{Gateway, caller, feed};
-use crate::base::{Principal, reason};
+use crate::base::{Principal, boxed, reason};
 use crate::service::{LinkOperation, ServiceError};
 use crate::wire::internal::gateway_server;
 use crate::wire::v1::RemoteRight;
@@ -55,6 +55,7 @@ pub(super) fn operation_of(path: &str) -> LinkOperation {
 
 /// Middleware that rejects calls for which the calling cluster does not have the right, and sets the principal. The
 /// service then checks the grants of the forwarded user, so the link's rights are an upper bound.
+#[boxed]
 pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, next: Next) -> HttpResponse {
     let certified = CertifiedNames::from_principal(request.extensions().get::<Principal>());
     if request.uri().path() == HELLO_PATH {

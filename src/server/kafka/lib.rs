@@ -34,7 +34,7 @@ use tokio::sync::watch;
 
 use crate::base::io::PeerStream;
 use crate::base::net::{BoundedListener, Connection};
-use crate::base::{ByteBudget, Principal, Tasks};
+use crate::base::{ByteBudget, Principal, Tasks, boxed};
 use crate::service::{Service, drained};
 
 /// Memory for large requests that are being received or converted.
@@ -69,6 +69,7 @@ struct Kafka {
 }
 
 /// Accepts clients until the node drains. Their connections run in `sessions`, and background work in `tasks`.
+#[boxed]
 pub async fn listen(
     listener: BoundedListener,
     service: Arc<Service>,

@@ -32,6 +32,7 @@ use tokio::sync::watch;
 use self::client::Client;
 pub use self::jetstream::import;
 use crate::base::Principal;
+use crate::base::boxed;
 use crate::base::io::PeerStream;
 use crate::base::metric_names as names;
 use crate::base::net::{BoundedListener, Connection};
@@ -161,6 +162,7 @@ impl Nats {
     }
 
     /// Accepts clients until the node drains. Their connections run in `sessions`.
+    #[boxed]
     pub async fn listen(self: Arc<Self>, listener: BoundedListener, framing: Framing, sessions: Tasks) {
         let mut draining = self.draining.clone();
         loop {

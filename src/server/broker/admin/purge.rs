@@ -8,6 +8,7 @@ use prost::Message;
 
 use crate::ShardAccess;
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::error::PublishError;
 use crate::machine::{GroupOutcome, PurgeRejection};
 use crate::model::{GroupId, ShardId};
@@ -31,6 +32,7 @@ pub struct Purger {
 
 impl Purger {
     /// Purges a shard and returns the number of messages removed. A large purge takes several log entries.
+    #[boxed]
     pub async fn purge_at_leader(&self, access: &ShardAccess, purge: pb::Purge) -> Result<u64, PublishError> {
         let shard = access.place.shard;
         let (mut purged, mut is_started) = (0, false);

@@ -51,6 +51,7 @@ use super::read::Replicas;
 use super::relay::{CallResult, encoded, malformed, rejected};
 use super::router::{READ_RETRY_DELAY, Reply, Router, Target};
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
 use crate::control::view::View;
@@ -116,6 +117,7 @@ impl Consumers {
     }
 
     /// Executes a consumer request on the shard's leader, with retries. The request may be executed more than once.
+    #[boxed]
     pub async fn consumer_request(
         &self,
         access: &ShardAccess,

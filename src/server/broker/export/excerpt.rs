@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::Part;
+use crate::base::boxed;
 use crate::consume::checkpoints::{EXPORT_BYTES, pack};
 use crate::error::ReadError;
 use crate::machine::consumer::ConsumerState;
@@ -178,6 +179,7 @@ fn consumers(snapshot: &ShardSnapshot<'_>, after: u64) -> Result<pb::ConsumerExp
 impl Broker {
     /// Reads from a shard that cannot be pinned before cluster version 4. The shard can change between two calls. The
     /// excerpt's positions are taken after its data.
+    #[boxed]
     pub async fn live_excerpt(&self, access: &ShardAccess, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
         let access = self.replicas.ready(access, Consistency::Linearizable).await?;
         let reader = |from, bytes| self.mirroring.chunk_reader(&access, from).with_chunk_bytes(bytes);

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::pins::{Disk, Pins};
 use crate::base::blocking::{BlockingWorker, await_thread};
+use crate::base::boxed;
 use crate::base::tasks::Tasks;
 use crate::error::ReadError;
 use crate::model::{NodeId, ShardId};
@@ -80,6 +81,7 @@ impl Exports {
 
     /// Pins a shard on any of its replicas, after a read barrier. Returns `None` if the shard is on other nodes that may
     /// not support snapshots.
+    #[boxed]
     pub async fn pin(self: &Arc<Self>, access: &ShardAccess) -> Result<Option<pb::ExportSnapshot>, ReadError> {
         let local = self.pin_local(access).await?;
         if local.is_some() || !Feature::RemoteSnapshots.is_active(self.router.view.feature_level()) {
@@ -148,6 +150,7 @@ impl Exports {
 
     /// Reads the positions of a pinned shard, and optionally a part of its data. After [`ReadError::BadCursor`], the
     /// export needs a new snapshot.
+    #[boxed]
     pub async fn read(
         &self,
         shard: ShardId,

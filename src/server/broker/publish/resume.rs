@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use super::Publishes;
 use super::item::{Item, Outcome, QUERY_SEQUENCE, ReplyTo};
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
 use crate::machine::{ItemOutcome, PublishRejection};
@@ -36,6 +37,7 @@ impl Publishes {
     /// On return, every batch that the producer had in flight on this node or at the shard leaders is either stored or
     /// rejected. Fails if a shard has seen the producer with a higher epoch. Unless `allow_partial` is set, also fails
     /// if a shard does not respond.
+    #[boxed]
     pub async fn producer_sequences(
         &self,
         stream: &StreamView,

@@ -9,6 +9,7 @@ use super::lookup::Lookups;
 use super::lookup::{Consistency, replica_unavailable};
 use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
 use super::replicas::Replicas;
+use crate::base::boxed;
 use crate::control::view::StreamView;
 use crate::error::ReadError;
 use crate::model::batch::BatchView;
@@ -124,6 +125,7 @@ impl PointReads {
 
     /// Reads several messages from a shard, each with its own result. Always reads the first message, and stops once
     /// the results exceed `bytes_max`.
+    #[boxed]
     pub async fn get_many(
         &self,
         stream: &StreamView,

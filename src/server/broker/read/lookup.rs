@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::reader::{damaged, storage};
+use crate::base::boxed;
 use crate::control::view::View;
 use crate::error::ReadError;
 use crate::machine::shard::{WILDCARD_SUBJECTS_MAX, last_of_subject_now, matching_subjects, wildcard_filter};
@@ -65,6 +66,7 @@ impl Lookups {
     }
 
     /// Resolves a start position to a sequence. The shard must be [`ready`](super::Replicas::ready).
+    #[boxed]
     pub async fn start_of(
         &self,
         access: &ShardAccess,

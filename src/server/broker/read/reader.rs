@@ -36,6 +36,7 @@ use super::lookup::{Consistency, replica_unavailable};
 use super::remote::DeletionVersion;
 use super::replicas::Replicas;
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::control::view::ShardPlace;
 use crate::error::ReadError;
 use crate::model::subject::FilterSet;
@@ -347,6 +348,7 @@ impl ShardReader {
 
     /// Advances the reader. `messages` and `bytes` limit the size of a delivery, but a delivery always contains at
     /// least one whole message.
+    #[boxed]
     pub async fn step(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         match self.snapshot_end() {
             // Boxed, so that the futures of other readers stay small.
@@ -501,6 +503,7 @@ impl ShardReader {
     }
 
     /// Switches to another replica if the current one was removed or is lagging. The position does not change.
+    #[boxed]
     pub async fn find_replica(&mut self) -> Result<(), ReadError> {
         if !self.needs_other_replica() {
             return self.check_history(self.positions().tail).await;
@@ -513,6 +516,7 @@ impl ShardReader {
     ///
     /// Applying an entry writes to storage first and updates the tail afterwards. In between, the reader may skip a
     /// message that the entry replaced, without seeing the replacement.
+    #[boxed]
     pub async fn sync_tail(&mut self) {
         if !self.skipped_deleted || !self.is_caught_up() {
             return;
@@ -542,6 +546,7 @@ impl ShardReader {
     }
 
     /// Switches to the best available replica. The position does not change.
+    #[boxed]
     pub async fn switch_replica(&mut self) -> Result<(), ReadError> {
         let replicas = self.replicas.upgrade().ok_or_else(replica_unavailable)?;
         let source = replicas

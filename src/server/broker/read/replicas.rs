@@ -11,6 +11,7 @@ use super::lookup::{Consistency, Lookups, ensure_open};
 use super::reader::ShardReader;
 use super::remote::{RemoteShard, follow as follow_positions};
 use crate::base::alarms::{AlarmKind, Alarms};
+use crate::base::boxed;
 use crate::base::tasks::Tasks;
 use crate::control::view::{StreamView, View};
 use crate::error::{ReadError, StreamError};
@@ -168,6 +169,7 @@ impl Replicas {
     ///
     /// Fails if the stream has been removed, because a new stream may have taken its name. On
     /// [`ReadError::ReplicaUnavailable`], resolve the shard again with [`ready`](Self::ready).
+    #[boxed]
     pub async fn barrier(&self, access: &ShardAccess) -> Result<(), ReadError> {
         match &access.source {
             ShardSource::Remote(remote) => remote.barrier().await,
@@ -266,6 +268,7 @@ impl Replicas {
 
     /// Prepares a shard for a read at the given consistency, and returns the replica to read. Selects a remote replica
     /// if the local one is lagging or has been removed since the lookup.
+    #[boxed]
     pub async fn ready(&self, access: &ShardAccess, consistency: Consistency) -> Result<ShardAccess, ReadError> {
         let now = self.current_source(access.place.shard);
         let source = now.unwrap_or_else(|| access.source.clone());

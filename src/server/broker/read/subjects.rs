@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::lookup::Lookups;
 use super::reader::{damaged, storage};
+use crate::base::boxed;
 use crate::error::ReadError;
 use crate::machine::shard::{last_of_subject_now, messages_of_subject};
 use crate::model::Sequence;
@@ -28,6 +29,7 @@ pub struct SubjectPage {
 
 impl Lookups {
     /// Returns up to `max` subjects that sort after `after` and match any of the filters.
+    #[boxed]
     pub async fn subjects(
         &self,
         access: &ShardAccess,

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::owners::marker_of;
 use super::store::Store;
 use super::{CALL_TIMEOUT, Tier, TierError};
+use crate::base::boxed;
 use crate::wire::internal::{self as pb, tier_call::Op};
 
 const PROBES: &str = "probes";
@@ -12,6 +13,7 @@ const CONTENT: Bytes = Bytes::from_static(b"probe");
 
 impl Tier {
     /// Checks that all nodes can use the same objects in a location, and marks it. Returns its canonical form.
+    #[boxed]
     pub async fn prepare(&self, location: &str) -> Result<String, TierError> {
         let cluster = self.cluster();
         let (store, nonce) = (Store::open(location, &cluster.cluster_id)?, rand::random());
@@ -65,6 +67,7 @@ impl Tier {
     }
 
     /// Deletes the markers of other copies of the cluster. A copy that is still running writes its marker again.
+    #[boxed]
     pub async fn claim(&self) -> Result<(), TierError> {
         let (store, marker) = (self.frames.store()?, marker_of(&self.cluster()));
         let owners = store.owners().await?;

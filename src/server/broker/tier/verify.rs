@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 
 use super::{Tier, TierError};
 use crate::Consistency;
+use crate::base::boxed;
 use crate::control::view::StreamView;
 use crate::error::ReadError;
 use crate::machine::GroupOutcome;
@@ -67,6 +68,7 @@ impl Tier {
     }
 
     /// Verifies the next part of the cluster's offloaded messages.
+    #[boxed]
     pub async fn verify(&self, request: v1::VerifyTierRequest) -> Result<v1::VerifyTierResponse, ReadError> {
         let (shards, mut response) = (self.shards(), v1::VerifyTierResponse::default());
         let done = shards.partition_point(|(shard, ..)| shard.get() < request.shard_id);
@@ -121,6 +123,7 @@ impl Tier {
 
     /// Deletes the messages of a frame that every node finds missing or damaged. Has no effect on any other frame, so the
     /// request can be repeated.
+    #[boxed]
     pub async fn accept_loss(&self, shard: ShardId, base: Sequence) -> Result<(), ReadError> {
         let Some(record) = self.lost_frame(shard, base).await? else {
             return Ok(());

@@ -22,6 +22,7 @@ use super::local::LocalNode;
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::machine::meta::{bounded_event, check_access_command, protected_namespace};
 use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
 use crate::model::access::SYSTEM_NAMESPACE;
@@ -85,6 +86,7 @@ impl Catalog {
     }
 
     /// Like [`propose_meta`](Self::propose_meta), and names the caller in the audit log.
+    #[boxed]
     pub async fn propose_as(&self, origin: Origin, mut op: pb::meta_command::Op) -> Result<MetaOutcome, AdminError> {
         if self
             .check_command(&op)
@@ -408,6 +410,7 @@ impl Catalog {
 
     /// Read barrier: waits until this node's copy of the catalog includes everything that was committed before the
     /// call.
+    #[boxed]
     pub async fn barrier(&self) -> Result<(), AdminError> {
         if self.local.peers.is_none() {
             let barrier = self.local.meta()?.read_barrier().await;

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::TRANSFER_TIMEOUT;
 use super::consistency::ConsistencyChecker;
 use super::shard_moves::{MoveBlocker, ShardMover};
+use crate::base::boxed;
 use crate::catalog::{Catalog, QUORUM_TIMEOUT};
 use crate::local::LocalNode;
 use crate::machine::placement::voters_of;
@@ -283,6 +284,7 @@ impl GroupTasks {
     }
 
     /// Runs the tasks of locally led groups until cancelled. Groups run concurrently, with one task per group at a time.
+    #[boxed]
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
         let mut busy: HashSet<GroupId> = HashSet::new();
         let mut work: FuturesUnordered<BoxFuture<'static, GroupId>> = FuturesUnordered::new();

@@ -29,6 +29,7 @@ use super::catalog::{Catalog, PING_TIMEOUT, QUORUM_TIMEOUT};
 use super::local::LocalNode;
 use super::placement::{Action, GroupReport, MetaReport, NodeReport, Reports, Step, plan};
 use super::view::ShardPlace;
+use crate::base::boxed;
 use crate::machine::placement::is_lost;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, TimeUs, micros};
 use crate::raft::Group;
@@ -89,6 +90,7 @@ impl Executor {
     }
 
     /// Runs planning rounds while this node leads the catalog, until cancelled.
+    #[boxed]
     pub async fn run(self, token: CancellationToken) {
         let mut changes = self.local.view.watch();
         let mut observed: Option<Observations> = None;

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Integrity, Op, batch_id};
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::base::reason::{self, Reason};
 use crate::model::NodeId;
 use crate::raft::{Blocked, Group, ResolutionStep};
@@ -50,6 +51,7 @@ impl LossError {
 impl Integrity {
     /// Deletes the messages of a batch after every replica has confirmed that it cannot read them. Has no effect if no
     /// replica has such a damaged batch, so the request can be repeated.
+    #[boxed]
     pub async fn accept_loss(&self, request: v1::AcceptLossRequest) -> Result<(), LossError> {
         if !Feature::AcceptLoss.is_active(self.local.view.feature_level()) {
             return Err(LossError::OldVersion);

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Control;
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::local::LocalNode;
 use crate::model::{NodeId, Sequence, ShardId};
 use crate::raft::Group;
@@ -80,6 +81,7 @@ impl Integrity {
     }
 
     /// Scrubs and repairs until cancelled. `scrub_rate` is in bytes per second; with 0, data is verified only on request.
+    #[boxed]
     pub async fn run(self: Arc<Self>, scrub_rate: u64, token: CancellationToken) {
         tokio::select! {
             () = token.cancelled() => {}
@@ -91,6 +93,7 @@ impl Integrity {
     }
 
     /// Returns the progress and the findings of every node, after starting a verification if requested.
+    #[boxed]
     pub async fn verify(&self, request: v1::VerifyDataRequest) -> v1::VerifyDataResponse {
         let mut nodes = self.local.view.nodes();
         nodes.retain(|node| node.state() != pb::NodeState::Removed);

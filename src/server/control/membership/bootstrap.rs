@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::client::{JoinAddress, JoinError, Joined, Joining, ProbeResult, Round, Rounds};
 use super::election::Elector;
+use crate::base::boxed;
 use crate::wire::internal as pb;
 
 /// The status that a node presents to others before it has joined a cluster.
@@ -122,6 +123,7 @@ fn decide(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
 impl Joining {
     /// Joins a cluster through any of the addresses. Returns `None` if no cluster exists and this node must found it.
     /// Waits for as long as any address is unresponsive.
+    #[boxed]
     pub async fn run_or_found(
         &self,
         seeker: &UnjoinedNode,

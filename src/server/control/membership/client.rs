@@ -17,7 +17,7 @@ use super::proof::{self, Role, Transcript};
 use super::server::hex;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT, WaitReason};
 use crate::base::retry::cause;
-use crate::base::{Backoff, error_chain};
+use crate::base::{Backoff, boxed, error_chain};
 use crate::model::{NodeId, ReplicaId};
 use crate::raft::transport::Dial;
 use crate::wire::connector::{self, Connector};
@@ -293,6 +293,7 @@ fn merge_endpoints(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAdd
 
 impl Joining {
     /// Retries all addresses until a member admits this node, a member rejects it permanently, or `stop` is cancelled.
+    #[boxed]
     pub async fn run(&self, stop: &CancellationToken) -> Result<Joined, JoinError> {
         let mut rounds = Rounds::new(self, stop, false);
         loop {
@@ -304,6 +305,7 @@ impl Joining {
     }
 
     /// Returns the id of the node at `address`, if it responds and belongs to this cluster.
+    #[boxed]
     pub async fn identify(&self, address: &str) -> Option<NodeId> {
         let place = JoinAddress {
             address: address.to_owned(),

@@ -17,6 +17,7 @@ use super::bootstrap::UnjoinedNode;
 use super::client::{AttemptError, Handshake, JoinAddress, JoinError, Joined, Joining};
 use super::election::Elector;
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::model::NodeId;
 use crate::model::limits::NODES_MAX;
 use crate::storage::FoundingVote;
@@ -145,6 +146,7 @@ struct Responses {
 impl Joining {
     /// Joins the cluster of any announced member. Returns `None` if no cluster exists and this node was elected to
     /// found it, which requires a `founder`.
+    #[boxed]
     pub async fn run_discovered(
         &self,
         announcements: &Announcements,
@@ -158,6 +160,7 @@ impl Joining {
     }
 
     /// Returns the ID and address of every announced member of this node's cluster.
+    #[boxed]
     pub async fn locate_members(&self, announcements: &Announcements) -> Vec<(NodeId, String)> {
         let members = self.contact_all(announcements).await.members.into_iter();
         members

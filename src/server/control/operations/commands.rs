@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::status::node_state;
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{GroupId, NodeId, ReplicaId, TimeUs, micros};
 use crate::placement::{Settings, Step, plan};
@@ -70,6 +71,7 @@ impl Operations {
     }
 
     /// Transfers leadership of a group to the node `to`, or to any suitable voter if `to` is empty.
+    #[boxed]
     pub async fn step_down(&self, target: &Target, to: &str) -> Result<v1::StepDownResponse, OperationError> {
         let group = self.group_of(target).await?;
         let to = match to {
@@ -259,6 +261,7 @@ impl Operations {
 
     /// Drains a node: moves its replicas, or only the leadership of its Raft groups, to other nodes. A drained node
     /// receives no new replicas and is not chosen as a leader.
+    #[boxed]
     pub async fn drain_node(&self, node: &str, leaders_only: bool, origin: Origin) -> Result<v1::Node, OperationError> {
         let node_id = self.find_node(node)?.node_id;
         let drain = pb::DrainNode { node_id, leaders_only };
@@ -266,6 +269,7 @@ impl Operations {
     }
 
     /// Ends a drain, so that the node can receive replicas and leadership again.
+    #[boxed]
     pub async fn undrain_node(&self, node: &str, origin: Origin) -> Result<v1::Node, OperationError> {
         let node_id = self.find_node(node)?.node_id;
         self.change_node(origin, Op::UndrainNode(pb::UndrainNode { node_id }))
@@ -273,6 +277,7 @@ impl Operations {
     }
 
     /// Permanently removes a node from the cluster.
+    #[boxed]
     pub async fn remove_node(
         &self,
         node: &str,
@@ -334,6 +339,7 @@ impl Operations {
     }
 
     /// Returns the actions that the placement planner would take now, based on fresh node reports.
+    #[boxed]
     pub async fn plan(&self) -> v1::PlanResponse {
         let gathered = self
             .gatherer

@@ -20,6 +20,7 @@ use super::reports::{ClusterState, GroupBytes, NodeReports, ReportCollector, Rep
 use super::view::{ShardPlace, StreamView, View};
 use super::{Control, leader_log};
 use crate::base::alarms::Alarms;
+use crate::base::boxed;
 use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
 use crate::model::node_name::{self, Known};
@@ -173,11 +174,13 @@ impl Operations {
 
     /// Collects the state of these shards and their groups. Returns as soon as every group's leader has responded, or
     /// with the available responses after a short timeout.
+    #[boxed]
     pub async fn gather_shards(&self, places: &[ShardPlace]) -> NodeReports {
         self.gather_positions(places, false).await
     }
 
     /// Like [`gather_shards`](Self::gather_shards), optionally with the positions of the shards' consumers.
+    #[boxed]
     pub async fn gather_positions(&self, places: &[ShardPlace], consumers: bool) -> NodeReports {
         let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
         let nodes: BTreeSet<NodeId> = groups

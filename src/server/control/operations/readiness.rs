@@ -1,6 +1,7 @@
 //! Checks whether this node's replicas have caught up with their leaders.
 
 use super::{DEFAULT_TIMEOUT, Operations};
+use crate::base::boxed;
 use crate::model::GroupId;
 use crate::reports::ClusterState;
 use crate::wire::{internal as pb, v1};
@@ -9,6 +10,7 @@ impl Operations {
     /// Returns the Raft groups whose replica on this node is not in sync, according to their leaders. A group without a
     /// reachable leader is included. If the catalog cannot be read, returns only the catalog's group, because the
     /// node's other replicas are then unknown.
+    #[boxed]
     pub async fn unsynced_groups(&self) -> Vec<GroupId> {
         let caught_up = tokio::time::timeout(DEFAULT_TIMEOUT, self.control.catch_up()).await;
         if !matches!(caught_up, Ok(Ok(()))) {

@@ -7,6 +7,7 @@ use futures_util::future::{join, join_all};
 use mainstem_protocol::feature::Feature;
 
 use super::{OperationError, Operations};
+use crate::base::boxed;
 use crate::machine::meta::{PolicyError, StreamSelector, changed_policy};
 use crate::region::{Coverage, MirrorRule, RemoteFailover, RemoteStreams};
 use crate::view::StreamView;
@@ -139,6 +140,7 @@ impl Operations {
     }
 
     /// Compares the streams of linked clusters with their local copies.
+    #[boxed]
     pub async fn region_status(
         &self,
         request: &v1::GetRegionStatusRequest,

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::Origin;
+use crate::base::boxed;
 use crate::model::Sequence;
 use crate::region::RemoteStreams;
 use crate::view::StreamView;
@@ -215,6 +216,7 @@ impl Operations {
     }
 
     /// Collects the status of mirrors and sources from the nodes that respond.
+    #[boxed]
     pub async fn replication_status(&self) -> ReplicationStatus {
         let call = pb::NodeReportCall {
             no_groups: true,
@@ -236,6 +238,7 @@ impl Operations {
     }
 
     /// Lists all links, with their status on each node that responds.
+    #[boxed]
     pub async fn remotes(&self) -> v1::ListRemotesResponse {
         let call = pb::NodeReportCall {
             no_groups: true,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::status::is_live;
 use super::{OperationError, Operations};
+use crate::base::boxed;
 use crate::model::GroupId;
 use crate::reports::problems::PROBLEMS_MAX;
 use crate::reports::{ClusterState, NodeReports, replication};
@@ -92,6 +93,7 @@ impl<'a> Page<'a> {
 impl Operations {
     /// Reports the state of groups and shards. Totals cover the whole cluster, so a page with totals queries every
     /// group. Per-shard details are requested only for the page.
+    #[boxed]
     pub async fn report(&self, query: &ReportQuery) -> Result<v1::GetReportResponse, OperationError> {
         let mut streams = match &query.stream {
             Some((namespace, name)) => vec![self.find_stream(namespace, name).await?],

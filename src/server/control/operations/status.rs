@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{DEFAULT_TIMEOUT, NodeNames, Operations};
+use crate::base::boxed;
 use crate::machine::placement::Settings;
 use crate::model::{GroupId, NodeId, StreamId};
 use crate::reports::events::StatusSnapshot;
@@ -65,6 +66,7 @@ impl Operations {
     }
 
     /// Returns the cluster's identity, version, settings and catalog status.
+    #[boxed]
     pub async fn cluster(&self) -> v1::GetClusterResponse {
         let call = pb::NodeReportCall {
             groups: vec![GroupId::META.get()],
@@ -103,6 +105,7 @@ impl Operations {
     }
 
     /// Returns the status of every node.
+    #[boxed]
     pub async fn nodes(&self, include_removed: bool, timeout: Duration) -> Vec<v1::Node> {
         let gathered = self.gather_all(timeout).await;
         self.nodes_of(&gathered, include_removed)
@@ -241,6 +244,7 @@ impl Operations {
     }
 
     /// Returns the cluster events that occurred since the previous call with the same `watcher`.
+    #[boxed]
     pub async fn events(&self, watcher: &mut Watcher, timeout: Duration) -> Vec<v1::ClusterEvent> {
         let gathered = self.gather_all(timeout).await;
         let picture = ClusterState::new(&gathered);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::Operations;
 use super::status::is_live;
+use crate::base::boxed;
 use crate::reports::problems::PROBLEMS_MAX;
 use crate::reports::{ClusterState, replication};
 use crate::view::StreamView;
@@ -35,6 +36,7 @@ pub struct Survey {
 
 impl Operations {
     /// Collects the state of the cluster from the nodes that respond within `timeout`. Needs no quorum.
+    #[boxed]
     pub async fn survey(&self, timeout: Duration) -> Survey {
         let call = pb::NodeReportCall {
             shards: true,

@@ -19,6 +19,7 @@ use super::reconcile::create::first_sequence;
 use super::view::{ShardPlace, StreamView};
 use super::{AdminError, Control, Origin, StreamAdmin};
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::base::reason::{self, Reason};
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::NodeId;
@@ -153,6 +154,7 @@ impl LocalNode {
 
 impl Control {
     /// Lists the quarantined copies of `shard`, or of all shards.
+    #[boxed]
     pub async fn list_quarantined(&self, shard: Option<u64>) -> v1::ListQuarantinedResponse {
         let mut survey = self.local.survey_quarantine().await;
         survey
@@ -168,6 +170,7 @@ impl Control {
     }
 
     /// Reads a page of messages from one node's copy of a quarantined shard.
+    #[boxed]
     pub async fn read_quarantined(
         &self,
         read: v1::ReadQuarantinedRequest,
@@ -183,6 +186,7 @@ impl Control {
     }
 
     /// Writes a tombstone for a quarantined shard, and waits until every node has deleted its copy.
+    #[boxed]
     pub async fn drop_quarantined(&self, tombstone: pb::ShardTombstone, origin: Origin) -> Result<(), AdminError> {
         let op = pb::meta_command::Op::DropQuarantined(tombstone);
         if let MetaOutcome::Rejected(rejection) = self.catalog.propose_as(origin, op).await? {

@@ -23,6 +23,7 @@ use self::survey::{Response, Survey};
 use super::{AdminError, Control, Origin, version};
 use crate::base::RetryClass;
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::base::metric_names as names;
 use crate::base::reason::{self, Reason};
 use crate::machine::{CLUSTER_VERSION, MetaOutcome};
@@ -118,12 +119,14 @@ impl Upgrades {
     }
 
     /// Returns the state of the upgrade and of every node.
+    #[boxed]
     pub async fn status(&self) -> v1::Upgrade {
         let survey = self.survey().await;
         survey.to_proto(self.is_held().await, self.control.local.clock.now_us())
     }
 
     /// Keeps the active version until the hold is released or the upgrade is finished.
+    #[boxed]
     pub async fn hold(&self, origin: Origin) -> Result<(), UpgradeError> {
         self.begin(origin, "upgrade.hold").await?;
         let held_version = self.decide(true).await?;
@@ -135,12 +138,14 @@ impl Upgrades {
     }
 
     /// Releases the hold, so that the next version is activated once every node's delay has passed.
+    #[boxed]
     pub async fn release(&self, origin: Origin) -> Result<(), UpgradeError> {
         self.begin(origin, "upgrade.release").await?;
         self.decide(false).await.map(drop)
     }
 
     /// Activates the highest version that all nodes support, and releases the hold.
+    #[boxed]
     pub async fn finish(&self, origin: Origin) -> Result<(), UpgradeError> {
         self.begin(origin, "upgrade.finish").await?;
         let survey = self.survey().await;
@@ -159,6 +164,7 @@ impl Upgrades {
     }
 
     /// Shares the hold with other nodes, and activates the next version when it is due. Runs until cancelled.
+    #[boxed]
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
         if self.control.view().cluster().is_some() && self.active() < CLUSTER_VERSION {
             tracing::info!(
@@ -183,6 +189,7 @@ impl Upgrades {
     }
 
     /// Runs one round of [`run`](Self::run).
+    #[boxed]
     pub async fn check(&self) {
         let (is_pending, is_held) = (self.active() < CLUSTER_VERSION, self.is_held().await);
         metrics::gauge!(names::CONTROL_UPGRADE_HELD_STATE).set(u8::from(is_held));

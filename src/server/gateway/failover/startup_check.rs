@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use crate::Gateway;
+use crate::base::boxed;
 use crate::control::failover::{Announcement, Event};
 use crate::model::StreamId;
 use crate::wire::v1::RemoteRight;
@@ -61,6 +62,7 @@ impl Gateway {
     }
 
     /// Commits the failovers detected at startup to the catalog, retrying until all are committed.
+    #[boxed]
     pub async fn commit_detected_failovers(self: Arc<Self>, token: CancellationToken) {
         let deferred = std::mem::take(&mut *self.failovers.deferred.lock());
         let commits = deferred.into_iter().map(|(stream, action)| self.drive(stream, action));

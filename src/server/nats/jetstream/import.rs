@@ -8,6 +8,7 @@ use super::error::{ApiError, ApiResult};
 use super::json::{now_us, parse, parse_time};
 use super::publish::convert::{check_permanent, translate_schedule};
 use super::stream_config::StreamConfig;
+use crate::base::boxed;
 use crate::base::reason;
 use crate::headers::{self, NATS_INCREMENT, schedule, set, value};
 use crate::model::counter::INCREMENT;
@@ -265,6 +266,7 @@ async fn check(
     backups.check_import(context, &spec, &run.restore_key, &imported).await
 }
 
+#[boxed]
 pub async fn store(
     service: &Service,
     context: &RequestContext,

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use super::in_sync::{ReplicaReport, in_sync_replicas};
 use super::{Group, GroupStatus, leader_hint};
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::log::purge::{FollowerProgress, LeaderHints, PeerProgress};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::types::{Mainstem, RaftInstant};
@@ -429,6 +430,7 @@ impl Group {
 
     /// Like [`change_membership`](Self::change_membership), but fails unless the latest membership entry is still the
     /// one at index `known`, on which the caller based its decision.
+    #[boxed]
     pub async fn change_membership_from(
         &self,
         known: LogIndex,
@@ -548,6 +550,7 @@ impl Group {
     ///
     /// No accepted proposal is lost. New proposals are rejected during the transfer, which takes less than 100 ms if
     /// the target is healthy.
+    #[boxed]
     pub async fn transfer_leader(&self, to: ReplicaId, timeout: Duration) -> Result<(), ChangeError> {
         let begun = tokio::time::Instant::now();
         let metrics = self.metrics();

@@ -32,6 +32,7 @@ use super::state_machine::GroupStateMachine;
 use super::transport::{AppendControl, PeerNetwork, Peers};
 use super::types::{Applied, Mainstem, RaftInstant};
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::base::reason::{self, Reason};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use crate::wire::internal as pb;
@@ -452,6 +453,7 @@ impl Group {
         self.appends.commits.release(node);
     }
 
+    #[boxed]
     async fn submit_as(
         &self,
         feature_level: u32,
@@ -482,6 +484,7 @@ impl Group {
 
     /// Like [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve a
     /// linearizable read.
+    #[boxed]
     pub async fn read_index(&self) -> Result<LogIndex, BarrierError> {
         if let Some(reason) = self.fault().map(str::to_owned).or_else(|| self.containment.outage()) {
             return Err(BarrierError::Stopped { group: self.id, reason });

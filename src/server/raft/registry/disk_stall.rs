@@ -20,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::alarms::{AlarmKind, Alarms};
+use crate::base::boxed;
 use crate::model::GroupId;
 use crate::{Group, Groups};
 
@@ -109,6 +110,7 @@ async fn bypass(groups: &Groups, group: &Group, is_forced: bool) {
 
 /// Checks the disk periodically, and moves work to other nodes while it is stalled. Returns when cancelled or, on a node
 /// with peers, when the disk has been stalled for an hour.
+#[boxed]
 pub async fn watch_disk_stall(groups: Arc<Groups>, token: CancellationToken) {
     let mut ticker = tokio::time::interval(CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -30,6 +30,7 @@ use super::state_machine::{GroupContext, GroupMap, GroupStateMachine};
 use super::transport::{Peers, RaftHandle, ReplicaError, Replicas, SnapshotProgress};
 use crate::base::Tasks;
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId};
 use crate::storage::{Done, LogDb, LogMeta, StateDb, StorageError, Store};
@@ -149,6 +150,7 @@ impl Groups {
 
     /// The variant of [`start_as`](Self::start_as) for a group whose log up to index `floor` cannot be replayed. An empty
     /// replica rejects those entries and must be initialised from a snapshot.
+    #[boxed]
     pub async fn start_at(
         &self,
         id: GroupId,
@@ -312,6 +314,7 @@ impl Groups {
 
     /// Stops a replica that was removed from its group and deletes its data, so that the node can host a new replica of
     /// the group. If the node crashes midway, the remaining data stays quarantined and the next call deletes it.
+    #[boxed]
     pub async fn delete_replica(&self, id: GroupId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
         self.unregister(id).await?;
@@ -345,6 +348,7 @@ impl Groups {
 
     /// Deletes the local data of a shard that has moved to a group without a replica on this node. This stops the
     /// replica of group `id`, which the caller must restart.
+    #[boxed]
     pub async fn drop_sealed(&self, id: GroupId, shard: ShardId) -> Result<(), StorageError> {
         let is_sealed = |record: &[u8]| ShardMachine::target_in(record).is_some();
         self.stop_and_drop(id, shard, is_sealed).await
@@ -538,6 +542,7 @@ impl Groups {
 
     /// Runs periodic maintenance until cancelled. Samples the gauges, purges the logs after each flush of the state
     /// database, and frees the cached batches of idle shards.
+    #[boxed]
     pub async fn run_maintenance(self: Arc<Self>, token: CancellationToken) {
         let mut flushed = self.context.state.flush_generation();
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
@@ -609,6 +614,7 @@ impl Groups {
     }
 
     /// Stops every replica.
+    #[boxed]
     pub async fn shutdown(&self) {
         let groups = std::mem::take(&mut *self.groups.write());
         for group in groups.into_values() {

@@ -20,6 +20,7 @@ use super::outbox::Lane;
 use super::peers::Peers;
 use super::session::{CallPermits, SentCall, Session};
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::model::NodeId;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::wire::internal as pb;
@@ -92,6 +93,7 @@ impl PendingCall {
 
 impl Peers {
     /// Calls a service on `node`. A call to the local node is executed directly. `timeout` covers the whole call.
+    #[boxed]
     pub async fn call(
         &self,
         node: NodeId,
@@ -104,6 +106,7 @@ impl Peers {
 
     /// Like [`call`](Self::call), but returns once the call is queued. Within a session, calls of the same method are
     /// executed in the order in which they were queued.
+    #[boxed]
     pub async fn begin_call(
         &self,
         node: NodeId,

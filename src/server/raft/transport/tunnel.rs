@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::handshake::{ClientHandshake, ServerHandshake};
 use super::peers::{FRAME_BYTES_LIMIT, Peers};
 use super::server::PeerServer;
+use crate::base::boxed;
 use crate::model::NodeId;
 use crate::wire::internal::peer_tunnel_client::PeerTunnelClient;
 use crate::wire::internal::peer_tunnel_server::{PeerTunnel, PeerTunnelServer};
@@ -70,6 +71,7 @@ impl Peers {
 
     /// Opens a tunnel that sends `output`, and returns the peer's chunks. Returns `None` if the peer is unreachable or
     /// declines. The cause is not logged, because the Raft session to that peer reports it.
+    #[boxed]
     pub async fn open_tunnel(&self, node: NodeId, output: Chunks) -> Option<Chunks> {
         let config = &self.0.config;
         let open = async {

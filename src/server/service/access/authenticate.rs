@@ -14,7 +14,7 @@ use super::passwords::PasswordVerifier;
 use super::rights::{key_hash, not_ready};
 use super::session_token::{SESSION_LIFETIME, SessionToken};
 use super::{Credentials, Denials, Gate, Permission, RequestContext};
-use crate::base::{ForwardedCaller, Principal, reason};
+use crate::base::{ForwardedCaller, Principal, boxed, reason};
 use crate::control::Control;
 use crate::control::view::AccessView;
 use crate::model::access::{ANONYMOUS, ApiKey, split_user_name};
@@ -73,6 +73,7 @@ impl CatchUp {
 impl Service {
     /// Identifies the caller of a request. A request without a credential runs as `anonymous`, but an invalid
     /// credential is rejected in every mode.
+    #[boxed]
     pub async fn authenticate(&self, credentials: Credentials<'_>) -> Result<RequestContext, ServiceError> {
         let gate = &self.gate;
         let reject = |error: CredentialError| {
@@ -152,6 +153,7 @@ impl Service {
 
     /// Identifies a NATS client by its password. Returns `None` if the password is an API key, or if no user of that name
     /// has a password.
+    #[boxed]
     pub async fn authenticate_password(
         &self,
         name: &str,

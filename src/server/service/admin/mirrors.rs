@@ -10,6 +10,7 @@ use super::stream_access::{is_visible, redact, require_subjects};
 use super::streams::StreamHandler;
 use super::streams::check_request_id;
 use crate::admission::Admission;
+use crate::base::boxed;
 use crate::base::reason;
 use crate::broker::Broker;
 use crate::broker::namespace_or_default;
@@ -75,6 +76,7 @@ impl MirrorHandler {
         context.require(Permission::OPERATE)
     }
 
+    #[boxed]
     pub async fn create_mirror(
         &self,
         context: &RequestContext,
@@ -142,6 +144,7 @@ impl MirrorHandler {
         })
     }
 
+    #[boxed]
     pub async fn list_mirrors(
         &self,
         context: &RequestContext,
@@ -235,6 +238,7 @@ impl MirrorHandler {
         mirrors.into_iter().next().unwrap_or_default()
     }
 
+    #[boxed]
     pub async fn promote_mirror(
         &self,
         context: &RequestContext,
@@ -424,6 +428,7 @@ impl MirrorHandler {
         })
     }
 
+    #[boxed]
     pub async fn rejoin_mirror(
         &self,
         context: &RequestContext,
@@ -519,6 +524,7 @@ impl MirrorHandler {
             .all(|(shard, (_, common))| shard.positions().visible_tail() <= *common))
     }
 
+    #[boxed]
     pub async fn detach_mirror(
         &self,
         context: &RequestContext,

@@ -11,7 +11,7 @@ use super::declare::Declaration;
 use super::stream_access::{is_visible, redact};
 use crate::admission::Admission;
 use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
-use crate::base::{abbreviate_list, reason};
+use crate::base::{abbreviate_list, boxed, reason};
 use crate::broker::Broker;
 use crate::broker::Consistency;
 use crate::broker::error::PublishError;
@@ -48,6 +48,7 @@ pub struct StreamHandler {
 }
 
 impl StreamHandler {
+    #[boxed]
     pub async fn create_stream(
         &self,
         context: &RequestContext,
@@ -94,6 +95,7 @@ impl StreamHandler {
         })
     }
 
+    #[boxed]
     pub async fn get_stream(
         &self,
         context: &RequestContext,
@@ -116,6 +118,7 @@ impl StreamHandler {
         })
     }
 
+    #[boxed]
     pub async fn list_streams(
         &self,
         context: &RequestContext,
@@ -154,6 +157,7 @@ impl StreamHandler {
         Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await)
     }
 
+    #[boxed]
     pub async fn update_stream(
         &self,
         context: &RequestContext,
@@ -199,6 +203,7 @@ impl StreamHandler {
         })
     }
 
+    #[boxed]
     pub async fn delete_stream(
         &self,
         context: &RequestContext,
@@ -263,6 +268,7 @@ impl StreamHandler {
         })
     }
 
+    #[boxed]
     pub async fn purge_stream(
         &self,
         context: &RequestContext,

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use self::store::WriteError;
 use super::access::Denials;
 use super::{RequestContext, ServiceError};
-use crate::base::{Backoff, RetryClass, reason};
+use crate::base::{Backoff, RetryClass, boxed, reason};
 use crate::broker::Broker;
 use crate::control::Control;
 use crate::model::access::{AUDIT_STREAM, SYSTEM_NAMESPACE};
@@ -84,6 +84,7 @@ impl AuditLog {
     }
 
     /// Writes events to the audit stream until cancelled.
+    #[boxed]
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
         let view = self.control.view();
         // The futures are large enough to overflow the stack of an unoptimised build.

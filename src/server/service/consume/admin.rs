@@ -8,7 +8,7 @@ use mainstem_protocol::feature::Feature;
 use super::start::check_start;
 use super::{ResolvedConsumer, query_by_name, shard_report, unexpected};
 use crate::admission::Admission;
-use crate::base::{abbreviate_list, reason};
+use crate::base::{abbreviate_list, boxed, reason};
 use crate::broker::Broker;
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
@@ -46,6 +46,7 @@ pub struct ConsumerHandler {
 }
 
 impl ConsumerHandler {
+    #[boxed]
     pub async fn create_consumer(
         &self,
         context: &RequestContext,
@@ -132,6 +133,7 @@ impl ConsumerHandler {
         })
     }
 
+    #[boxed]
     pub async fn get_consumer(
         &self,
         context: &RequestContext,
@@ -149,6 +151,7 @@ impl ConsumerHandler {
         })
     }
 
+    #[boxed]
     pub async fn list_consumers(
         &self,
         context: &RequestContext,
@@ -293,6 +296,7 @@ impl ConsumerHandler {
         }
     }
 
+    #[boxed]
     pub async fn update_consumer(
         &self,
         context: &RequestContext,
@@ -388,6 +392,7 @@ impl ConsumerHandler {
         Err(ServiceError::new(reason::BAD_CONSUMER, why))
     }
 
+    #[boxed]
     pub async fn reset_consumer(
         &self,
         context: &RequestContext,
@@ -450,6 +455,7 @@ impl ConsumerHandler {
         })
     }
 
+    #[boxed]
     pub async fn delete_consumer(
         &self,
         context: &RequestContext,

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use super::start::{check_start_time, check_within_tail};
 use super::{ResolvedConsumer, not_found, query_by_name, shard_report, unexpected};
 use crate::ServiceError;
+use crate::base::boxed;
 use crate::base::reason;
 use crate::broker::consume::key_of;
 use crate::broker::error::ReadError;
@@ -100,6 +101,7 @@ impl ConsumerDirectory {
     }
 
     /// Looks up a consumer by name.
+    #[boxed]
     pub async fn consumer(&self, namespace: &str, stream: &str, name: &str) -> Result<ResolvedConsumer, ServiceError> {
         let (stream, shards, found) = self.query_first_shard((namespace, stream), query_by_name(name)).await?;
         // For an empty name, the shard would list its consumers instead.

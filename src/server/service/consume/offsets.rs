@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{ConsumerHandler, not_found, query_by_name, unexpected};
+use crate::base::boxed;
 use crate::base::reason;
 use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::internal::{self as pb, relay_consumer::What, relay_consumer_answer::Result as ConsumerResponse};
@@ -125,6 +126,7 @@ impl GroupOffsets<'_> {
         Ok(found.and_then(|found| found.committed))
     }
 
+    #[boxed]
     pub async fn commit(&self, shard: u32, commit: pb::OffsetCommit) -> Result<(), ServiceError> {
         let Self {
             handler,

@@ -14,6 +14,7 @@ use super::claimer::{ClaimError, ClaimedBatch, Claimer, Page, claim_wait, ranges
 use super::unary::acks_by_shard;
 use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
 use crate::access::Rate;
+use crate::base::boxed;
 use crate::base::reason;
 use crate::broker::Consistency;
 use crate::broker::error::ReadError;
@@ -41,6 +42,7 @@ pub struct BoundConsumer {
 }
 
 impl DeliveryHandler {
+    #[boxed]
     pub async fn bind(
         self: &Arc<Self>,
         context: RequestContext,
@@ -349,6 +351,7 @@ impl Puller {
     }
 
     /// Claims and reads up to `messages` messages. The page is empty if none can be delivered now.
+    #[boxed]
     pub async fn fill(&mut self, messages: u64) -> Result<(), ServiceError> {
         self.fill_until(messages, Duration::ZERO, std::future::pending()).await
     }

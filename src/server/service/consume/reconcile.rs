@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
+use crate::base::boxed;
 use crate::broker::{Broker, ShardAccess};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
@@ -38,6 +39,7 @@ impl ConsumerReconciler {
     ///
     /// Cancellation also interrupts a round, in which each unreachable shard can cause a timeout. The next leader repeats
     /// the unfinished work, as it does after a crash.
+    #[boxed]
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
         token.run_until_cancelled(self.run_rounds()).await;
     }

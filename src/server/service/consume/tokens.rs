@@ -9,6 +9,7 @@ use prost::Message as _;
 use super::session::resume::{self, History, Token};
 use super::unary::{Call, acks_by_shard};
 use super::{DeliveryHandler, ResolvedConsumer};
+use crate::base::boxed;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::model::ack_token::{AckToken, SETTLE_ACKS_MAX, TOKEN_TEXT_BYTES_MAX};
@@ -49,6 +50,7 @@ fn parse_tokens(acks: &[v1::TokenAck]) -> Result<Vec<AckToken>, ServiceError> {
 
 impl DeliveryHandler {
     /// Returns the next messages with their ack tokens. Hold the returned permit until the response has been sent.
+    #[boxed]
     pub async fn pull(
         &self,
         context: &RequestContext,
@@ -101,6 +103,7 @@ impl DeliveryHandler {
     }
 
     /// Commits the acks whose tokens are current, and reports the others.
+    #[boxed]
     pub async fn settle(
         &self,
         context: &RequestContext,

@@ -13,6 +13,7 @@ use super::claimer::{ClaimError, ClaimedBatch, Claimer, Page, ack_wait, ranges_o
 use super::session::resume;
 use super::{ResolvedConsumer, not_found};
 use crate::access::Rate;
+use crate::base::boxed;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::base::tasks::Tasks;
@@ -289,6 +290,7 @@ impl DeliveryHandler {
 
     /// Commits the request's acks and returns the next messages. Hold the returned permit until the response has been
     /// sent.
+    #[boxed]
     pub async fn consume(
         &self,
         context: &RequestContext,

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::lock_queue::{POLL_INTERVAL, Place};
 use super::write::{ATTEMPTS_MAX, contended};
 use super::{Key, KeyValueHandler};
+use crate::base::boxed;
 use crate::base::reason;
 use crate::model::micros;
 use crate::wire::v1::{self, Action, start_position::At};
@@ -37,6 +38,7 @@ fn parse_lock_id(id: &str) -> Result<u128, ServiceError> {
 }
 
 impl KeyValueHandler {
+    #[boxed]
     pub async fn acquire_lock(
         &self,
         context: &RequestContext,
@@ -119,6 +121,7 @@ impl KeyValueHandler {
         Err(contended(key))
     }
 
+    #[boxed]
     pub async fn renew_lock(
         &self,
         context: &RequestContext,
@@ -135,6 +138,7 @@ impl KeyValueHandler {
         })
     }
 
+    #[boxed]
     pub async fn release_lock(
         &self,
         context: &RequestContext,

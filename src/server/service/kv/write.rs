@@ -6,6 +6,7 @@ use mainstem_protocol::kv::format;
 use mainstem_protocol::message::{Expect, Message};
 
 use super::{BucketGeneration, Key, KeyValueHandler};
+use crate::base::boxed;
 use crate::base::reason;
 use crate::wire::v1;
 use crate::{RequestContext, ServiceError, StreamView};
@@ -73,6 +74,7 @@ impl KeyValueHandler {
         self.put_with_headers(context, request, generation, Vec::new()).await
     }
 
+    #[boxed]
     pub async fn put_with_headers(
         &self,
         context: &RequestContext,
@@ -103,6 +105,7 @@ impl KeyValueHandler {
     }
 
     /// Deletes a key. Fails if `generation` is given and differs from the bucket's.
+    #[boxed]
     pub async fn delete(
         &self,
         context: &RequestContext,

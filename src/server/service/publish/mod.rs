@@ -24,6 +24,7 @@ use super::{Input, ServiceError, SessionKind, SessionStream};
 use crate::access::Rate;
 use crate::admission::Admission;
 use crate::base::RetryClass;
+use crate::base::boxed;
 use crate::base::reason;
 use crate::broker::error::PublishError;
 use crate::broker::publish::ingest::{Ingest, Item, Outcome, ReplyTo};
@@ -70,6 +71,7 @@ pub struct PublishHandler {
 
 impl PublishHandler {
     /// Stores messages, and returns once a quorum has written them to disk.
+    #[boxed]
     pub async fn publish(
         &self,
         context: &RequestContext,

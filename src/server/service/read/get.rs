@@ -10,7 +10,7 @@ use super::ReadHandler;
 use super::{consistency_of, filters_of, message_of};
 use crate::access::Rate;
 use crate::base::budget::BytePermit;
-use crate::base::{RetryClass, reason};
+use crate::base::{RetryClass, boxed, reason};
 use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::read::get::{FoundMessage, MessageSelector};
@@ -66,6 +66,7 @@ impl ReadHandler {
     }
 
     /// Reads one message. Hold the returned permit until the response has been sent.
+    #[boxed]
     pub async fn get(
         &self,
         context: &RequestContext,
@@ -133,6 +134,7 @@ impl ReadHandler {
     }
 
     /// Reads several messages. Hold the returned permit until the response has been sent.
+    #[boxed]
     pub async fn get_many(
         &self,
         context: &RequestContext,

@@ -23,6 +23,7 @@ use super::outgoing::{Frames, RESPONSE_BYTES_MAX, outgoing};
 use super::{Input, ServiceError, SessionKind};
 use crate::access::Rate;
 use crate::admission::Admission;
+use crate::base::boxed;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
@@ -62,6 +63,7 @@ pub struct ReadHandler {
 
 impl ReadHandler {
     /// Reads a page of messages. Hold the returned memory permit until the response has been sent.
+    #[boxed]
     pub async fn fetch(
         &self,
         context: &RequestContext,

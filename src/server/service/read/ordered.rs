@@ -11,6 +11,7 @@ use super::backlog::Backlog;
 use super::{ReadHandler, filters_of, message_of, read_permission, resolve_start};
 use crate::access::Rate;
 use crate::admission::Admission;
+use crate::base::boxed;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -107,6 +108,7 @@ pub struct OrderedReader {
 
 impl ReadHandler {
     /// Opens a reader with the stream, filters and start position of `spec`. Nothing is written to a log.
+    #[boxed]
     pub async fn open_ordered(
         self: &Arc<Self>,
         context: RequestContext,

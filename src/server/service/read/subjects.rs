@@ -8,6 +8,7 @@ use super::ReadHandler;
 use super::{consistency_of, filters_of, read_permission, resolve_start};
 use crate::RequestContext;
 use crate::ServiceError;
+use crate::base::boxed;
 use crate::broker::Consistency;
 use crate::broker::read::reader::{FILL_BYTES, Step};
 use crate::model::Sequence;
@@ -20,6 +21,7 @@ const PER_SHARD_MIN: u32 = 16;
 const SCAN_SEQUENCES_MIN: u64 = 1_024;
 
 impl ReadHandler {
+    #[boxed]
     pub async fn list_subjects(
         &self,
         context: &RequestContext,
@@ -38,6 +40,7 @@ impl ReadHandler {
 
     /// Lists the subjects of a single-shard stream, each with its last sequence before `end`, or 0 if it has none. Also
     /// returns the sequence of `end`. Returns `None` if more than `max` subjects match. The caller must set a timeout.
+    #[boxed]
     pub async fn subjects_before(
         &self,
         context: &RequestContext,

@@ -15,6 +15,7 @@ use prost::Message;
 use super::piece::encode_piece;
 use super::{BackupHandler, bad_request};
 use crate::access::Rate;
+use crate::base::boxed;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
@@ -57,6 +58,7 @@ struct Export<'a> {
 }
 
 impl BackupHandler {
+    #[boxed]
     pub async fn export_shard(
         &self,
         context: &RequestContext,

@@ -13,6 +13,7 @@ use super::{BackupHandler, bad_request};
 use crate::access::Rate;
 use crate::admin::stream_access::redact;
 use crate::base::blocking::run_blocking;
+use crate::base::boxed;
 use crate::base::reason;
 use crate::broker::error::PublishError;
 use crate::broker::mirror::stored_count;
@@ -179,6 +180,7 @@ impl BackupHandler {
         })
     }
 
+    #[boxed]
     pub async fn begin_restore(
         &self,
         context: &RequestContext,
@@ -264,6 +266,7 @@ impl BackupHandler {
         updated.map_err(|error| redact(context, &stream.spec.namespace, error))
     }
 
+    #[boxed]
     pub async fn restore_shard(
         &self,
         context: &RequestContext,
@@ -409,6 +412,7 @@ impl BackupHandler {
         Err(ServiceError::new(reason::BAD_BACKUP, message))
     }
 
+    #[boxed]
     pub async fn finish_restore(
         &self,
         context: &RequestContext,
