@@ -101,7 +101,7 @@ fn declaration(method: &Method) -> String {
 /// Returns the match arm that serves a method.
 fn match_arm(service: &Service, method: &Method) -> String {
     let name = &method.name;
-    let decode = decoder(service);
+    let decode = decoder(service, method);
     let handler = format!("|service, request| Box::pin(async move {{ T::{name}(&service, request).await }})");
     let call = match (method.client_streaming, method.server_streaming) {
         (false, false) => format!(
@@ -119,11 +119,12 @@ fn match_arm(service: &Service, method: &Method) -> String {
 }
 
 /// Returns the function that decodes a request. Only the requests of clients have a limit on their values.
-fn decoder(service: &Service) -> &'static str {
-    if service.package == PUBLIC_PACKAGE {
-        "codec::decode_limited"
-    } else {
-        "codec::decode"
+fn decoder(service: &Service, method: &Method) -> &'static str {
+    match method.input_proto_type.as_str() {
+        ".mainstem.v1.ConsumeRequest" => "server::acks::decode_request",
+        ".mainstem.v1.ConsumeSessionRequest" => "server::acks::decode_frame",
+        _ if service.package == PUBLIC_PACKAGE => "codec::decode_limited",
+        _ => "codec::decode",
     }
 }
 

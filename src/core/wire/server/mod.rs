@@ -3,6 +3,8 @@
 //! The node does not use tonic's server stubs, because they are slow to compile. Their `async_trait` makes the compiler
 //! repeat its `Send` proofs for each method, and each unary method has its own copy of tonic's code for a call.
 
+mod acks;
+
 use std::convert::Infallible;
 use std::marker::PhantomData;
 use std::sync::Arc;

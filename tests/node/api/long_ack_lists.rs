@@ -1,0 +1,105 @@
+//! Lists of acks that exceed the limit on a request's values.
+
+use futures_util::{StreamExt as _, stream};
+use mainstem::wire::v1::consumer_service_client::ConsumerServiceClient;
+use mainstem::wire::v1::{self, AckKind, consume_session_request, consume_session_response};
+use tonic::transport::Channel;
+
+use crate::harness::{self, Node, Options};
+
+/// Returns a long list that ends by acknowledging messages 1, 2 and 4, and returning message 3.
+fn long_list(step: usize) -> Vec<v1::Ack> {
+    let ack = |sequence, kind: AckKind| v1::Ack {
+        sequence,
+        count: 1,
+        kind: kind.into(),
+        attempt: 1,
+        ..Default::default()
+    };
+    let padding = (100..)
+        .step_by(step)
+        .take(100_000)
+        .map(|sequence| ack(sequence, AckKind::Done));
+    let last = [
+        ack(1, AckKind::Done),
+        ack(2, AckKind::Done),
+        ack(3, AckKind::Return),
+        ack(4, AckKind::Done),
+    ];
+    padding.chain(last).collect()
+}
+
+/// Sends acks, and returns the number of messages in the response.
+async fn consume(client: &mut ConsumerServiceClient<Channel>, acks: Vec<v1::Ack>) -> usize {
+    let request = v1::ConsumeRequest {
+        stream: "s".into(),
+        consumer: "c".into(),
+        acks,
+        max_messages: 10,
+        wait_us: 30_000_000,
+        ..Default::default()
+    };
+    client.consume(request).await.unwrap().into_inner().deliveries.len()
+}
+
+async fn ack_pending(client: &mut ConsumerServiceClient<Channel>) -> u64 {
+    let request = v1::GetConsumerRequest {
+        stream: "s".into(),
+        name: "c".into(),
+        ..Default::default()
+    };
+    let consumer = client.get_consumer(request).await.unwrap().into_inner().consumer;
+    consumer.unwrap().shards[0].pending
+}
+
+async fn with_five_pending() -> (Node, ConsumerServiceClient<Channel>) {
+    let node = Node::start(Options::plain()).await;
+    for line in [
+        "stream create s",
+        "pub s x --count 5",
+        "consumer create s c --ack-wait 1h",
+    ] {
+        let output = harness::cli(&node.client_addr(), node.place(), line).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let mut client = ConsumerServiceClient::connect(format!("http://{}", node.client_addr()))
+        .await
+        .unwrap();
+    assert_eq!(consume(&mut client, Vec::new()).await, 5);
+    (node, client)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_applies_every_ack() {
+    let (_node, mut client) = with_five_pending().await;
+    assert_eq!(consume(&mut client, long_list(2)).await, 1);
+    assert_eq!(ack_pending(&mut client).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_applies_and_confirms_every_ack() {
+    use consume_session_request::Frame;
+    let (_node, mut client) = with_five_pending().await;
+    let open = v1::ConsumeOpen {
+        stream: "s".into(),
+        consumer: "c".into(),
+        credit: Some(v1::ReadCredit::default()),
+        ..Default::default()
+    };
+    let acks = v1::ConsumeAcks {
+        acks: long_list(1),
+        number: 7,
+        stop: false,
+    };
+    let frames = [Frame::Open(open), Frame::Acks(acks)].map(|frame| v1::ConsumeSessionRequest { frame: Some(frame) });
+    let frames = stream::iter(frames).chain(stream::pending());
+    let mut responses = client.consume_session(frames).await.unwrap().into_inner();
+    loop {
+        let frame = responses.message().await.unwrap().unwrap().frame;
+        if let Some(consume_session_response::Frame::Acked(acked)) = frame {
+            assert_eq!(acked.through, 7);
+            break;
+        }
+    }
+    assert_eq!(ack_pending(&mut client).await, 2);
+}
