@@ -317,19 +317,23 @@ impl Connect {
         } else {
             None
         };
-        let is_addressed = !self.server.is_empty() || from_env.is_some();
+        let servers: Vec<String> = match from_env {
+            Some(list) if self.server.is_empty() => list.split(',').map(str::to_owned).collect(),
+            _ => self.server.clone(),
+        };
+        let is_addressed = !servers.is_empty();
         let mut context = match self.context.clone().or_else(|| env("MAINSTEM_CONTEXT")) {
             Some(name) => context::load(&name)?,
             None => match context::current() {
                 // An unreadable current context is ignored if the server address was given explicitly.
                 Err(_) if is_addressed => Context::default(),
+                // A command with its own CA must not acquire the deployment's admin key.
+                Ok(None) if self.tls_ca.is_none() => context::fallback::load(&servers).unwrap_or_default(),
                 context => context?.unwrap_or_default(),
             },
         };
-        let addresses = if !self.server.is_empty() {
-            self.server.clone()
-        } else if let Some(list) = from_env {
-            list.split(',').map(str::to_owned).collect()
+        let addresses = if is_addressed {
+            servers
         } else {
             if context.servers.is_empty() {
                 context.servers = vec![DEFAULT_ADDRESS.to_owned()];

@@ -1,5 +1,7 @@
 //! `mainstem context`: named connection settings, stored as one TOML file per context.
 
+pub(super) mod fallback;
+
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -189,6 +191,12 @@ fn current_in(home: &Path) -> Result<Option<String>, Failure> {
     }
 }
 
+/// Selects a context, or none if `name` is empty.
+fn set_current(home: &Path, name: &str) -> Result<(), Failure> {
+    write(&home.join("current-context"), name)?;
+    fallback::clear(home)
+}
+
 /// Reads a context.
 pub(super) fn load(name: &str) -> Result<Context, Failure> {
     load_in(&config_dir()?, name)
@@ -292,6 +300,7 @@ pub(super) fn save_generated(region: &str, servers: Vec<String>, ca: &Path, key:
             "the context of region {region} is named {name}, because the name {region} was taken"
         ));
     }
+    fallback::record(&home, &name, names.is_empty())?;
     Ok(name)
 }
 
@@ -367,7 +376,7 @@ impl ContextArgs {
                 }
                 output::status(format!("saved context {name} to {}", path.display()));
                 if select || names_in(home)?.len() == 1 {
-                    write(&home.join("current-context"), &name)?;
+                    set_current(home, &name)?;
                     print_current(&name, &context);
                 }
                 Ok(())
@@ -380,10 +389,10 @@ impl ContextArgs {
                 overridden.into_iter().for_each(output::status);
                 Ok(())
             }
-            ContextCommand::Use { name } if name == "-" => write(&home.join("current-context"), ""),
+            ContextCommand::Use { name } if name == "-" => set_current(home, ""),
             ContextCommand::Use { name } => {
                 let context = load_in(home, &name)?;
-                write(&home.join("current-context"), &name)?;
+                set_current(home, &name)?;
                 print_current(&name, &context);
                 Ok(())
             }
@@ -397,8 +406,9 @@ impl ContextArgs {
                 })?;
                 confirm_dropping_key(home, &name, yes, "Remove")?;
                 std::fs::remove_file(path_of(home, &name)?)?;
+                fallback::forget(home, &name)?;
                 if current_in(home)?.as_deref() == Some(name.as_str()) {
-                    write(&home.join("current-context"), "")?;
+                    set_current(home, "")?;
                 }
                 output::status(format!("removed context {name}"));
                 Ok(())

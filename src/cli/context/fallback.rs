@@ -1,0 +1,152 @@
+//! The fallback context, for scripts that run `mainstem deploy` and then name no context.
+//!
+//! A script for release 0.2.0 expects to reach the first region. A script for 0.3.0 expects the default address, and so
+//! does a user at a terminal. The two kinds of script differ only in whether they run a node at that address.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Context, config_dir, load_in, write};
+use crate::client::DEFAULT_ADDRESS;
+use crate::failure::Failure;
+use crate::output;
+
+const FILE: &str = "fallback-context";
+/// Time for which the first command waits for a local node, which the script may have started in the background.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_BYTES_MAX: u64 = 1_024;
+
+/// A job of a terminal. The commands of a script share one job, but a shell starts a new job for each typed command.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Job {
+    session: libc::pid_t,
+    group: libc::pid_t,
+}
+
+impl Job {
+    /// Returns `None` if the process has no controlling terminal. Redirections do not affect the result.
+    #[allow(unsafe_code)]
+    fn current() -> Option<Self> {
+        File::open("/dev/tty").ok()?;
+        // SAFETY: these calls only return attributes of this process.
+        let (session, group) = unsafe { (libc::getsid(0), libc::getpgrp()) };
+        Some(Self { session, group })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Fallback {
+    context: String,
+    /// Whether a command has already waited for [`STARTUP_TIMEOUT`].
+    has_waited: bool,
+    /// The job that ran `mainstem deploy`. The fallback applies only to commands with the same value.
+    job: Option<Job>,
+}
+
+impl Fallback {
+    fn read(home: &Path) -> Option<Self> {
+        toml::from_str(&fs::read_to_string(home.join(FILE)).ok()?).ok()
+    }
+
+    fn save(&self, home: &Path) -> Result<(), Failure> {
+        write(
+            &home.join(FILE),
+            &toml::to_string(self).expect("a fallback serializes to TOML"),
+        )
+    }
+
+    /// Returns whether the context replaces the default address. Errors are ignored, because the directory may be read-only.
+    fn replaces_default(mut self, home: &Path) -> bool {
+        let started = Instant::now();
+        while !has_local_node() {
+            if self.has_waited {
+                output::warning(format!(
+                    "using context {0}, which `mainstem deploy` saved; select it with `mainstem context use {0}`",
+                    self.context
+                ));
+                return true;
+            }
+            std::thread::sleep(PROBE_INTERVAL);
+            if started.elapsed() >= STARTUP_TIMEOUT {
+                self.has_waited = true;
+                let _ = self.save(home);
+            }
+        }
+        // Later commands must not reach the deployment when the local node stops.
+        let _ = forget(home, &self.context);
+        false
+    }
+}
+
+/// Returns whether a development node may be at the default address. A deployed node requires TLS, and does not count.
+fn has_local_node() -> bool {
+    let probe = || -> std::io::Result<String> {
+        let mut socket = TcpStream::connect(DEFAULT_ADDRESS)?;
+        socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
+        socket.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
+        let mut response = String::new();
+        socket.take(PROBE_BYTES_MAX).read_to_string(&mut response)?;
+        Ok(response)
+    };
+    match probe() {
+        Ok(response) => !response.contains("this port speaks TLS"),
+        Err(error) => error.kind() != ErrorKind::ConnectionRefused,
+    }
+}
+
+fn is_fallback(home: &Path, name: &str) -> bool {
+    Fallback::read(home).is_some_and(|fallback| fallback.context == name)
+}
+
+/// Makes a generated context the fallback if it is the first context, or renews it for another run of the script.
+pub(super) fn record(home: &Path, name: &str, is_first: bool) -> Result<(), Failure> {
+    let job = Job::current();
+    let is_typed = job.as_ref().is_some_and(|job| job.group as u32 == std::process::id());
+    if is_typed || !(is_first || is_fallback(home, name)) {
+        return Ok(());
+    }
+    let fallback = Fallback {
+        context: name.to_owned(),
+        has_waited: false,
+        job,
+    };
+    fallback.save(home)
+}
+
+/// Removes the fallback if it is this context.
+pub(super) fn forget(home: &Path, name: &str) -> Result<(), Failure> {
+    if is_fallback(home, name) { clear(home) } else { Ok(()) }
+}
+
+pub(super) fn clear(home: &Path) -> Result<(), Failure> {
+    match fs::remove_file(home.join(FILE)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the fallback context, if it applies to this command. `servers` are the command's explicit addresses.
+pub(crate) fn load(servers: &[String]) -> Option<Context> {
+    // All connections of one command must reach the same cluster.
+    static REPLACES_DEFAULT: OnceLock<bool> = OnceLock::new();
+
+    let home = config_dir().ok()?;
+    let fallback = Fallback::read(&home).filter(|fallback| fallback.job == Job::current())?;
+    let context = load_in(&home, &fallback.context).ok()?;
+    let applies = if servers.is_empty() {
+        *REPLACES_DEFAULT.get_or_init(|| fallback.replaces_default(&home))
+    } else {
+        servers
+            .iter()
+            .all(|server| context.has_server(server) && !(server == DEFAULT_ADDRESS && has_local_node()))
+    };
+    applies.then_some(context)
+}
