@@ -2,8 +2,7 @@
 //!
 //! `tests/support/golden/mainstem.v1.bin` is the last accepted protocol, as an encoded `FileDescriptorSet` without comments.
 //! Additions pass. `UPDATE=1 cargo test --workspace --test conventions golden_api` rewrites the file, so that the additions
-//! are protected too. It also accepts breaking changes, which must never happen after a release: review every change to
-//! that file.
+//! are protected too. The files with a commit in their names are the protocols of releases, and never change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -204,6 +203,30 @@ fn protocol_is_backward_compatible() {
     if golden != current {
         println!(
             "the protocol has additions; protect them with UPDATE=1 cargo test --workspace --test conventions golden_api"
+        );
+    }
+}
+
+#[test]
+fn protocols_of_releases_are_supported() {
+    for commit in ["4385113", "373eedb9"] {
+        let released = std::fs::read(golden_file().with_file_name(format!("mainstem.v1-{commit}.bin"))).unwrap();
+        let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
+        assert_eq!(breaking_changes(&released, &current()), [""; 0], "{commit}");
+    }
+}
+
+/// Rust programs implement the generated server traits, whose methods have no default.
+#[test]
+fn released_services_gain_no_methods() {
+    let released = std::fs::read(golden_file().with_file_name("mainstem.v1-373eedb9.bin")).unwrap();
+    let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
+    let current = Protocol::of(&current());
+    for (name, service) in Protocol::of(&released).services {
+        assert_eq!(
+            current.services[&name].method.len(),
+            service.method.len(),
+            "a new method breaks implementations of {name}; add it to a new service"
         );
     }
 }

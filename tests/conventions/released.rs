@@ -1,13 +1,23 @@
-//! Checks that released commands, flags, settings, metrics and error reasons still exist, because scripts and alerts
-//! depend on them. `tests/support/golden/released.txt` lists the released names; entries are never removed from it.
+//! Checks that released commands, flags, settings, metrics, error reasons and HTTP routes still exist, because scripts and
+//! alerts depend on them, and that released cluster versions do not change.
+//!
+//! `tests/support/golden/released.txt` lists the released names; entries are never removed from it. At a release,
+//! `RECORD_RELEASE=1 cargo test --workspace --test conventions released_names` appends the new ones.
 
 use std::collections::BTreeSet;
 
 use clap::{Args as _, Command, Subcommand as _};
+use mainstem::base::alarms::AlarmKind;
+use mainstem::base::metric_names;
 use mainstem::cli;
+use mainstem::node::config::table::SETTINGS;
 use mainstem::node::{DevArgs, RescueArgs, ServerArgs};
+use mainstem::protocol::feature::Feature;
+use serde_json::Value;
 
 use super::docs_sync::root;
+
+const RELEASED: &str = "tests/support/golden/released.txt";
 
 fn page(name: &str) -> Vec<String> {
     let path = root().join(format!("docs/reference/{name}.md"));
@@ -35,10 +45,17 @@ pub(super) fn command_tree() -> Command {
     tree
 }
 
-/// Adds the visible flags of a command and of its subcommands.
+/// Adds the aliases, visible flags and enumerated values of a command and of its subcommands.
 fn add_flags(command: &Command, path: &str, all: &mut BTreeSet<String>) {
+    all.extend(command.get_all_aliases().map(|alias| format!("alias {path} {alias}")));
     for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
-        let longs = arg.get_long_and_visible_aliases().unwrap_or_default();
+        let mut longs = arg.get_all_aliases().unwrap_or_default();
+        longs.extend(arg.get_long());
+        for value in arg.get_possible_values() {
+            for name in value.get_name_and_aliases() {
+                all.extend(longs.iter().map(|long| format!("value {path} --{long} {name}")));
+            }
+        }
         all.extend(longs.iter().map(|long| format!("flag {path} --{long}")));
         all.extend(arg.get_short().map(|short| format!("flag {path} -{short}")));
     }
@@ -47,8 +64,33 @@ fn add_flags(command: &Command, path: &str, all: &mut BTreeSet<String>) {
     }
 }
 
+/// Adds the routes of the OpenAPI document, with their parameters. Other tests check the document against the server.
+fn add_routes(all: &mut BTreeSet<String>) {
+    let document = std::fs::read(root().join("src/server/frontend/api/openapi.json")).unwrap();
+    let document: Value = serde_json::from_slice(&document).unwrap();
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for (method, operation) in operations.as_object().unwrap() {
+            let route = format!("route {} {path}", method.to_uppercase());
+            for mut parameter in operation["parameters"].as_array().into_iter().flatten() {
+                if let Some(reference) = parameter["$ref"].as_str() {
+                    parameter = document.pointer(reference.trim_start_matches('#')).unwrap();
+                }
+                let [place, name] = ["in", "name"].map(|key| parameter[key].as_str().unwrap());
+                all.insert(format!("{route} {place} {name}"));
+            }
+            all.insert(route);
+        }
+    }
+}
+
+fn features() -> impl Iterator<Item = String> {
+    Feature::ALL
+        .iter()
+        .map(|feature| format!("feature {} {feature:?}", feature.version()))
+}
+
 /// Returns the current names in the format of the golden file. Flags come from the command tree, because the reference
-/// lists shared flags only once. The rest comes from the reference pages, which other tests check against the binary.
+/// lists shared flags only once. Other tests check the reference pages against the binary.
 fn current_names() -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for line in page("cli") {
@@ -75,14 +117,48 @@ fn current_names() -> BTreeSet<String> {
             .filter_map(|line| named(line))
             .map(|word| format!("reason {word}")),
     );
+    for metric in metric_names::ALL.iter().chain(metric_names::PER_STREAM) {
+        all.insert(format!("metric {} {}", metric.name, metric.kind.as_str()));
+        all.extend(
+            metric
+                .labels
+                .iter()
+                .map(|label| format!("label {} {label}", metric.name)),
+        );
+    }
+    all.extend(AlarmKind::ALL.iter().map(|alarm| format!("alarm {}", alarm.as_str())));
+    all.extend(SETTINGS.iter().map(|setting| format!("variable {}", setting.env)));
+    all.extend(features());
+    add_routes(&mut all);
     all
 }
 
 #[test]
 fn released_names_still_exist() {
-    let released = std::fs::read_to_string(root().join("tests/support/golden/released.txt")).unwrap();
+    let released = std::fs::read_to_string(root().join(RELEASED)).unwrap();
     let current = current_names();
     let gone: Vec<_> = released.lines().filter(|name| !current.contains(*name)).collect();
     assert!(gone.is_empty(), "released names are missing: {gone:#?}");
     assert!(released.lines().count() > 500);
+    if std::env::var_os("RECORD_RELEASE").is_some() {
+        let known: BTreeSet<_> = released.lines().collect();
+        let added = current.iter().map(String::as_str).filter(|name| !known.contains(name));
+        let lines: Vec<_> = released.lines().chain(added).collect();
+        std::fs::write(root().join(RELEASED), lines.join("\n") + "\n").unwrap();
+    }
+}
+
+/// A released binary would accept log entries of its own version, and apply them without the new rule.
+#[test]
+fn released_cluster_versions_gain_no_features() {
+    let released = std::fs::read_to_string(root().join(RELEASED)).unwrap();
+    let version = |line: &str| line.strip_prefix("feature ")?.split(' ').next()?.parse::<u32>().ok();
+    let frozen = released.lines().filter_map(version).max().unwrap();
+    for feature in features() {
+        assert!(
+            version(&feature) > Some(frozen) || released.lines().any(|line| line == feature),
+            "{feature}: cluster versions 1 to {frozen} are released and frozen; use version {}",
+            frozen + 1
+        );
+    }
 }

@@ -4,6 +4,7 @@ mod clients;
 mod connect;
 mod guard;
 mod limits;
+mod released;
 mod routes;
 
 use serde_json::json;
