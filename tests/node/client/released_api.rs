@@ -1,6 +1,8 @@
 //! Code that was written against the first release of the client must keep compiling. It may name every field of a public struct or a
 //! small protobuf message, match public enums exhaustively, and rely on type inference. Only ever add to this file.
 
+mod v0_3;
+
 use std::time::Duration;
 
 use mainstem::client::proto::{self, get_request::By};
