@@ -78,7 +78,7 @@ impl KafkaLoad {
     }
 
     /// Waits until the group has committed new records in every partition.
-    async fn await_progress(&mut self) {
+    pub async fn await_progress(&mut self) {
         for (acked, committed) in self
             .progress
             .acked

@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use mainstem::client::{Client, ClientConfig};
 use mainstem::machine::CLUSTER_VERSION;
+use mainstem::protocol::feature::Feature;
 use mainstem::wire::VERSION_2;
 
+use super::kafka::{self, KafkaLoad};
 use super::random::{name_of, streams};
 use super::verify;
+use crate::harness::kafka::Connection;
 use crate::harness::net::own_address;
 use crate::harness::{Cluster, Crowd, History, Node, Options, cli, seed, until};
-use crate::regions::forwarding::Region;
+use crate::regions::forwarding::{Region, link};
 
 fn released() -> PathBuf {
     let program = std::env::var_os("MAINSTEM_RELEASED");
@@ -355,4 +358,136 @@ async fn regions_upgrade_in_either_order_with_released_clients() {
         })
         .await;
     }
+}
+
+async fn release_supports(feature: Feature) -> bool {
+    let node = Node::start(Options {
+        program: Some(released()),
+        ..Options::plain()
+    })
+    .await;
+    feature.is_active(released_version(&node).await)
+}
+
+/// Waits until the first shard of a stream has no local messages.
+async fn await_offload(node: &Node, stream: &str) {
+    until("all messages are offloaded", async || {
+        let info = ok(&node.client_addr(), &format!("stream info {stream} --json"));
+        let shard = &serde_json::from_str::<serde_json::Value>(&info).unwrap()["shards"][0];
+        shard["offloaded_bytes"] == shard["bytes"] && shard["bytes"] != 0
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a released binary: make test-upgrade"]
+async fn tier_and_kafka_groups_survive_an_upgrade_and_a_rollback() {
+    if !release_supports(Feature::Tiering).await {
+        return;
+    }
+    let tier = tempfile::tempdir().unwrap();
+    let options = Options {
+        program: Some(released()),
+        ..Options::plain().flag("--kafka-listen", "127.0.0.1:0")
+    };
+    let mut cluster = Cluster::start(3, options).await;
+    cluster.wait().healthy().await;
+    let server = cluster[0].client_addr();
+    ok(&server, "cluster upgrade --hold");
+    ok(&server, &format!("cluster tier set {}", tier.path().display()));
+    ok(&server, "stream create cold --replicas 3 --local-bytes 1");
+    let mut load = KafkaLoad::start(&cluster).await;
+
+    // The leader writes an object, which every node must be able to read.
+    let mut expected = Vec::new();
+    let mut offload_at = async |cluster: &mut Cluster, i: usize| {
+        until("the node leads the stream", async || {
+            cluster[i].cli_output(&format!("shard leader step-down cold/0 --to node-{}", i + 1));
+            cluster.wait().leader("cold").await == i
+        })
+        .await;
+        let id = expected.len().to_string();
+        let payload = id.repeat(500);
+        ok(
+            &cluster[i].client_addr(),
+            &format!("pub cold {payload} --msg-id {id} -q"),
+        );
+        expected.push(payload);
+        await_offload(&cluster[i], "cold").await;
+        for server in cluster.addresses() {
+            assert_eq!(
+                Vec::from_iter(ok(&server, "sub cold --raw -q --no-learn").lines()),
+                expected
+            );
+        }
+    };
+    offload_at(&mut cluster, 0).await;
+    for (i, program) in [(0, None), (1, None), (0, Some(released())), (2, None), (0, None)] {
+        restart_with(&mut cluster, i, program).await;
+        offload_at(&mut cluster, i).await;
+        load.await_progress().await;
+    }
+    ok(&cluster[0].client_addr(), "cluster upgrade --finish");
+    offload_at(&mut cluster, 0).await;
+    ok(&cluster[0].client_addr(), "cluster tier verify");
+    load.finish().await;
+    let mut connection = Connection::to_node(&cluster[0].ports_file()).await.unwrap();
+    for (offset, record) in connection
+        .read_all(kafka::NAME, 0)
+        .await
+        .unwrap()
+        .into_iter()
+        .enumerate()
+    {
+        assert_eq!(record.value.unwrap(), offset.to_string());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a released binary: make test-upgrade"]
+async fn mirrored_durability_holds_between_releases() {
+    if !release_supports(Feature::MirroredDurability).await {
+        return;
+    }
+    let mut regions = Vec::new();
+    for name in ["eu", "us"] {
+        let gateway = own_address();
+        let options = Options {
+            program: Some(released()),
+            ..Options::plain()
+                .flag("--cluster-name", name)
+                .flag("--gateway-listen", &gateway)
+        };
+        let node = Node::start(options).await;
+        ok(&node.client_addr(), "cluster upgrade --hold");
+        regions.push(Region { node, gateway });
+    }
+    link(&regions[0], &regions[1], "read,publish,mirror,take-over").await;
+    old_client(&regions[1], "region protect --from eu */*").unwrap();
+    until("the stream has a standby", async || {
+        old_client(&regions[0], "stream create payments --durability mirrored").is_ok()
+    })
+    .await;
+    let publish = async |writer: &Region, id: usize| {
+        until("both regions store the message", async || {
+            old_client(writer, &format!("pub payments {id} --msg-id {id}")).is_ok()
+        })
+        .await;
+    };
+    publish(&regions[0], 0).await;
+    // These steps cover every pair of binaries.
+    for (id, (at, program)) in (1..).zip([(0, None), (1, None), (0, Some(released()))]) {
+        let node = &mut regions[at].node;
+        node.kill9().await;
+        node.options.program = program;
+        node.restart().await;
+        publish(&regions[0], id).await;
+    }
+    regions[0].node.kill9().await;
+    old_client(&regions[1], "region failover --from eu --force --yes").unwrap();
+    publish(&regions[1], 3).await;
+    assert_eq!(
+        old_client(&regions[1], "sub payments --raw -q").unwrap(),
+        "0\n1\n2\n3\n"
+    );
 }
