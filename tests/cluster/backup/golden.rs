@@ -1,4 +1,4 @@
-//! The data directories (format 2) and backups (format 1) of cluster versions 3 and 4 stay readable.
+//! The data directories and backups of cluster versions 3 to 5 stay readable.
 //! `tests/support/golden/write-release.sh` wrote each directory and its backup with the same content.
 
 use std::process::Command;
@@ -8,8 +8,12 @@ use super::{Shell, wait_for_backup_support};
 use crate::harness::{Node, Options, until};
 
 const VERSION_3: &str = "release-4385113.tar.gz";
-/// The archives of a build before release 0.2.0, and of that release.
-const VERSION_4: [&str; 2] = ["cluster-v4.tar.gz", "release-5a186d64.tar.gz"];
+/// The archives of a build before release 0.2.0, and of the releases since.
+const SINCE_VERSION_4: [&str; 3] = [
+    "cluster-v4.tar.gz",
+    "release-5a186d64.tar.gz",
+    "release-373eedb9.tar.gz",
+];
 
 /// Returns a shell in the unpacked archive. It has no server yet.
 fn unpack(archive: &str) -> Shell {
@@ -109,8 +113,8 @@ async fn released_backup_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_directory_of_version_4_is_readable_and_writable() {
-    for mut shell in VERSION_4.into_iter().map(unpack) {
+async fn data_directory_since_version_4_is_readable_and_writable() {
+    for mut shell in SINCE_VERSION_4.into_iter().map(unpack) {
         let options = soon_after(&shell);
         let _node = open(&mut shell, options).await;
         assert_version_4_content(&shell).await;
@@ -126,8 +130,8 @@ async fn data_directory_of_version_4_is_readable_and_writable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_of_version_4_is_restored() {
-    for mut shell in VERSION_4.into_iter().map(unpack) {
+async fn backup_since_version_4_is_restored() {
+    for mut shell in SINCE_VERSION_4.into_iter().map(unpack) {
         let options = soon_after(&shell);
         let _node = restore(&mut shell, options).await;
         assert_version_4_content(&shell).await;
