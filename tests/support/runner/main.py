@@ -27,6 +27,13 @@ import suites
 from jobs import Job, Run, Shard
 
 CARGO_TEST = ["cargo", "test", "--locked", "--workspace"]
+# Unlike `cargo test`, `cargo build` can continue after an error. But it cannot select unit tests without all others.
+BUILD_ALL = ["cargo", "build", "--locked", "--workspace", "--keep-going", "--tests"]
+BUILD_QUICK = [
+    *("cargo", "test", "--locked", "--no-run", "--lib", "--package=mainstem"),
+    *(f"--package=mainstem-{crate}" for crate in suites.QUICK_CRATES),
+    *(f"--test={program}" for program in suites.QUICK_PROGRAMS),
+]
 PYTEST = ["pytest", "-q", "-rsfE", "--color=no", "-p", "no:cacheprovider"]
 VENV = "src/python/venv.sh"
 
@@ -57,10 +64,9 @@ def python_jobs(run: Run) -> Iterator[Job]:
         yield Job(directory, [VENV, "--all", *PYTEST, directory])
 
 
-def rust_jobs(run: Run, targets: list[str]) -> Iterator[Job]:
+def rust_jobs(run: Run, build: list[str]) -> Iterator[Job]:
     """Compiles the test programs, and yields the jobs of each as soon as it is ready."""
-    # Unlike `cargo test`, `cargo build` can continue after an error.
-    command = ["nice", "cargo", "build", "--locked", "--workspace", "--keep-going", *targets]
+    command = ["nice", *build]
     with subprocess.Popen([*command, "--message-format=json-render-diagnostics"], stdout=subprocess.PIPE) as cargo:
         atexit.register(cargo.terminate)
         for artifact in map(json.loads, cargo.stdout or ()):
@@ -75,6 +81,7 @@ def rust_jobs(run: Run, targets: list[str]) -> Iterator[Job]:
     if cargo.returncode:
         run.record("compiling the Rust tests", "See the compiler's errors above.", succeeded=False)
     yield Job("doc", [*CARGO_TEST, "--no-fail-fast", "--doc"])
+    yield Job("code-size", ["make", "check-size"])
 
 
 def execute(run: Run, jobs: Iterable[Job]) -> None:
@@ -109,7 +116,7 @@ def select(run: Run, suite: str, only: list[str]) -> Iterator[Job]:
     quick = suite == "quick" and not only
     patterns = [f"*{text}*" for text in only] or (suites.QUICK if quick else ["*"])
     names = []
-    for job in chain(python_jobs(run), rust_jobs(run, suites.QUICK_TARGETS if quick else ["--tests"])):
+    for job in chain(python_jobs(run), rust_jobs(run, BUILD_QUICK if quick else BUILD_ALL)):
         names.append(job.name)
         if matches(job.name, patterns) and not (suite == "rest" and matches(job.name, suites.QUICK)):
             yield job

@@ -16,11 +16,15 @@ NEED_TOOLS = [
     "tests/external/openapi",
 ]
 
-QUICK_TARGETS = ["--tests", "--exclude", "mainstem-bench"]
+# `make test` compiles the unit tests of these crates, and these test programs.
+QUICK_CRATES = [
+    *("protocol", "client", "core", "storage", "raft", "control", "broker"),
+    *("service", "kafka", "nats", "frontend", "gateway", "node", "cli"),
+]
+QUICK_PROGRAMS = ["cluster", "conventions", "node", "simulation"]
 QUICK = [
     # Every layer.
-    *(f"mainstem_{crate}" for crate in ("protocol", "client", "core", "storage", "raft", "control", "broker", "bus")),
-    *(f"mainstem_{crate}" for crate in ("service", "kafka", "nats", "frontend", "gateway", "node", "cli")),
+    *(f"mainstem_{crate}" for crate in QUICK_CRATES),
     "conventions",
     "simulation/one_group",
     "tests/support/runner",
@@ -52,7 +56,7 @@ QUICK = [
 CPU_BOUND = ["machine", "simulation/*"]
 
 # These also run at the lowest priority. They lock Cargo's build directory, so they run in turn, after the compilation.
-USE_CARGO = ["doc", "lint"]
+USE_CARGO = ["code-size", "doc", "lint"]
 
 # Each of these keeps a core busy with client load or six nodes, so they starve each other if they run concurrently.
 LOADED = [
