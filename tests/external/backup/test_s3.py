@@ -415,6 +415,21 @@ def test_tier_error_names_its_cause(site: Site, tmp_path: Path) -> None:
             assert "Connection refused" in node.cli("sub s --retry-for 0s", code=4)
 
 
+def test_tier_error_keeps_its_cause_during_a_slow_retry(site: Site, tmp_path: Path) -> None:
+    denies = threading.Event()
+
+    def deny_slowly(request: http.server.BaseHTTPRequestHandler) -> int | None:
+        if not (denies.is_set() and "/0000" in request.path):
+            return None
+        time.sleep(1)
+        return 403
+
+    with proxy(site, deny_slowly) as endpoint, tiered(site, tmp_path, "slow-retry", endpoint) as node:
+        denies.set()
+        for _ in range(2):
+            assert "403" in node.cli("sub s --retry-for 0s", code=4)
+
+
 def test_denied_tier_reads_raise_an_alarm(site: Site, tmp_path: Path) -> None:
     denies = threading.Event()
 

@@ -196,6 +196,13 @@ impl Frames {
         failed.min_by_key(|frame| frame.id).map(|frame| frame.record.clone())
     }
 
+    /// Returns the error for a reader that stops waiting for a frame. It names the cause of the last failure, if any.
+    pub fn pending_error(&self, shard: ShardId, base: Sequence) -> TierError {
+        let cache = self.cache.lock();
+        let frame = cache.iter().find(|frame| frame.id == (shard, base));
+        frame.and_then(Cached::outage).cloned().unwrap_or(TierError::Retrying)
+    }
+
     /// Returns the error of a frame that readers keep requesting in vain.
     pub(super) fn failure(&self) -> Option<TierError> {
         let cache = self.cache.lock();

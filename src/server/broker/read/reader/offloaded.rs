@@ -69,7 +69,7 @@ impl ShardReader {
                 .frames
                 .get(self.shard(), record)
                 .now_or_never()
-                .ok_or(TierError::Retrying)??;
+                .ok_or_else(|| self.downloads.frames.pending_error(self.shard(), record.base))??;
         }
         self.downloads.awaited = None;
         Ok(())
@@ -91,7 +91,9 @@ impl ShardReader {
             && self.has_match(&record.clone().into())?
         {
             let retry = tokio::time::timeout(RETRY_TIMEOUT, frames.get(self.shard(), &record));
-            retry.await.map_err(|_| TierError::Retrying)??;
+            retry
+                .await
+                .map_err(|_| frames.pending_error(self.shard(), record.base))??;
         }
         Ok(())
     }
