@@ -10,6 +10,8 @@ use crate::model::limits::ACK_PENDING_MAX;
 pub const CALL_WEIGHT_MAX: u64 = 16 << 20;
 /// Total [`weight`] of acks at which a log entry is considered full.
 pub const ENTRY_WEIGHT: u64 = 1 << 20;
+/// The [`weight`] of the smallest item, which covers one message and takes 6 bytes.
+pub const ITEM_WEIGHT_MIN: u64 = 30;
 
 /// Estimates the cost of acks in a log entry. The cost is their encoded size, plus a fixed overhead for fields that the
 /// server adds, plus 8 for each message that they cover.

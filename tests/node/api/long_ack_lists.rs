@@ -29,17 +29,26 @@ fn long_list(step: usize) -> Vec<v1::Ack> {
     padding.chain(last).collect()
 }
 
-/// Sends acks, and returns the number of messages in the response.
-async fn consume(client: &mut ConsumerServiceClient<Channel>, acks: Vec<v1::Ack>) -> usize {
-    let request = v1::ConsumeRequest {
+fn request(acks: Vec<v1::Ack>) -> v1::ConsumeRequest {
+    v1::ConsumeRequest {
         stream: "s".into(),
         consumer: "c".into(),
         acks,
         max_messages: 10,
         wait_us: 30_000_000,
         ..Default::default()
-    };
-    client.consume(request).await.unwrap().into_inner().deliveries.len()
+    }
+}
+
+/// Sends acks, and returns the number of messages in the response.
+async fn consume(client: &mut ConsumerServiceClient<Channel>, acks: Vec<v1::Ack>) -> usize {
+    client
+        .consume(request(acks))
+        .await
+        .unwrap()
+        .into_inner()
+        .deliveries
+        .len()
 }
 
 async fn ack_pending(client: &mut ConsumerServiceClient<Channel>) -> u64 {
@@ -54,11 +63,8 @@ async fn ack_pending(client: &mut ConsumerServiceClient<Channel>) -> u64 {
 
 async fn with_five_pending() -> (Node, ConsumerServiceClient<Channel>) {
     let node = Node::start(Options::plain()).await;
-    for line in [
-        "stream create s",
-        "pub s x --count 5",
-        "consumer create s c --ack-wait 1h",
-    ] {
+    let setup = ["stream create s", "consumer create s c --ack-wait 1h"];
+    for line in setup.into_iter().chain(["pub s x"; 5]) {
         let output = harness::cli(&node.client_addr(), node.place(), line).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
@@ -102,4 +108,13 @@ async fn session_applies_and_confirms_every_ack() {
         }
     }
     assert_eq!(ack_pending(&mut client).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_ack_is_named_and_no_ack_is_applied() {
+    let (_node, mut client) = with_five_pending().await;
+    let acks = [long_list(1), vec![v1::Ack::default()]].concat();
+    let status = client.consume(request(acks)).await.unwrap_err();
+    assert!(status.message().contains("there is no message 0"), "{status}");
+    assert_eq!(ack_pending(&mut client).await, 5);
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::encoding::{self, DecodeContext};
 use tonic::{Code, Status};
 
+use crate::model::limits::REQUEST_VALUES_MAX;
 use crate::wire::codec::{self, TOO_MANY_VALUES, malformed};
 use crate::wire::v1::consume_session_request::Frame;
 use crate::wire::v1::{Ack, ConsumeAcks, ConsumeRequest, ConsumeSessionRequest};
@@ -56,11 +57,14 @@ pub(super) fn decode_frame(encoded: Bytes) -> Result<ConsumeSessionRequest, Stat
 
 /// Returns the acks in a field of a message, and the message without that field.
 fn split_acks(message: Bytes, field: u32) -> Result<(Vec<Ack>, Bytes), Status> {
-    let mut ranges: Vec<Ack> = Vec::new();
+    // Growing the list would need several times its size. Capacity that stays unused is never paged in.
+    let mut ranges: Vec<Ack> = Vec::with_capacity(RANGES_MAX.min(message.len() / 2));
+    let mut without_sequence = 0;
     let rest = split_field(message, field, |encoded| {
         let ack: Ack = codec::decode(encoded)?;
-        // Only valid acks are exempt from the limit on values. An empty one takes two bytes.
-        if ack.sequence == 0 {
+        // An empty ack takes only two bytes, and is invalid. It is not exempt from the limit on values.
+        without_sequence += usize::from(ack.sequence == 0);
+        if without_sequence > REQUEST_VALUES_MAX {
             return Err(codec::too_many_values());
         }
         if let Some(last) = ranges.last_mut().filter(|last| continues(last, &ack)) {
@@ -73,6 +77,7 @@ fn split_acks(message: Bytes, field: u32) -> Result<(Vec<Ack>, Bytes), Status> {
         }
         Ok(())
     })?;
+    ranges.shrink_to_fit();
     Ok((ranges, rest))
 }
 

@@ -262,13 +262,7 @@ impl Session {
                 drop(returned.sending.lock().await);
             }
         }
-        let mut all = Vec::with_capacity(acks.acks.len());
-        for ack in acks.acks {
-            if let (AckPolicy::All, Some(state)) = (self.spec.ack(), self.shard_states.get(ack.shard as usize)) {
-                all.extend(state.sent.lock().earlier(&ack, self.id));
-            }
-            all.push(ack);
-        }
+        let all = self.expand_cumulative(acks.acks);
         if self.held.settle(&all)
             && let Some(isolation) = &self.isolation
         {
@@ -286,6 +280,21 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// With the ack policy `all`, precedes each ack with acks for the earlier messages that it covers.
+    fn expand_cumulative(&self, acks: Vec<v1::Ack>) -> Vec<v1::Ack> {
+        if self.spec.ack() != AckPolicy::All {
+            return acks;
+        }
+        let mut all = Vec::with_capacity(acks.len());
+        for ack in acks {
+            if let Some(state) = self.shard_states.get(ack.shard as usize) {
+                all.extend(state.sent.lock().earlier(&ack, self.id));
+            }
+            all.push(ack);
+        }
+        all
     }
 
     fn mark_returned(&self, shard: usize, settled: &[pb::Settled]) {

@@ -25,7 +25,7 @@ use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::read::message_of;
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
-use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
+use crate::wire::settled::{CALL_WEIGHT_MAX, ITEM_WEIGHT_MIN, weight};
 use crate::wire::v1::{self, AckKind, AckPolicy, ConsumerSharing};
 use crate::{RequestContext, ServiceError, drained};
 use pb::SettledKind;
@@ -81,6 +81,10 @@ pub(super) fn acks_by_shard(
             reason.pop();
         }
         let settled = by_shard.entry(ack.shard).or_default();
+        // Stop early, because an item takes far more memory than its weight.
+        if settled.len() as u64 * ITEM_WEIGHT_MIN > CALL_WEIGHT_MAX {
+            return Err(too_many_acks(ack.shard));
+        }
         let range = [ack.sequence, ack.count.max(1)];
         match settled
             .last_mut()
@@ -105,10 +109,14 @@ pub(super) fn acks_by_shard(
         }
     }
     if let Some((shard, _)) = by_shard.iter().find(|(_, settled)| weight(settled) > CALL_WEIGHT_MAX) {
-        let why = format!("too many acks for shard {shard} in one call or frame: send fewer at a time");
-        return Err(ServiceError::new(reason::BAD_REQUEST, why));
+        return Err(too_many_acks(*shard));
     }
     Ok(by_shard)
+}
+
+fn too_many_acks(shard: u32) -> ServiceError {
+    let why = format!("too many acks for shard {shard} in one call or frame: send fewer at a time");
+    ServiceError::new(reason::BAD_REQUEST, why)
 }
 
 impl ResolvedConsumer {
