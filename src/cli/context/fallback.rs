@@ -40,6 +40,16 @@ impl Job {
         let (session, group) = unsafe { (libc::getsid(0), libc::getpgrp()) };
         Some(Self { session, group })
     }
+
+    /// Returns whether a script leads the job. A typed command leads its own job, and a typed `$(…)` runs in that of the
+    /// interactive shell. Unlike a script, such a shell ignores SIGTTOU.
+    fn is_script(&self) -> bool {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.group)).unwrap_or_default();
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        let is_leader = self.group as u32 == std::process::id();
+        !is_leader && ignored.is_some_and(|mask| mask & (1 << (libc::SIGTTOU - 1)) == 0)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -109,7 +119,7 @@ fn is_fallback(home: &Path, name: &str) -> bool {
 /// Makes a generated context the fallback if it is the first context, or renews it for another run of the script.
 pub(super) fn record(home: &Path, name: &str, is_first: bool) -> Result<(), Failure> {
     let job = Job::current();
-    let is_typed = job.as_ref().is_some_and(|job| job.group as u32 == std::process::id());
+    let is_typed = job.as_ref().is_some_and(|job| !job.is_script());
     if is_typed || !(is_first || is_fallback(home, name)) {
         return Ok(());
     }

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-ISOLATE = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child"]
+ISOLATE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
 PRELUDE = """
 ip link set lo up
 start_region() {
@@ -82,3 +82,8 @@ def test_script_in_a_terminal_does_not_affect_typed_commands(run):
 def test_typed_deploy_affects_no_script(run):
     run("set -m; $M deploy shop.toml; set +m; fails_with 127.0.0.1:7411 reaches_region", terminal=True)
     run("fails_with 127.0.0.1:7411 reaches_region")
+
+
+def test_typed_substitutions_are_not_a_script(run):
+    typed = "out=$($M deploy shop.toml 2>&1) && ! out=$($M stream ls 2>&1) && [[ $out == *127.0.0.1:7411* ]]"
+    run(f"bash --norc -ic '{typed}'; true", terminal=True)
