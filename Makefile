@@ -58,6 +58,7 @@ FIGURE ?=
 OPTIONS ?=
 
 .PHONY: help deps env python build build-dev install dist dist-check demo demo-regions check lint tidy fix bench torture clean-data
+.PHONY: check-size check-msrv
 .PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-kafka test-dist test-kubernetes test-upgrade soak
 
 help: ## List the targets
@@ -79,16 +80,19 @@ python: ## Install the Python client and nats-py in a virtual environment, which
 
 # Every cargo command selects the whole workspace, so that dependencies get the same features and are compiled only once.
 # `--bin` then restricts the build to what that binary needs.
+RELEASE_BUILD := --release --locked --workspace --bin mainstem
+# `--examples` enables the features of dev-dependencies, so that `make test` reuses this build.
+DEV_BUILD := --locked --workspace --bin mainstem --examples
+
 build: deps ## Build the optimised binary (server and command line); PGO=1 adds profile-guided optimisation
 ifeq ($(PGO),1)
 	@$(WITH_ENV) deploy/build/pgo.sh "$(dir $(MAINSTEM))"
 else
-	@$(WITH_ENV) cargo build --release --locked --workspace --bin mainstem
+	@$(WITH_ENV) cargo build $(RELEASE_BUILD)
 endif
 
-# `--examples` enables the features of dev-dependencies, so that `make test` reuses this build.
 build-dev: deps ## Build the unoptimised binary that the demos and tests use
-	@$(WITH_ENV) cargo build --locked --workspace --bin mainstem --examples
+	@$(WITH_ENV) cargo build $(DEV_BUILD)
 
 install: build ## Install the optimised binary in ~/.local/bin, or under another PREFIX
 	@mkdir -p "$(PREFIX)/bin"
@@ -191,6 +195,12 @@ test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Up
 check: lint tidy ## Check formatting, lints, project rules and API documentation
 	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable
 	@$(WITH_ENV) RUSTDOCFLAGS="-D warnings" cargo doc --locked --keep-going --workspace --no-deps --document-private-items
+
+check-size: deps ## Compare each crate's machine code with its budget; PROFILE=release checks the optimised build
+	@$(WITH_ENV) "$${PYTHON:-python3}" deploy/build/code_size.py $(if $(filter release,$(PROFILE)),$(RELEASE_BUILD),$(DEV_BUILD))
+
+check-msrv: ## Run `make demo` and `make test` with the oldest supported Rust
+	@deploy/build/msrv.sh env -u MAKEFLAGS make demo test
 
 # The formatters, linters and type checks.
 lint: deps

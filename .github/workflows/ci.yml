@@ -72,7 +72,7 @@ jobs:
       matrix:
         include:
           - { cache: msrv, command: make check-msrv }
-          - { cache: api, command: make check-api }
+          - { cache: api, command: cargo install --locked cargo-semver-checks && make check-api }
     steps:
       - uses: actions/checkout@v6
         with:

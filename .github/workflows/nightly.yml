@@ -40,6 +40,8 @@ jobs:
           cache: simulation
       # The log ends with the commands that replay the failing seeds.
       - run: make torture PART='simulation properties schedules crashes' MINUTES=100
+      # Only the optimised build shows code that several crates compile.
+      - run: make check-size PROFILE=release
 
   fuzz:
     runs-on: ubuntu-24.04

@@ -104,6 +104,8 @@ fn read(path: &Path) -> Source {
     let mut parts: Vec<&str> = parts.filter(|p| !["mod", "lib"].contains(p)).collect();
     let package = if path.starts_with("src/") { parts.remove(0) } else { "" };
     let module = match (package, parts.first()) {
+        // A build script belongs to no layer, although the code that it generates names them.
+        (_, Some(&"build")) => "lib",
         // The protocol crate contains two of the layers.
         ("protocol", Some(first @ &("model" | "wire"))) | ("core" | "server", Some(first)) => first,
         ("protocol" | "client" | "cli", _) => package,
@@ -300,6 +302,35 @@ fn grpc_types_stay_in_the_transport_layers() {
         }
     }
     report("gRPC types below the gRPC layer", found);
+}
+
+/// The macro makes the compiler repeat its `Send` proofs. That adds no machine code, so `make check-size` misses it.
+#[test]
+fn server_does_not_use_async_trait() {
+    // The health service implements a trait of tonic-health.
+    let is_checked = |s: &&Source| s.path.starts_with("src/server/") && s.path != "src/server/node/health.rs";
+    let mut found = Vec::new();
+    for s in sources().iter().filter(is_checked) {
+        for (number, _) in s.code.iter().filter(|(_, line)| line.contains("async_trait")) {
+            found.push(format!("{}:{number}", s.path));
+        }
+    }
+    report("uses of `async_trait` (implement a trait of `wire::server`)", found);
+}
+
+/// `make check-msrv` tests the version in `Cargo.toml`.
+#[test]
+fn oldest_rust_is_the_same_everywhere() {
+    for (path, prefix) in [
+        ("README.md", "Rust "),
+        ("docs/start/install.md", "Rust "),
+        ("deploy/Dockerfile", "rust:"),
+        ("deploy/build/deps.sh", "need_rust="),
+    ] {
+        let expected = format!("{prefix}{}", env!("CARGO_PKG_RUST_VERSION"));
+        let text = std::fs::read_to_string(root().join(path)).unwrap();
+        assert!(text.contains(&expected), "{path} does not contain {expected:?}");
+    }
 }
 
 #[test]
