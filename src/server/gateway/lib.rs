@@ -14,7 +14,6 @@ mod carried_users;
 mod error;
 mod failover;
 mod feed;
-mod feed_consumers;
 mod forward;
 mod in_flight;
 mod inbound;
@@ -74,6 +73,17 @@ use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::raft::transport::PeerStream;
 use crate::wire::{internal as pb, v1};
+
+/// The rules by which a shard is copied to another cluster. They perform no I/O themselves, so tests can run them
+/// against the state machines.
+pub mod copying {
+    pub use crate::feed::changes::{ChangeFeed, Polled};
+    pub use crate::feed::source::FeedSource;
+    pub use crate::mirror::entries::Entries;
+    pub use crate::mirror::reuse::reused_frame;
+    pub use crate::standby::confirmed_by;
+    pub use crate::standby::retention::{MissingInterest, settings};
+}
 
 /// Connects to nodes of other clusters over TLS, and verifies which cluster they belong to.
 pub trait Dial: Send + Sync + 'static {

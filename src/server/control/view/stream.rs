@@ -76,7 +76,7 @@ pub struct StreamView {
 
 /// The reason why a stream's catalog record cannot be parsed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum InvalidRecord {
+pub enum InvalidRecord {
     #[error("it has no spec")]
     NoSpec,
     #[error("its id is not 32 hex digits")]
@@ -101,7 +101,7 @@ impl From<InvalidRecord> for AdminError {
 }
 
 impl StreamView {
-    pub(crate) fn compile(record: &pb::StreamRecord) -> Result<Self, InvalidRecord> {
+    pub fn compile(record: &pb::StreamRecord) -> Result<Self, InvalidRecord> {
         let spec = record.spec.clone().ok_or(InvalidRecord::NoSpec)?;
         let filters = spec
             .subjects

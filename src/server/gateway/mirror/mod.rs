@@ -4,9 +4,11 @@
 //! the feed's messages, called *frames*, through the shard's own Raft log.
 
 mod consumers;
+pub(super) mod entries;
 mod error;
 pub(super) mod frames;
 mod pipeline;
+pub(super) mod reuse;
 mod store;
 
 use std::collections::BTreeMap;
@@ -309,29 +311,14 @@ impl Mirrors {
             .mirroring()
             .chunk_reader(&access, shared.positions().tail);
         while shared.positions().tail < common {
-            let mut part = parts.next().await?;
-            // Checking the batch's first sequence is enough, because writer epochs always end at a batch boundary.
-            let is_common = |batch: &pb::MirroredBatch| batch.base < common.get();
-            // Stop at the first message that only the quarantined copy may have deleted. It may have been superseded
-            // there by a message that the origin does not have.
-            let is_whole = |batch: &pb::MirroredBatch| batch.deleted.is_empty() && part.at.floor <= their_floor;
-            let usable = part.batches.iter().take_while(|it| is_common(it) && is_whole(it));
-            let (usable, all) = (usable.count(), part.batches.len());
-            part.batches.truncate(usable);
-            if part.batches.is_empty() {
-                return Ok(());
-            }
-            let frame = pb::FollowFrame {
-                batches: part.batches,
-                epochs: epochs.below(common).stored().to_vec(),
-                floor: part.at.floor.get(),
-                tail: common.get(),
-                last_time_us: part.at.last_time.map_or(0, |time| time.get()),
-                has_schedules: part.at.has_schedules,
-                ..pb::FollowFrame::default()
+            let part = parts.next().await?;
+            let count = part.batches.len();
+            let Some(frame) = reuse::reused_frame(part, their_floor, common) else {
+                break;
             };
+            let is_last = frame.batches.len() < count;
             writer.store(frame).await?;
-            if usable < all {
+            if is_last {
                 break;
             }
         }

@@ -9,8 +9,10 @@ use std::collections::VecDeque;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::ENTRY_BYTES;
+use super::entries::Entries;
 use super::error::MirrorError;
-use super::store::{ShardWriter, next_entry};
+use super::store::ShardWriter;
 use crate::broker::error::PublishError;
 use crate::broker::mirror::PendingMirror;
 use crate::machine::MirrorOutcome;
@@ -43,7 +45,7 @@ impl<'a> Pipeline<'a> {
 
     /// Stores an update from the origin after all earlier updates. An update that only appends messages may still be in
     /// flight when this returns.
-    pub async fn store(&mut self, mut frame: pb::FollowFrame) -> Result<(), MirrorError> {
+    pub async fn store(&mut self, frame: pb::FollowFrame) -> Result<(), MirrorError> {
         let (group, shared) = (self.writer.group, self.writer.shard);
         if !frame.batches.is_empty()
             && let Err(error @ PublishError::DiskLow { .. }) = self.writer.local.broker.publishes().admit(group.id)
@@ -65,11 +67,11 @@ impl<'a> Pipeline<'a> {
             return self.writer.store(frame).await;
         }
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
-        let mut batches = std::mem::take(&mut frame.batches).into_iter().peekable();
-        while batches.peek().is_some() {
+        let mut entries = Entries::new(frame, stream, ENTRY_BYTES);
+        while !entries.is_drained() {
             let part = pb::FollowFrame {
-                batches: next_entry(&mut batches, stream.as_deref(), frame.has_schedules),
-                ..frame.clone()
+                batches: entries.take_batches(),
+                ..entries.frame.clone()
             };
             let permit = self.reserve().await?;
             let mirror = pb::Mirror {

@@ -3,7 +3,7 @@
 
 mod maintenance;
 pub(super) mod report;
-mod retention;
+pub(super) mod retention;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const LAG_LIMIT: Duration = Duration::from_secs(2);
 
 /// Returns the sequence below which the standby that sent `frame` has the messages of the local copy. A promotion of the
 /// standby starts a new epoch, so nothing that it stores afterwards counts.
-fn confirmed_by(frame: pb::FollowFrame, stream: &StreamView, epochs: &Epochs, tail: Sequence) -> Sequence {
+pub fn confirmed_by(frame: pb::FollowFrame, stream: &StreamView, epochs: &Epochs, tail: Sequence) -> Sequence {
     if frame.retention != Some(retention::settings(&stream.spec)) {
         return Sequence::FIRST;
     }
@@ -106,10 +106,9 @@ impl Gateway {
                 frame = later;
             }
             let (epochs, tail) = shard.epochs();
-            let limit = frame
-                .interest
-                .as_ref()
-                .map_or(tail, |theirs| interest.limit(&shard, theirs));
+            let limit = frame.interest.as_ref().map_or(tail, |theirs| {
+                interest.limit(shard.positions().tail, &shard.consumers(), theirs)
+            });
             let stream = self
                 .local
                 .broker

@@ -2,13 +2,14 @@
 //! consumers reach a mirror later than messages.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
-use crate::raft::ShardHandle;
 use crate::wire::{internal as pb, v1};
 
 /// Returns the settings that decide which messages and IDs a stream retains.
-pub(super) fn settings(spec: &v1::StreamSpec) -> v1::StreamSpec {
+pub fn settings(spec: &v1::StreamSpec) -> v1::StreamSpec {
     v1::StreamSpec {
         limits: spec.limits,
         max_per_subject: spec.max_per_subject,
@@ -23,7 +24,7 @@ pub(super) fn settings(spec: &v1::StreamSpec) -> v1::StreamSpec {
 
 /// The consumers of an interest stream whose current filters the standby is missing.
 #[derive(Default)]
-pub(super) struct MissingInterest {
+pub struct MissingInterest {
     /// The first sequence that can have been stored for each of them, by consumer ID.
     since: BTreeMap<u64, u64>,
     /// The shard's tail before the previous comparison.
@@ -31,10 +32,16 @@ pub(super) struct MissingInterest {
 }
 
 impl MissingInterest {
-    /// Returns the sequence below which messages can be confirmed.
-    pub fn limit(&mut self, shard: &ShardHandle, theirs: &pb::ConsumerSummary) -> Sequence {
-        let (tail, previous) = (shard.positions().tail.get(), std::mem::take(&mut self.since));
-        for status in shard.consumers() {
+    /// Returns the sequence below which messages can be confirmed. `tail` must be read before `consumers`.
+    pub fn limit(
+        &mut self,
+        tail: Sequence,
+        consumers: &[Arc<ConsumerStatus>],
+        theirs: &pb::ConsumerSummary,
+    ) -> Sequence {
+        let tail = tail.get();
+        let previous = std::mem::take(&mut self.since);
+        for status in consumers {
             let own = &status.consumer;
             let revision = theirs
                 .ids

@@ -114,7 +114,7 @@ impl Positions {
 
     /// Returns the shard's state after a log entry of `term` was applied. Sets `last_deletion` as if the entry had
     /// deleted messages, which is always safe.
-    pub(super) fn of(machine: &ShardMachine, term: Term) -> Self {
+    pub fn of(machine: &ShardMachine, term: Term) -> Self {
         let positions = Self {
             floor: machine.floor(),
             tail: machine.tail(),

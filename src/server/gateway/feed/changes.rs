@@ -1,0 +1,327 @@
+//! Turns the changes of a shard into frames. This part of a feed has no timers, and reads only through [`FeedSource`].
+
+use mainstem_protocol::feature::Feature;
+
+use super::source::FeedSource;
+use crate::broker::error::ReadError;
+use crate::broker::mirror::{ShardChunk, stored_count};
+use crate::machine::Epochs;
+use crate::machine::shard::PurgesSent;
+use crate::model::Sequence;
+use crate::raft::Positions;
+use crate::wire::internal as pb;
+
+/// Maximum number of batches whose deleted messages are listed in one response.
+const MAX_DELETED_BATCHES: usize = 64;
+
+/// Deletions that are withheld until the receiving cluster has every message below the sequence `tail`.
+///
+/// A message may have been deleted because a later message superseded it. If the deletion were sent first and the
+/// mirror were promoted at that moment, the mirror would have neither message.
+struct PendingDeletions {
+    floor: Sequence,
+    deleted: Vec<pb::DeletedRecords>,
+    tail: Sequence,
+}
+
+/// The next frame of a feed.
+pub enum Polled {
+    Changed(pb::FollowFrame),
+    /// The frame only repeats the shard's range of sequences.
+    Unchanged(pb::FollowFrame),
+}
+
+/// Tracks which messages, deletions and message IDs of a shard the receiving cluster has.
+pub struct ChangeFeed<S> {
+    pub(super) source: S,
+    /// The tail that covers the replacements of all messages that the standby was too late to receive.
+    complete_at: u64,
+    /// The rest of a frame that was split.
+    queued: Option<pb::FollowFrame>,
+    /// The sequence below which the receiving cluster has the deduplication state.
+    dedup_sent: u64,
+    /// The next sequence that the receiving cluster expects after everything sent so far.
+    sent: Sequence,
+    /// The shard's first retained sequence, as last sent to the receiving cluster.
+    floor: Sequence,
+    removed: Option<PendingDeletions>,
+    /// The shard's `Positions::last_deletion` when it was last checked. A higher value means that more messages were
+    /// deleted.
+    seen_deletion: u64,
+    /// The sequence at which the running scan for deleted messages continues, or `None` if no scan is running.
+    deleted_from: Option<Sequence>,
+    /// True if more messages were deleted after the running scan started, so that another scan is needed.
+    deleted_more: bool,
+    /// The value of `seen_deletion` when the running scan started.
+    scan_covers: u64,
+    /// The value of `scan_covers` of the last scan whose pages have all been sent.
+    sent_deletion: u64,
+    /// The last report of sent deletions.
+    reported: pb::DeletionsSent,
+    /// The next report, with the first retained sequence and the `last_deletion` that must be sent before it.
+    unreported: Option<(pb::DeletionsSent, Sequence, u64)>,
+    /// Tracks which purges the receiving cluster knows about, because a purge makes message IDs reusable. `None` if
+    /// that cluster only uses the stream as a source, and so does not store its message IDs.
+    purges: Option<PurgesSent>,
+}
+
+impl<S: FeedSource> ChangeFeed<S> {
+    /// Returns a feed with its first frame. If a mirror's earlier messages differ from the shard's, that frame only
+    /// reports where the copies diverge.
+    pub async fn open(mut source: S, request: &pb::FollowRequest) -> Result<(Self, pb::FollowFrame), ReadError> {
+        let from = Sequence::new(request.from.max(1));
+        let mut part = source.read().await?;
+        let at = part.at;
+        // A mirror may hold more than it reports, because entries from its previous feed may still be in flight.
+        let may_have_some = from > at.floor || !request.gathers;
+        let mut feed = Self {
+            source,
+            complete_at: 0,
+            sent: from,
+            floor: Sequence::FIRST,
+            removed: None,
+            seen_deletion: at.last_deletion,
+            deleted_more: false,
+            scan_covers: at.last_deletion,
+            sent_deletion: 0,
+            reported: pb::DeletionsSent::default(),
+            unreported: None,
+            // Messages that the receiving cluster holds may have been deleted while it was disconnected.
+            deleted_from: (may_have_some && at.last_deletion > 0).then_some(Sequence::FIRST),
+            purges: (!request.gathers).then(PurgesSent::default),
+            queued: None,
+            dedup_sent: from.get(),
+        };
+        let common = Epochs::of(request.epochs.clone()).common(from, &part.epochs, at.tail);
+        if common != Some(from) && !request.gathers {
+            let diverged = pb::FollowFrame {
+                diverged: Some(pb::Diverged {
+                    common: common.map(Sequence::get),
+                }),
+                ..pb::FollowFrame::default()
+            };
+            return Ok((feed, diverged));
+        }
+        // Send the deletions that the receiver has missed with the first batches, if possible. Otherwise a watch there
+        // that reloads because of an expired delete marker would still find the deleted value.
+        let deleted = feed.deleted().await?;
+        feed.removed = (!deleted.is_empty()).then(|| PendingDeletions {
+            floor: at.floor,
+            deleted,
+            // Sampled after the deletions, so that it covers the messages that superseded them.
+            tail: feed.source.positions().tail,
+        });
+        feed.track_replacements(&mut part).await;
+        let mut first = feed.frame(part, Vec::new());
+        feed.add_ids(&at, &mut first).await?;
+        Ok((feed, first))
+    }
+
+    /// Returns the next sequence that the receiving cluster expects after all frames so far.
+    pub fn sent(&self) -> Sequence {
+        self.sent
+    }
+
+    /// Returns the rest of a frame that [`with_dedup`](Self::with_dedup) has split. It precedes further changes.
+    pub fn take_queued(&mut self) -> Option<pb::FollowFrame> {
+        self.queued.take()
+    }
+
+    /// Reads the changes since the previous frame. Every frame must pass [`with_dedup`](Self::with_dedup).
+    pub async fn poll(&mut self) -> Result<Polled, ReadError> {
+        let deleted = self.deleted().await?;
+        let mut part = self.source.read().await?;
+        self.track_replacements(&mut part).await;
+        let at = part.at;
+        let previous_floor = self.floor;
+        let mut frame = self.frame(part, deleted);
+        self.add_ids(&at, &mut frame).await?;
+        let has_changes = self.floor > previous_floor
+            || !frame.batches.is_empty()
+            || !frame.deleted.is_empty()
+            || frame.ids.is_some()
+            || frame.deletions_sent.is_some();
+        Ok(if has_changes {
+            Polled::Changed(frame)
+        } else {
+            Polled::Unchanged(frame)
+        })
+    }
+
+    /// Raises `complete_at` if a chunk is missing messages that later ones may have replaced. Otherwise the standby could
+    /// confirm a put although it has neither that value nor a newer one.
+    async fn track_replacements(&mut self, part: &mut ShardChunk) {
+        if part.at.standby.required_from.is_none() || !self.source.is_for_standby() || !self.source.replaces_messages()
+        {
+            return;
+        }
+        let floor = part.at.floor.get();
+        if let Some(first) = part.batches.first_mut().filter(|first| first.base < floor) {
+            // The standby may postpone the trim, so it must know that these messages are deleted.
+            let trimmed = (floor - first.base).min(stored_count(first)) as u32;
+            let listed = first.deleted.partition_point(|offset| *offset < trimmed);
+            first.deleted.splice(..listed, 0..trimmed);
+        }
+        if part.at.floor > self.sent || part.batches.iter().any(|batch| !batch.deleted.is_empty()) {
+            self.complete_at = self.source.settled_tail().await.get();
+        }
+    }
+    /// Builds the response message for a chunk of the shard. Includes the withheld deletions once the receiving cluster
+    /// has every message that existed when they happened.
+    fn frame(&mut self, part: ShardChunk, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
+        let ShardChunk {
+            batches,
+            epochs,
+            at,
+            expired_marker,
+        } = part;
+        if self.removed.is_none() && (at.floor > self.floor || !deleted.is_empty()) {
+            self.removed = Some(PendingDeletions {
+                floor: at.floor,
+                deleted,
+                tail: at.tail,
+            });
+        }
+        if at.floor > self.sent {
+            // This shard has deleted every message that the receiving cluster holds, so send the new first sequence
+            // immediately.
+            (self.floor, self.sent, self.removed) = (at.floor, at.floor, None);
+        }
+        if let Some(last) = batches.last() {
+            self.sent = Sequence::new(last.base).plus(stored_count(last));
+        }
+        let removed = self.removed.take_if(|removed| removed.tail <= self.sent);
+        self.floor = removed.as_ref().map_or(self.floor, |removed| removed.floor);
+        let is_awaited = at.standby.required_from.is_some() && self.source.is_for_standby();
+        let (gathered, gathered_at) = self.source.source_progress();
+        pb::FollowFrame {
+            batches,
+            deleted: removed.map(|removed| removed.deleted).unwrap_or_default(),
+            gathered: gathered.to_vec(),
+            gathered_at: gathered_at.get(),
+            epochs: epochs.stored().to_vec(),
+            floor: self.floor.get(),
+            tail: at.tail.get(),
+            complete_at: self.complete_at,
+            acknowledged_tail: is_awaited.then(|| at.visible_tail().get()),
+            messages: at.messages,
+            bytes: at.bytes,
+            last_time_us: at.last_time.map_or(0, |time| time.get()),
+            has_schedules: at.has_schedules,
+            expired_marker,
+            deletions_sent: self.deletions_sent(expired_marker),
+            ..pb::FollowFrame::default()
+        }
+    }
+
+    /// Returns the next page of deleted messages to report. Call this before reading the batches that are sent with the
+    /// page, so that those batches include any message that superseded a deleted message.
+    async fn deleted(&mut self) -> Result<Vec<pb::DeletedRecords>, ReadError> {
+        let at = self.source.positions();
+        if at.last_deletion > self.seen_deletion {
+            self.seen_deletion = at.last_deletion;
+            self.deleted_more = true;
+        }
+        if self.removed.is_some() {
+            return Ok(Vec::new());
+        }
+        if self.deleted_from.is_none() && std::mem::take(&mut self.deleted_more) {
+            // Scan from the first sequence, because the first retained message may be in the middle of a batch.
+            self.deleted_from = Some(Sequence::FIRST);
+            self.scan_covers = self.seen_deletion;
+        }
+        let Some(from) = self.deleted_from.take() else {
+            return Ok(Vec::new());
+        };
+        let mut deleted = self.source.deleted(from).await?;
+        deleted.truncate(MAX_DELETED_BATCHES);
+        // An empty page ends the scan.
+        self.deleted_from = deleted.last().map(|last| Sequence::new(last.base + 1));
+        if deleted.is_empty() {
+            self.sent_deletion = self.scan_covers;
+        }
+        Ok(deleted)
+    }
+
+    /// Reports purges and expired delete markers to a mirror once it has the resulting deletions. A watch that reloaded
+    /// earlier would still find the deleted values there.
+    fn deletions_sent(&mut self, expired_marker: u64) -> Option<pb::DeletionsSent> {
+        if self.purges.is_none() || !Feature::WatchResync.is_active(self.source.level()) {
+            return None;
+        }
+        let at = self.source.positions();
+        let current = pb::DeletionsSent {
+            watch_version: at.watch_version,
+            expired_marker,
+        };
+        if current != self.reported {
+            self.unreported.get_or_insert((current, at.floor, at.last_deletion));
+        }
+        let sent = self
+            .unreported
+            .take_if(|(_, floor, deletion)| *floor <= self.floor && *deletion <= self.sent_deletion);
+        self.reported = sent?.0;
+        Some(self.reported)
+    }
+
+    /// Adds the message IDs that the shard remembers for deduplication to the response, if the receiving cluster has
+    /// missed a purge. A purge makes message IDs reusable, so that cluster's own list is out of date.
+    async fn add_ids(&mut self, at: &Positions, frame: &mut pb::FollowFrame) -> Result<(), ReadError> {
+        let Some(purges) = &mut self.purges else { return Ok(()) };
+        if purges.needs_ids(at.ids_purged, frame.batches.first()) {
+            let ids = self.source.known_ids().await?;
+            purges.note_sent(&ids);
+            frame.ids = Some(ids);
+        }
+        Ok(())
+    }
+
+    /// Adds the deduplication state that a mirror cannot derive from the frame's batches. If that state needs several
+    /// pages, returns the part of the frame that the first page covers, and queues the rest.
+    pub async fn with_dedup(&mut self, mut frame: pb::FollowFrame) -> Result<pb::FollowFrame, ReadError> {
+        let start = frame.batches.first().map(|first| first.base);
+        let Some(start) = start.or((frame.floor == frame.tail).then_some(frame.floor)) else {
+            return Ok(frame);
+        };
+        let end_of = |batch: &pb::MirroredBatch| batch.base + stored_count(batch);
+        let has_gap = self.dedup_sent < start && start <= frame.floor;
+        let has_holes = |batch: &&pb::MirroredBatch| !batch.deleted.is_empty();
+        let range = pb::DedupRange {
+            from: if has_gap { self.dedup_sent } else { start },
+            trimmed_upto: start,
+            upto: frame.batches.iter().rfind(has_holes).map_or(start, end_of),
+        };
+        self.dedup_sent = frame.batches.last().map_or(start, end_of);
+        if range.from >= range.upto
+            || self.purges.is_none()
+            || !Feature::MirrorDeduplication.is_active(self.source.level())
+        {
+            return Ok(frame);
+        }
+        let page = self.source.dedup_page(range).await?;
+        if page.upto < range.upto {
+            let covered = frame.batches.partition_point(|batch| batch.base < page.upto);
+            let (floor, tail) = match covered {
+                0 => (page.upto, page.upto),
+                _ if has_gap => (frame.floor, frame.tail),
+                _ => (Sequence::FIRST.get(), frame.tail),
+            };
+            let part = pb::FollowFrame {
+                batches: frame.batches.drain(..covered).collect(),
+                epochs: frame.epochs.clone(),
+                ids: frame.ids.clone(),
+                complete_at: frame.complete_at,
+                floor,
+                tail,
+                last_time_us: frame.last_time_us,
+                has_schedules: frame.has_schedules,
+                expired_marker: frame.expired_marker,
+                ..pb::FollowFrame::default()
+            };
+            self.dedup_sent = page.upto;
+            self.queued = Some(std::mem::replace(&mut frame, part));
+        }
+        frame.dedup = (!page.ids.is_empty() || !page.batches.is_empty()).then_some(page);
+        Ok(frame)
+    }
+}

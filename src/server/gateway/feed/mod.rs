@@ -1,0 +1,275 @@
+//! The sending side of a *feed*, a call that streams one shard to a cluster that mirrors it or uses it as a source. The
+//! feed's responses, called *frames*, carry the stored batches, followed by later appends and deletions. A mirror's
+//! feed also carries the shard's consumers.
+
+pub(crate) mod changes;
+mod consumers;
+pub(crate) mod source;
+
+use std::time::Duration;
+
+use futures_util::stream::{BoxStream, StreamExt as _, try_unfold};
+use mainstem_protocol::feature::Feature;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use self::changes::{ChangeFeed, Polled};
+use self::consumers::ConsumerFeed;
+use self::source::{ClusterShard, FeedSource as _};
+use super::local::LocalCluster;
+use super::pacer::Pacer;
+use crate::base::reason;
+use crate::broker::error::ReadError;
+use crate::broker::{Broker, Consistency};
+use crate::control::view::StreamView;
+use crate::model::Sequence;
+use crate::model::limits::ACK_PENDING_MAX;
+use crate::service::{ServiceError, drained};
+use crate::wire::{internal as pb, raised_limits};
+
+/// Interval at which a call that streams an idle shard sends the shard's current range of sequences, so that the
+/// receiving cluster knows that it is caught up.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns true if this cluster can send and store consumers in feeds.
+pub(super) fn mirrors_consumers(broker: &Broker) -> bool {
+    Feature::StandbyConsumers.is_active(broker.view().feature_level())
+}
+
+/// The state of a call that streams one shard's messages and deletions to another cluster.
+struct Feed {
+    changes: ChangeFeed<ClusterShard>,
+    pacer: Pacer,
+    /// The first frame, until it is sent.
+    first: Option<pb::FollowFrame>,
+    /// The receiving cluster mirrors the stream, and does not only use it as a source.
+    is_for_mirror: bool,
+    /// The receiving cluster has asked for the shard's consumers.
+    wants_consumers: bool,
+    /// `None` unless the consumers are wanted and this cluster's version supports them.
+    consumers: Option<ConsumerFeed>,
+    /// Cancelled when the stream is removed or quarantined.
+    removal: CancellationToken,
+    draining: watch::Receiver<bool>,
+    is_over: bool,
+}
+
+/// Starts streaming a shard to another cluster, from the next sequence that the caller expects. If a mirror's earlier
+/// messages differ from this cluster's, the only response reports where the copies diverge.
+pub(super) async fn follow(
+    local: &LocalCluster,
+    draining: watch::Receiver<bool>,
+    caller: String,
+    request: pb::FollowRequest,
+) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, ServiceError> {
+    let broker = local.broker.clone();
+    let stream = local.active_stream(&request.stream_id).await?;
+    if !request.gathers {
+        check_mirrorable(&stream)?;
+    }
+    if !request.gathers && request.from <= 1 && stream.rescued_revision != 0 {
+        // Reject a new mirror, because it would take its retention limits from the rolled-back catalog. Those may
+        // retain fewer messages than the limits that the shards enforce.
+        let what = "a rescue may have rolled back the stream's settings: check its limits in the origin cluster and \
+            confirm them with `mainstem stream edit`";
+        return Err(ServiceError::new(reason::MIRROR_FAILED, what));
+    }
+    let access = broker.shard(&stream, request.shard)?;
+    let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
+    // An older cluster would drop these settings, and they cannot be added later.
+    let spec = &stream.spec;
+    let is_newer = spec.explicit_shards || spec.compact_after_us.is_some() || !spec.kafka_topic.is_empty();
+    if !request.gathers && is_newer && !Feature::ExplicitShards.is_active(request.feature_level) {
+        let why = format!(
+            "a mirror of stream {:?} needs cluster version 5; upgrade the mirroring cluster",
+            stream.spec.name
+        );
+        return Err(ServiceError::new(reason::MIRROR_FAILED, why));
+    }
+    if request.probe {
+        return Ok(futures_util::stream::empty().boxed());
+    }
+    let from = Sequence::new(request.from.max(1));
+    let may_be_standby = !request.gathers && Feature::MirroredDurability.is_active(request.feature_level);
+    let source = ClusterShard {
+        reader: broker.mirroring().chunk_reader(&access, from),
+        candidate: may_be_standby.then_some(caller),
+        broker,
+        access,
+    };
+    let (changes, mut first) = ChangeFeed::open(source, &request).await?;
+    let is_over = first.diverged.is_some();
+    if !is_over && from.get() == first.tail {
+        check_not_fenced(&stream)?;
+    }
+    let mut feed = Feed {
+        changes,
+        pacer: local.pacer.clone(),
+        first: None,
+        is_for_mirror: !request.gathers,
+        removal: stream.removal.clone(),
+        wants_consumers: request.consumers && !is_over && !request.gathers,
+        consumers: None,
+        draining,
+        is_over,
+    };
+    feed.add_consumers(&mut first)?;
+    feed.first = Some(first);
+    let is_older = !Feature::RaisedLimits.is_active(request.feature_level);
+    let frames = try_unfold(feed, move |mut feed| async move {
+        let mut next = feed.next().await.map_err(Status::from)?;
+        if is_older && let Some(frame) = &mut next {
+            adapt_to_older_cluster(frame).map_err(Status::from)?;
+        }
+        Ok(next.map(|frame| (frame, feed)))
+    });
+    Ok(frames.boxed())
+}
+
+/// Prepares a frame for a cluster below version 4. Fails if that cluster cannot decode the frame, because its replicas
+/// would stop when they apply it.
+fn adapt_to_older_cluster(frame: &mut pb::FollowFrame) -> Result<(), ServiceError> {
+    let reject = |what: String| {
+        let message = format!("{what} of more than 255 bytes: upgrade the receiving cluster to cluster version 4");
+        Err(ServiceError::new(reason::MIRROR_FAILED, message))
+    };
+    if let Some(batch) = frame
+        .batches
+        .iter()
+        .find(|batch| raised_limits::needs_long_subjects(&batch.batch, frame.has_schedules))
+    {
+        return reject(format!("the batch at sequence {} has a subject", batch.base));
+    }
+    let changes = frame.consumers.iter_mut().flat_map(|update| &mut update.changes);
+    let parts = changes.flat_map(|changes| &mut changes.checkpoints);
+    for spec in parts.filter_map(|part| part.consumer.as_mut()?.spec.as_mut()) {
+        if raised_limits::any_long(&spec.filters) {
+            return reject(format!("consumer {:?} has a filter", spec.name));
+        }
+        // Earlier releases do not apply this bound themselves.
+        spec.max_ack_pending = spec.max_ack_pending.min(ACK_PENDING_MAX as u32);
+    }
+    Ok(())
+}
+
+/// Rejects mirroring of a detached stream, which is a former mirror that was made independent. Clusters do not exchange
+/// the settings or the writer of such a stream, so its mirrors could not be kept correct.
+fn check_mirrorable(stream: &StreamView) -> Result<(), ServiceError> {
+    if !stream.copy.as_ref().is_some_and(|copy| copy.detached) {
+        return Ok(());
+    }
+    let what = format!(
+        "stream {:?} was detached and shares its id with its former origin, so it cannot be mirrored: create a \
+         stream that has it as a source, and mirror that",
+        stream.spec.name
+    );
+    Err(ServiceError::new(reason::MIRROR_FAILED, what))
+}
+
+/// Fails if the stream has failed over to another cluster. Called when the receiving cluster has all local messages,
+/// because a heartbeat would otherwise tell that cluster that it is up to date although the new writer may have more.
+fn check_not_fenced(stream: &StreamView) -> Result<(), ServiceError> {
+    let Some(writer) = stream.taken_over_by() else {
+        return Ok(());
+    };
+    let message = format!("the origin's copy is out of date: the stream has failed over to cluster {writer:?}");
+    Err(ServiceError::new(reason::MIRROR_FAILED, message))
+}
+
+async fn consumers_changed(consumers: &mut Option<ConsumerFeed>) -> Result<(), ReadError> {
+    match consumers {
+        Some(consumers) => consumers.changed().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Feed {
+    /// Adds the consumer changes that are due. Returns true if there are any.
+    fn add_consumers(&mut self, frame: &mut pb::FollowFrame) -> Result<bool, ReadError> {
+        let source = &self.changes.source;
+        // The cluster version can be raised while the feed is open.
+        if self.wants_consumers && self.consumers.is_none() && mirrors_consumers(&source.broker) {
+            self.consumers = Some(ConsumerFeed::new(
+                source.broker.clone(),
+                source.access.clone(),
+                self.pacer.clone(),
+            ));
+        }
+        let Some(consumers) = &mut self.consumers else {
+            return Ok(false);
+        };
+        let update = frame.consumers.insert(consumers.next_update(self.changes.sent())?);
+        update.feature_level = source.level();
+        Ok(!update.changes.is_empty())
+    }
+
+    async fn next(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {
+        match self.next_change().await? {
+            Some(frame) => Ok(Some(self.changes.with_dedup(frame).await?)),
+            None => Ok(None),
+        }
+    }
+
+    async fn next_change(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {
+        if let Some(queued) = self.first.take().or_else(|| self.changes.take_queued()) {
+            return Ok(Some(queued));
+        }
+        if self.is_over {
+            return Ok(None);
+        }
+        if *self.draining.borrow() {
+            return Err(ServiceError::stopping());
+        }
+        let heartbeat_at = self.pacer.tick_start() + HEARTBEAT_INTERVAL;
+        loop {
+            let polled = self.changes.poll().await?;
+            let has_changes = matches!(polled, Polled::Changed(_));
+            let (Polled::Changed(mut frame) | Polled::Unchanged(mut frame)) = polled;
+            let has_consumers = self.add_consumers(&mut frame)?;
+            if self.removal.is_cancelled() {
+                return Err(ReadError::Removed.into());
+            }
+            if self.is_for_mirror
+                && let Some(stream) = self.changes.source.stream()
+            {
+                check_mirrorable(&stream)?;
+            }
+            if has_changes || has_consumers {
+                self.pacer.record_frame();
+                return Ok(Some(frame));
+            }
+            if let Some(stream) = self.changes.source.stream() {
+                check_not_fenced(&stream)?;
+            }
+            tokio::select! {
+                () = self.changes.source.reader.changed() => {}
+                changed = consumers_changed(&mut self.consumers) => changed?,
+                () = self.removal.cancelled() => {}
+                () = tokio::time::sleep_until(heartbeat_at) => {
+                    let source = &self.changes.source;
+                    if source.broker.replicas().may_be_stale(&source.access) {
+                        // The replica may be stale, so it must not claim that there are no new messages.
+                        let message = "the origin node has lost contact with the shard's leader";
+                        return Err(ServiceError::new(reason::NOT_READY, message));
+                    }
+                    return Ok(Some(frame));
+                }
+                () = drained(&mut self.draining) => return Err(ServiceError::stopping()),
+            }
+            if self.may_wait() {
+                self.pacer.wait().await;
+            }
+        }
+    }
+
+    /// Returns whether the next frame may wait for other feeds. A source could miss messages that are deleted in the
+    /// meantime. Publishers wait for a standby, and for the mirror of a sealed stream.
+    fn may_wait(&self) -> bool {
+        let stream = self.changes.source.stream();
+        let copy = stream.as_ref().and_then(|stream| stream.copy.as_ref());
+        self.is_for_mirror
+            && !self.changes.source.is_for_standby()
+            && copy.is_none_or(|copy| copy.role() != pb::CopyRole::HandingOver)
+    }
+}

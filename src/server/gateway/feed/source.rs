@@ -1,0 +1,100 @@
+//! The shard that a feed reads.
+
+use std::sync::Arc;
+
+use crate::broker::error::ReadError;
+use crate::broker::mirror::{ChunkReader, ShardChunk};
+use crate::broker::{Broker, ShardAccess};
+use crate::control::view::StreamView;
+use crate::model::Sequence;
+use crate::raft::Positions;
+use crate::wire::internal as pb;
+
+/// The reads from which a feed builds its frames. The shard can change between any two of them.
+pub trait FeedSource {
+    /// Returns the feature level of the shard's cluster.
+    fn level(&self) -> u32;
+
+    /// Returns whether the receiving cluster is the stream's standby.
+    fn is_for_standby(&self) -> bool;
+
+    /// Returns whether the stream's settings let a message replace an earlier one.
+    fn replaces_messages(&self) -> bool;
+
+    fn positions(&self) -> Positions;
+
+    /// See [`ChunkReader::source_progress`].
+    fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence);
+
+    /// See [`ChunkReader::next`].
+    fn read(&mut self) -> impl Future<Output = Result<ShardChunk, ReadError>>;
+
+    /// See [`ChunkReader::settled_tail`].
+    fn settled_tail(&mut self) -> impl Future<Output = Sequence>;
+
+    /// Returns one page of deleted records, for the batches that start at or after `from`.
+    fn deleted(&mut self, from: Sequence) -> impl Future<Output = Result<Vec<pb::DeletedRecords>, ReadError>>;
+
+    fn known_ids(&mut self) -> impl Future<Output = Result<pb::KnownIds, ReadError>>;
+
+    fn dedup_page(&mut self, range: pb::DedupRange) -> impl Future<Output = Result<pb::DedupPage, ReadError>>;
+}
+
+/// A shard of this cluster, on any node.
+pub(super) struct ClusterShard {
+    pub broker: Arc<Broker>,
+    pub access: ShardAccess,
+    pub reader: ChunkReader,
+    /// The receiving cluster, if it is able to be the stream's standby.
+    pub candidate: Option<String>,
+}
+
+impl ClusterShard {
+    pub fn stream(&self) -> Option<Arc<StreamView>> {
+        self.broker.view().stream_of(self.access.place.shard)
+    }
+}
+
+impl FeedSource for ClusterShard {
+    fn level(&self) -> u32 {
+        self.broker.view().feature_level()
+    }
+
+    fn is_for_standby(&self) -> bool {
+        self.stream()
+            .is_some_and(|stream| self.candidate.as_ref() == Some(&stream.spec.standby))
+    }
+
+    fn replaces_messages(&self) -> bool {
+        self.stream().is_some_and(|stream| stream.spec.replaces_messages())
+    }
+
+    fn positions(&self) -> Positions {
+        self.reader.positions()
+    }
+
+    fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
+        self.reader.source_progress()
+    }
+
+    async fn read(&mut self) -> Result<ShardChunk, ReadError> {
+        self.reader.awaits_standby = !self.is_for_standby();
+        self.reader.next().await
+    }
+
+    async fn settled_tail(&mut self) -> Sequence {
+        self.reader.settled_tail().await
+    }
+
+    async fn deleted(&mut self, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
+        self.broker.mirroring().deleted(&self.access, from).await
+    }
+
+    async fn known_ids(&mut self) -> Result<pb::KnownIds, ReadError> {
+        self.broker.mirroring().known_ids(&self.access).await
+    }
+
+    async fn dedup_page(&mut self, range: pb::DedupRange) -> Result<pb::DedupPage, ReadError> {
+        self.broker.mirroring().dedup_page(&self.access, range).await
+    }
+}
