@@ -5,6 +5,7 @@ mod access;
 mod advisories;
 mod catalog;
 mod consumers;
+mod copies;
 mod kafka;
 mod mirror;
 mod moves;

@@ -1,0 +1,109 @@
+//! Compares the behaviour of a copy with the model. `below` is the sequence up to which the copy must be complete.
+
+use std::collections::BTreeSet;
+
+use mainstem::machine::ItemOutcome;
+
+use super::model::{Fate, Model};
+use super::shard::Contents;
+use crate::support::copies::{Copy, item};
+
+/// Later than every TTL, schedule and ack wait.
+const LATER_US: u64 = 20_000_000;
+
+impl Model {
+    pub fn check_reads(&self, contents: &Contents, below: u64) {
+        for (sequence, content) in contents {
+            assert_eq!(*content, self.messages[sequence].content, "message {sequence} differs");
+        }
+        for (sequence, message) in self.messages.range(..below) {
+            assert!(
+                self.is_accounted_for(*sequence, contents),
+                "a message is lost: {sequence} is {:?}, and the copy has {:?}",
+                message.fate,
+                contents.keys()
+            );
+        }
+    }
+
+    /// A retry is a duplicate if the copy must know its message, and is never one if its message is lost.
+    pub fn check_ids(&self, promoted: &mut Copy, contents: &Contents, below: u64, time_us: u64) {
+        let messages = Vec::from_iter(self.messages.iter().filter(|(_, message)| message.id.is_some()));
+        if messages.is_empty() {
+            return;
+        }
+        let mut retry = item(
+            &Vec::from_iter(messages.iter().map(|(_, message)| message.id.clone())),
+            None,
+        );
+        if promoted.machine.config().counters {
+            retry.increments = vec![1; messages.len()];
+        }
+        let duplicates = match promoted.publish(time_us, vec![retry]).remove(0) {
+            ItemOutcome::Stored(stored) => stored.duplicates,
+            ItemOutcome::AllDuplicates(all) => all.duplicates,
+            ItemOutcome::Rejected(rejection) => panic!("{rejection}"),
+        };
+        let duplicates = BTreeSet::from_iter(duplicates.iter().map(|duplicate| duplicate.position));
+        for (position, (sequence, message)) in (0..).zip(messages) {
+            if duplicates.contains(&position) {
+                assert!(
+                    self.is_accounted_for(*sequence, contents),
+                    "a lost message is a duplicate: {sequence}"
+                );
+            } else {
+                let is_known = *sequence < below || contents.contains_key(sequence);
+                assert!(
+                    !is_known || message.fate == Fate::Purged,
+                    "an ID is forgotten: {sequence}"
+                );
+            }
+        }
+    }
+
+    /// The same rule for the producer's latest batches.
+    pub fn check_producer(&self, promoted: &mut Copy, contents: &Contents, below: u64, time_us: u64) {
+        let latest = &self.batches[self.batches.len().saturating_sub(3)..];
+        let outcomes = promoted.publish(time_us, latest.iter().map(|(item, _)| item.clone()).collect());
+        for ((_, sequences), outcome) in latest.iter().zip(outcomes) {
+            match outcome {
+                ItemOutcome::Stored(stored) if stored.whole_duplicate => {
+                    assert_eq!(stored.first.get(), sequences.start);
+                    let is_stored = sequences
+                        .clone()
+                        .all(|sequence| self.is_accounted_for(sequence, contents));
+                    assert!(is_stored, "a lost batch is a duplicate: {sequences:?}");
+                }
+                other => assert!(
+                    sequences.start >= below,
+                    "a batch is forgotten: {sequences:?} got {other:?}"
+                ),
+            }
+        }
+    }
+
+    pub fn check_deliveries(&self, promoted: &mut Copy, contents: &Contents, time_us: u64) {
+        for consumer in promoted.consumer_ids() {
+            let delivered = promoted.fetch(consumer, 1_000, time_us + LATER_US);
+            for sequence in contents.keys().filter(|sequence| !delivered.contains(sequence)) {
+                let is_done =
+                    self.acks.contains(&(consumer, *sequence)) || self.messages[sequence].fate != Fate::Retained;
+                assert!(is_done, "a message is not delivered: {sequence} to consumer {consumer}");
+            }
+        }
+    }
+
+    pub fn check_timers(&self, promoted: &mut Copy, below: u64, time_us: u64) {
+        promoted.expire(time_us + LATER_US);
+        for (sequence, content) in promoted.contents().range(..below) {
+            assert!(!content.is_scheduled, "a schedule is not delivered: {sequence}");
+            assert!(!self.messages[sequence].has_ttl, "a TTL does not expire: {sequence}");
+        }
+    }
+}
+
+/// A hidden earlier value would reappear when the current one expires.
+pub fn check_single_values(contents: &Contents) {
+    let keys = BTreeSet::from_iter(contents.values().map(|content| &content.subject));
+    assert_eq!(keys.len(), contents.len(), "a key has several values");
+}

@@ -1,0 +1,66 @@
+//! A copy, promoted after any entry that it has applied, behaves like a state that the original really had. With
+//! mirrored durability, that state includes everything acknowledged.
+//!
+//! A history has three regions with two shards each. It uses the real state machines, and the gateway's rules for frames,
+//! entries, confirmations and rejoins. The schedule stands in for the network, the timers and the catalog.
+//!
+//! `MACHINE_CASES` sets the number of histories of each kind, and `SEED` selects one.
+
+mod checks;
+mod link;
+mod model;
+mod shard;
+mod workload;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use workload::Kind;
+use world::World;
+
+fn check_histories(kind: Kind) {
+    let seed = std::env::var("SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
+    let mut seeds = Vec::from_iter(seed.map_or(crate::support::seeds(50), |seed| seed..seed + 1));
+    seeds.retain(|seed| catch_unwind(AssertUnwindSafe(|| World::new(kind, *seed).run())).is_err());
+    assert!(seeds.is_empty(), "these seeds failed: {seeds:?}");
+}
+
+#[test]
+fn streams() {
+    check_histories(Kind::Stream);
+}
+
+#[test]
+fn buckets() {
+    check_histories(Kind::Bucket);
+}
+
+#[test]
+fn rollups() {
+    check_histories(Kind::Rollups);
+}
+
+#[test]
+fn work_queues() {
+    check_histories(Kind::WorkQueue);
+}
+
+#[test]
+fn interest_streams() {
+    check_histories(Kind::Interest);
+}
+
+#[test]
+fn compacted_topics() {
+    check_histories(Kind::Compacted);
+}
+
+#[test]
+fn schedules_and_ttls() {
+    check_histories(Kind::Timed);
+}
+
+#[test]
+fn counters() {
+    check_histories(Kind::Counters);
+}

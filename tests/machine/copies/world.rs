@@ -1,0 +1,342 @@
+//! Three regions, and the schedule of their feeds, confirmations and failovers.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use mainstem::control::view::StreamView;
+use mainstem::gateway::copying::{MissingInterest, confirmed_by, reused_frame, settings};
+use mainstem::model::Sequence;
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::spec::shard_config;
+use mainstem_core::wire::v1::StreamSpec;
+use rand::prelude::*;
+
+use super::checks::check_single_values;
+use super::link::{Applied, Link, SharedCopy, Source};
+use super::model::Model;
+use super::workload::Kind;
+use crate::support::copies::Copy;
+
+pub const SHARDS: usize = 2;
+const WRITER: usize = 0;
+const STANDBY: usize = 1;
+const THIRD: usize = 2;
+const STEPS_PER_EPOCH: usize = 45;
+
+fn view_of(spec: StreamSpec) -> Arc<StreamView> {
+    let record = pb::StreamRecord {
+        stream_id: "01".repeat(16),
+        map: Some((&mainstem::model::partition::ShardMap::even(1).unwrap()).into()),
+        spec: Some(spec),
+        ..Default::default()
+    };
+    Arc::new(StreamView::compile(&record).unwrap())
+}
+
+fn mirror_config(stream: &StreamView, shard: usize) -> pb::ShardConfig {
+    pb::ShardConfig {
+        follows: true,
+        consumers_follow: true,
+        trim_batches_max: Some(4),
+        ..shard_config(&stream.spec, &stream.id.to_string(), 1, shard as u32)
+    }
+}
+
+fn writer_config(stream: &StreamView, shard: usize, epoch: u64) -> pb::ShardConfig {
+    pb::ShardConfig {
+        follows: false,
+        epoch_mark: epoch,
+        awaits_consumers: epoch > 0,
+        ..mirror_config(stream, shard)
+    }
+}
+
+pub struct Region {
+    pub stream: Arc<StreamView>,
+    pub shards: [SharedCopy; SHARDS],
+    links: [Option<Link>; SHARDS],
+    /// The copies that a rejoin has set aside, with the end of the messages that the writer also has.
+    former: [Option<(SharedCopy, Sequence)>; SHARDS],
+}
+
+impl Region {
+    fn new(stream: Arc<StreamView>) -> Self {
+        Self {
+            shards: [0, 1].map(|shard| Rc::new(RefCell::new(Copy::unchecked(mirror_config(&stream, shard))))),
+            stream,
+            links: Default::default(),
+            former: Default::default(),
+        }
+    }
+
+    fn follow_settings(&mut self, stream: Arc<StreamView>) {
+        for (shard, copy) in self.shards.iter().enumerate() {
+            copy.borrow_mut().configure(mirror_config(&stream, shard));
+        }
+        self.stream = stream;
+    }
+
+    fn complete_tail(&self, shard: usize) -> u64 {
+        self.shards[shard].borrow().machine.confirmations().complete_tail.get()
+    }
+
+    /// Returns a shard as it would be after a forced promotion.
+    fn promoted(&self, shard: usize, epoch: u64) -> Copy {
+        let mut copy = self.shards[shard].borrow().snapshot();
+        copy.configure(writer_config(&self.stream, shard, epoch));
+        if shard > 0 {
+            copy.reconcile(&self.shards[0].borrow().statuses());
+        }
+        // This finishes the promotion's scans, but lets no time pass.
+        copy.expire(0);
+        copy
+    }
+}
+
+pub struct World {
+    pub kind: Kind,
+    pub rng: StdRng,
+    pub time_us: u64,
+    pub epoch: u64,
+    pub models: [Model; SHARDS],
+    regions: [Region; 3],
+    /// Whether acks wait for the standby.
+    is_mirrored: bool,
+    /// The sequences below which the current standby has confirmed the messages.
+    confirmed: [u64; SHARDS],
+    interest: [MissingInterest; SHARDS],
+}
+
+impl World {
+    pub fn new(kind: Kind, seed: u64) -> Self {
+        let stream = view_of(kind.spec());
+        Self {
+            kind,
+            rng: StdRng::seed_from_u64(seed),
+            time_us: 1_000_000,
+            epoch: 0,
+            models: Default::default(),
+            regions: std::array::from_fn(|_| Region::new(stream.clone())),
+            is_mirrored: !seed.is_multiple_of(3),
+            confirmed: [0; SHARDS],
+            interest: Default::default(),
+        }
+    }
+
+    pub fn writer(&self) -> &Region {
+        &self.regions[WRITER]
+    }
+
+    /// Fails over and back, and then lets all copies catch up.
+    pub fn run(mut self) {
+        self.configure_writer();
+        for _ in 0..2 {
+            (0..STEPS_PER_EPOCH).for_each(|_| self.step());
+            self.fail_over();
+        }
+        self.converge();
+    }
+
+    fn step(&mut self) {
+        let shard = usize::from(self.rng.random_bool(0.8));
+        let region = if self.rng.random_bool(0.75) { STANDBY } else { THIRD };
+        match self.rng.random_range(0..40) {
+            0..13 => (0..self.rng.random_range(1..4)).for_each(|_| self.use_writer(shard)),
+            13..31 => {
+                let reads = self.rng.random_range(1..9);
+                self.link(region, shard).read(reads);
+                while self.rng.random_bool(0.8) && self.apply(region, shard) != Applied::Nothing {}
+            }
+            31..34 => self.copy_consumers(region, shard),
+            34..36 => self.copy_settings(region),
+            36 => self.regions[region].links[shard] = None,
+            37 => self.regions[region - 1].shards[shard].borrow_mut().move_to_next_group(),
+            38 => drop(self.regions[region - 1].shards[shard].replace_with(|copy| copy.snapshot())),
+            _ => {
+                self.is_mirrored ^= true;
+                self.configure_writer();
+            }
+        }
+    }
+
+    pub fn edit_writer(&mut self, spec: StreamSpec) {
+        self.regions[WRITER].stream = view_of(spec);
+        self.configure_writer();
+    }
+
+    fn configure_writer(&mut self) {
+        for shard in 0..SHARDS {
+            self.writer().shards[shard].borrow_mut().configure(pb::ShardConfig {
+                mirrored: self.is_mirrored,
+                ..writer_config(&self.writer().stream, shard, self.epoch)
+            });
+            self.observe(shard, self.kind.cause());
+        }
+    }
+
+    fn copy_settings(&mut self, region: usize) {
+        let stream = self.writer().stream.clone();
+        self.regions[region].follow_settings(stream);
+        // A lowered limit must have had its effect at the writer before the copy is compared with it.
+        for shard in 0..SHARDS {
+            self.writer().shards[shard].borrow_mut().expire(0);
+            self.observe(shard, self.kind.cause());
+            self.check(region, shard);
+        }
+    }
+
+    fn copy_consumers(&mut self, region: usize, shard: usize) {
+        let origin = self.writer().shards[shard].clone();
+        if !origin.borrow().consumer_ids().is_empty() {
+            self.regions[region].shards[shard]
+                .borrow_mut()
+                .import_consumers_of(&origin.borrow());
+            self.check(region, shard);
+        }
+    }
+
+    fn link(&mut self, region: usize, shard: usize) -> &mut Link {
+        let origin = self.writer().shards[shard].clone();
+        let page_size = self.rng.random_range(1..5);
+        let mirror = self.regions[region].shards[shard].clone();
+        let former = self.regions[region].former[shard].take();
+        self.regions[region].links[shard].get_or_insert_with(|| {
+            let floor = origin.borrow().machine.floor();
+            let source = Source {
+                shard: origin,
+                next: mirror.borrow().machine.tail(),
+                is_for_standby: region == STANDBY,
+                page_size,
+            };
+            let mut link = Link::open(source, &mirror.borrow());
+            if let Some((former, common)) = former {
+                link.in_flight
+                    .extend(reused_frame(former.borrow().chunk(Sequence::FIRST, 100), floor, common));
+            }
+            link
+        })
+    }
+
+    /// Applies one log entry to a mirror, and checks the result.
+    fn apply(&mut self, region: usize, shard: usize) -> Applied {
+        let mirror = self.regions[region].shards[shard].clone();
+        let stream = self.regions[region].stream.clone();
+        let entry_bytes = self.rng.random_range(0..1_000);
+        let applied = self
+            .link(region, shard)
+            .apply(&mut mirror.borrow_mut(), &stream, entry_bytes);
+        match applied {
+            Applied::Nothing => {}
+            Applied::Entry => self.check(region, shard),
+            Applied::Gap => self.regions[region].links[shard] = None,
+        }
+        applied
+    }
+
+    /// Confirms as much as the standby's state allows, which is the worst case for the checks.
+    fn confirm(&mut self, shard: usize) {
+        let standby = &self.regions[STANDBY];
+        let mirror = standby.shards[shard].borrow();
+        let report = pb::FollowFrame {
+            retention: Some(settings(&standby.stream.spec)),
+            complete_tail: standby.complete_tail(shard),
+            epochs: mirror.machine.epochs().stored().to_vec(),
+            ..Default::default()
+        };
+        let writer = &self.regions[WRITER];
+        let mut origin = writer.shards[shard].borrow_mut();
+        let tail = origin.machine.tail();
+        let mut confirmed = confirmed_by(report, &writer.stream, origin.machine.epochs(), tail);
+        if self.kind == Kind::Interest {
+            let theirs = mirror.consumer_summary();
+            confirmed = confirmed.min(self.interest[shard].limit(tail, &origin.statuses(), &theirs));
+        }
+        origin.apply(|machine, _, sink| machine.apply_confirm(sink, confirmed.get()));
+        self.confirmed[shard] = self.confirmed[shard].max(confirmed.get());
+    }
+
+    fn check(&mut self, region: usize, shard: usize) {
+        if region == STANDBY && self.is_mirrored {
+            self.confirm(shard);
+        }
+        let confirmed = if region == STANDBY { self.confirmed[shard] } else { 0 };
+        let region = &self.regions[region];
+        let model = &self.models[shard];
+        let complete_tail = region.complete_tail(shard);
+        let stored = region.shards[shard].borrow().contents();
+        model.check_reads(&stored, complete_tail);
+
+        let mut promoted = region.promoted(shard, self.epoch + 1);
+        let contents = promoted.contents();
+        model.check_reads(&contents, confirmed);
+        if region.stream.spec.max_per_subject == 1 {
+            check_single_values(&contents);
+        }
+        model.check_producer(&mut promoted, &stored, complete_tail, self.time_us);
+        model.check_ids(&mut promoted, &stored, complete_tail, self.time_us);
+        model.check_deliveries(&mut promoted, &contents, self.time_us);
+        if self.kind == Kind::Timed && self.epoch == 0 {
+            model.check_timers(&mut promoted, confirmed, self.time_us);
+        }
+    }
+
+    /// Promotes the standby by force. The former writer rejoins as the new standby.
+    fn fail_over(&mut self) {
+        self.epoch += 1;
+        for shard in 0..SHARDS {
+            let standby = &self.regions[STANDBY];
+            let promoted = standby.promoted(shard, self.epoch);
+            let tail = promoted.machine.tail().get();
+            self.models[shard].fail_over(&promoted.contents(), standby.complete_tail(shard), tail);
+            standby.shards[shard].replace(promoted);
+        }
+        self.regions.swap(WRITER, STANDBY);
+        self.confirmed = [0; SHARDS];
+        self.interest = Default::default();
+        self.configure_writer();
+        self.rejoin(STANDBY);
+        self.rejoin(THIRD);
+    }
+
+    fn rejoin(&mut self, region: usize) {
+        let mut rebuilt = Region::new(self.writer().stream.clone());
+        let mut is_usable = true;
+        for (shard, shared) in self.regions[region].shards.iter().enumerate() {
+            let copy = shared.borrow();
+            let origin = self.writer().shards[shard].borrow();
+            let tail = copy.machine.tail();
+            let common = copy
+                .machine
+                .epochs()
+                .common(tail, origin.machine.epochs(), origin.machine.tail())
+                .unwrap();
+            is_usable &= common == tail;
+            rebuilt.former[shard] = Some((shared.clone(), common));
+        }
+        if is_usable {
+            rebuilt.shards.clone_from(&self.regions[region].shards);
+            rebuilt.former = Default::default();
+            rebuilt.follow_settings(rebuilt.stream.clone());
+        }
+        self.regions[region] = rebuilt;
+    }
+
+    fn converge(&mut self) {
+        self.is_mirrored = false;
+        self.configure_writer();
+        for region in [STANDBY, THIRD] {
+            for shard in 0..SHARDS {
+                self.link(region, shard).read(15);
+                while self.apply(region, shard) != Applied::Nothing {
+                    self.link(region, shard).read(15);
+                }
+                let origin = self.writer().shards[shard].borrow();
+                let mirror = self.regions[region].shards[shard].borrow();
+                assert!(mirror.contents() == origin.contents(), "the copies do not converge");
+                let complete_tail = self.regions[region].complete_tail(shard);
+                assert_eq!(complete_tail, origin.machine.tail().get(), "the copy stays incomplete");
+            }
+        }
+    }
+}
