@@ -161,6 +161,8 @@ features! {
     ExplicitShards = 5, "`stream create --explicit-shards`";
     Compaction = 5, "`stream create --compact-after`";
     Kafka = 5, "The Kafka listener";
+
+    CompleteCopies = 6, "A mirror deletes no message before it has the replacement, and records whether it is complete.";
 }
 
 #[cfg(test)]

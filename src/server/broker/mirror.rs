@@ -35,6 +35,30 @@ pub struct ShardChunk {
     pub expired_marker: u64,
 }
 
+impl ShardChunk {
+    /// Returns the position of a reader that has read the chunk at `from`.
+    pub fn end(&self, from: Sequence) -> Sequence {
+        let last = self.batches.last();
+        last.map_or(from.max(self.at.floor), |last| {
+            Sequence::new(last.base + stored_count(last))
+        })
+    }
+
+    /// Returns whether the chunk, read at `from`, lacks messages because they were deleted.
+    pub fn has_omissions(&self, from: Sequence) -> bool {
+        self.at.floor > from || self.batches.iter().any(|batch| !batch.deleted.is_empty())
+    }
+
+    /// Returns the tail that the standby must confirm before anyone else receives the chunk. A failover would undo the
+    /// deletions that unconfirmed messages have caused. `settled` is the shard's state after the read.
+    pub fn required_confirmation(&self, from: Sequence, settled: &Positions) -> Option<Sequence> {
+        if from < settled.standby.replaced_below && self.has_omissions(from) {
+            return Some(settled.tail);
+        }
+        self.batches.first().map(|first| Sequence::new(first.base + 1))
+    }
+}
+
 /// Reads the batches of a shard in their stored form.
 pub struct ChunkReader {
     reader: ShardReader,
@@ -61,6 +85,7 @@ impl ChunkReader {
     /// position.
     #[boxed]
     pub async fn next(&mut self) -> Result<ShardChunk, ReadError> {
+        let from = self.reader.next();
         loop {
             let at = self.reader.positions();
             if at.removed {
@@ -74,34 +99,37 @@ impl ChunkReader {
                 .collect();
             // Hold back the batches that the writer epochs do not cover yet.
             batches.retain(|batch| batch.base < below.get());
-            let first = batches.first().filter(|_| self.awaits_standby);
-            if let Some(end) = first.map(|first| Sequence::new(first.base + 1)) {
-                let confirmed = match self.reader.confirmation_of(end) {
-                    Some(confirmation) => confirmation.await?,
-                    None => self.reader.positions(),
-                };
-                batches.retain(|batch| batch.base < confirmed.visible_tail().get());
-            }
-            let Some(last) = batches.last() else {
-                // The batches may have been trimmed during the read.
-                if self.reader.next() < at.tail && self.reader.next() < self.reader.positions().floor {
-                    continue;
-                }
-                return Ok(ShardChunk {
-                    batches,
-                    epochs,
-                    at,
-                    expired_marker,
-                });
-            };
-            self.reader.seek(Sequence::new(last.base).plus(stored_count(last)));
-            return Ok(ShardChunk {
+            let mut chunk = ShardChunk {
                 batches,
                 epochs,
                 at,
                 expired_marker,
-            });
+            };
+            if self.awaits_standby && self.positions().standby.required_from.is_some() {
+                self.await_confirmation(&mut chunk, from).await?;
+            }
+            if !chunk.batches.is_empty() {
+                self.reader.seek(chunk.end(from));
+            } else if self.reader.next() < at.tail && self.reader.next() < self.positions().floor {
+                // The batches were trimmed during the read.
+                continue;
+            }
+            return Ok(chunk);
         }
+    }
+
+    /// Waits until the standby has confirmed the start of a chunk, and removes the unconfirmed rest.
+    async fn await_confirmation(&mut self, chunk: &mut ShardChunk, from: Sequence) -> Result<(), ReadError> {
+        let settled = self.settled_positions().await;
+        let required = chunk.required_confirmation(from, &settled);
+        let confirmed = match required.and_then(|tail| self.reader.confirmation_of(tail)) {
+            Some(confirmation) => confirmation.await?,
+            None => self.positions(),
+        };
+        chunk
+            .batches
+            .retain(|batch| batch.base < confirmed.visible_tail().get());
+        Ok(())
     }
 
     /// Returns this stream's position in each of its source streams, and an exclusive upper bound on the sequences of
@@ -110,10 +138,10 @@ impl ChunkReader {
         self.reader.source_progress()
     }
 
-    /// Returns a tail that covers the replacement of every message that a chunk has reported as deleted.
-    pub async fn settled_tail(&mut self) -> Sequence {
+    /// Returns a state whose tail covers the replacement of every message that a chunk has reported as deleted.
+    pub async fn settled_positions(&mut self) -> Positions {
         self.reader.wait_for_apply().await;
-        self.positions().tail
+        self.positions()
     }
 
     /// Waits until the shard has changed since the last call to [`next`](Self::next).

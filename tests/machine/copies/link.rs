@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::stream::{LocalBoxStream, once, unfold};
 use futures_util::{FutureExt as _, StreamExt as _};
 use mainstem::broker::error::ReadError;
-use mainstem::broker::mirror::{ShardChunk, stored_count};
+use mainstem::broker::mirror::ShardChunk;
 use mainstem::control::view::StreamView;
 use mainstem::gateway::copying::{ChangeFeed, Entries, FeedSource, Polled};
 use mainstem::machine::port::ShardView as _;
@@ -49,11 +49,6 @@ impl FeedSource for Source {
         self.is_for_standby
     }
 
-    fn replaces_messages(&self) -> bool {
-        let config = self.shard.borrow().machine.config().clone();
-        config.max_per_subject > 0 || config.allow_rollup || config.allow_schedules || config.compact_after_us.is_some()
-    }
-
     fn positions(&self) -> Positions {
         self.shard.borrow().positions()
     }
@@ -71,22 +66,19 @@ impl FeedSource for Source {
         }
         yield_now().await;
         if !self.is_for_standby {
-            let end = chunk.batches.first().map(|first| Sequence::new(first.base + 1));
+            let end = chunk.required_confirmation(self.next, &self.positions());
             while end > Some(self.positions().visible_tail()) {
                 yield_now().await;
             }
             let visible = self.positions().visible_tail().get();
             chunk.batches.retain(|batch| batch.base < visible);
         }
-        self.next = self.next.max(chunk.at.floor);
-        if let Some(last) = chunk.batches.last() {
-            self.next = Sequence::new(last.base + stored_count(last));
-        }
+        self.next = chunk.end(self.next);
         Ok(chunk)
     }
 
-    async fn settled_tail(&mut self) -> Sequence {
-        self.positions().tail
+    async fn settled_positions(&mut self) -> Positions {
+        self.positions()
     }
 
     async fn deleted(&mut self, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
@@ -158,6 +150,7 @@ impl Link {
         let request = pb::FollowRequest {
             from: mirror.machine.tail().get(),
             epochs: mirror.machine.epochs().stored().to_vec(),
+            complete_at: mirror.machine.confirmations().complete_at.get(),
             feature_level: FEATURE_LEVEL,
             ..Default::default()
         };

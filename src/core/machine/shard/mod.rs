@@ -52,6 +52,7 @@ pub use ids::deleted::{dedup_page, is_valid_id_page, select_ids};
 pub use ids::mirrored::{PurgesSent, known_ids};
 pub use lookup::history::{last_of_subject_now, messages_of_subject};
 pub use lookup::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
+pub use mirror::KEPT_GAP_MAX;
 pub use moving::AdoptFault;
 pub use publish::producers::batch_digest;
 pub use schedules::timing::Timing;
@@ -276,6 +277,9 @@ impl ShardMachine {
             return Ok(UpdateOutcome::Stale);
         }
         self.revision = revision;
+        if Feature::CompleteCopies.is_active(level) {
+            self.remember_replacements(&config);
+        }
         self.retention.configure(&self.config, &config);
         self.store.configure(&config);
         if Feature::HistoryEdits.is_active(level) {

@@ -78,12 +78,13 @@ pub struct RemoteShard {
 
 /// Returns `true` if the shard state `at` is newer than `known`. A lagging replica may report an older state.
 pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
+    // An earlier release does not send `complete_tail`.
+    let is_more_complete = (1..at.standby.complete_tail.get()).contains(&known.standby.complete_tail.get());
     at.tail > known.tail
         || at.floor > known.floor
-|| at.standby.confirmed > known.standby.confirmed
-// An earlier release does not send `complete_tail`.
-|| (1..at.standby.complete_tail.get()).contains(&known.standby.complete_tail.get())
-|| (at.revision > known.revision && at.standby.required_from != known.standby.required_from)
+        || at.standby.confirmed > known.standby.confirmed
+        || is_more_complete
+        || (at.revision > known.revision && at.standby.required_from != known.standby.required_from)
         || at.watch_version > known.watch_version
         || at.last_deletion > known.last_deletion
         || (at.removed && !known.removed)
@@ -218,6 +219,8 @@ impl RemoteShard {
                     confirmed: known.standby.confirmed.max(at.standby.confirmed),
                     required_from: configured.standby.required_from,
                     complete_tail: known.standby.complete_tail.max(at.standby.complete_tail),
+                    replaced_below: configured.standby.replaced_below,
+                    ..newest.standby
                 },
                 floor,
                 last_deletion,

@@ -13,8 +13,13 @@ use crate::wire::internal as pb;
 
 /// Maximum number of batches whose deleted messages are listed in one response.
 const MAX_DELETED_BATCHES: usize = 64;
+/// Size up to which a frame is extended by further reads, so that it ends in a complete state.
+const EXTENDED_BYTES_MAX: usize = 256 << 10;
+/// Maximum number of such reads.
+const EXTENSIONS_MAX: usize = 8;
 
-/// Deletions that are withheld until the receiving cluster has every message below the sequence `tail`.
+/// Deletions that are withheld until the receiving cluster has every message below the sequence `tail`, or its
+/// replacement.
 ///
 /// A message may have been deleted because a later message superseded it. If the deletion were sent first and the
 /// mirror were promoted at that moment, the mirror would have neither message.
@@ -34,7 +39,9 @@ pub enum Polled {
 /// Tracks which messages, deletions and message IDs of a shard the receiving cluster has.
 pub struct ChangeFeed<S> {
     pub(super) source: S,
-    /// The tail that covers the replacements of all messages that the standby was too late to receive.
+    /// The receiving cluster is a mirror that keeps its messages until it reaches `complete_at`.
+    awaits_replacements: bool,
+    /// The tail that covers the replacements of all messages that the mirror was too late to receive.
     complete_at: u64,
     /// The rest of a frame that was split.
     queued: Option<pb::FollowFrame>,
@@ -70,13 +77,15 @@ impl<S: FeedSource> ChangeFeed<S> {
     /// reports where the copies diverge.
     pub async fn open(mut source: S, request: &pb::FollowRequest) -> Result<(Self, pb::FollowFrame), ReadError> {
         let from = Sequence::new(request.from.max(1));
-        let mut part = source.read().await?;
+        let part = source.read().await?;
         let at = part.at;
         // A mirror may hold more than it reports, because entries from its previous feed may still be in flight.
         let may_have_some = from > at.floor || !request.gathers;
         let mut feed = Self {
             source,
-            complete_at: 0,
+            awaits_replacements: !request.gathers && Feature::MirroredDurability.is_active(request.feature_level),
+            // The mirror may be waiting for messages of an earlier writer that this shard does not have.
+            complete_at: request.complete_at.min(at.tail.max(at.standby.complete_at).get()),
             sent: from,
             floor: Sequence::FIRST,
             removed: None,
@@ -105,14 +114,10 @@ impl<S: FeedSource> ChangeFeed<S> {
         // Send the deletions that the receiver has missed with the first batches, if possible. Otherwise a watch there
         // that reloads because of an expired delete marker would still find the deleted value.
         let deleted = feed.deleted().await?;
-        feed.removed = (!deleted.is_empty()).then(|| PendingDeletions {
-            floor: at.floor,
-            deleted,
-            // Sampled after the deletions, so that it covers the messages that superseded them.
-            tail: feed.source.positions().tail,
-        });
-        feed.track_replacements(&mut part).await;
-        let mut first = feed.frame(part, Vec::new());
+        feed.withhold(at.floor, deleted).await;
+        let part = feed.complete(part).await?;
+        let at = part.at;
+        let mut first = feed.frame(part);
         feed.add_ids(&at, &mut first).await?;
         Ok((feed, first))
     }
@@ -130,11 +135,12 @@ impl<S: FeedSource> ChangeFeed<S> {
     /// Reads the changes since the previous frame. Every frame must pass [`with_dedup`](Self::with_dedup).
     pub async fn poll(&mut self) -> Result<Polled, ReadError> {
         let deleted = self.deleted().await?;
-        let mut part = self.source.read().await?;
-        self.track_replacements(&mut part).await;
-        let at = part.at;
+        self.withhold(self.source.positions().floor, deleted).await;
+        let part = self.source.read().await?;
         let previous_floor = self.floor;
-        let mut frame = self.frame(part, deleted);
+        let part = self.complete(part).await?;
+        let at = part.at;
+        let mut frame = self.frame(part);
         self.add_ids(&at, &mut frame).await?;
         let has_changes = self.floor > previous_floor
             || !frame.batches.is_empty()
@@ -148,50 +154,96 @@ impl<S: FeedSource> ChangeFeed<S> {
         })
     }
 
-    /// Raises `complete_at` if a chunk is missing messages that later ones may have replaced. Otherwise the standby could
-    /// confirm a put although it has neither that value nor a newer one.
-    async fn track_replacements(&mut self, part: &mut ShardChunk) {
-        if part.at.standby.required_from.is_none() || !self.source.is_for_standby() || !self.source.replaces_messages()
-        {
-            return;
+    /// Keeps a page of deleted messages for the frame that completes their replacements.
+    async fn withhold(&mut self, floor: Sequence, deleted: Vec<pb::DeletedRecords>) {
+        if !deleted.is_empty() {
+            let tail = self.source.settled_positions().await.tail;
+            self.removed = Some(PendingDeletions { floor, deleted, tail });
+        }
+    }
+
+    /// Extends a small chunk to `complete_at`. Otherwise a mirror of a busy bucket would often be incomplete only
+    /// because the shard had changed during the read.
+    async fn complete(&mut self, mut part: ShardChunk) -> Result<ShardChunk, ReadError> {
+        self.track_replacements(&part, self.sent).await;
+        for _ in 0..EXTENSIONS_MAX {
+            let end = part.end(self.sent);
+            let bytes: usize = part.batches.iter().map(|batch| batch.batch.len()).sum();
+            if end.get() >= self.complete_at || end < part.at.tail || bytes >= EXTENDED_BYTES_MAX {
+                break;
+            }
+            let mut next = self.source.read().await?;
+            self.track_replacements(&next, end).await;
+            if next.at.floor > self.sent {
+                self.complete_at = self.complete_at.max(next.at.tail.get());
+            }
+            part.batches
+                .retain(|batch| batch.base + stored_count(batch) > next.at.floor.get());
+            next.batches.splice(..0, part.batches);
+            part = next;
         }
         let floor = part.at.floor.get();
-        if let Some(first) = part.batches.first_mut().filter(|first| first.base < floor) {
-            // The standby may postpone the trim, so it must know that these messages are deleted.
+        if self.sent.get() < self.complete_at
+            && let Some(first) = part.batches.first_mut().filter(|first| first.base < floor)
+        {
+            // The mirror may postpone the trim, so it must know that these messages are deleted.
             let trimmed = (floor - first.base).min(stored_count(first)) as u32;
             let listed = first.deleted.partition_point(|offset| *offset < trimmed);
             first.deleted.splice(..listed, 0..trimmed);
         }
-        if part.at.floor > self.sent || part.batches.iter().any(|batch| !batch.deleted.is_empty()) {
-            self.complete_at = self.source.settled_tail().await.get();
+        Ok(part)
+    }
+
+    /// Raises `complete_at` if a chunk, read at `from`, lacks messages that later ones may have replaced. Until the
+    /// mirror reaches that tail, its older messages may be the only values of their keys.
+    async fn track_replacements(&mut self, part: &ShardChunk, from: Sequence) {
+        if !self.awaits_replacements || !part.has_omissions(from) {
+            return;
+        }
+        let settled = self.source.settled_positions().await;
+        // This shard can be an incomplete mirror itself.
+        let awaited = settled.standby.complete_at;
+        if from < settled.standby.replaced_below.max(awaited) {
+            self.complete_at = self.complete_at.max(settled.tail.max(awaited).get());
+            self.floor = self.floor.max(part.at.floor);
         }
     }
+
+    fn is_mirror_complete(&self) -> bool {
+        self.sent.get() >= self.complete_at
+    }
+
     /// Builds the response message for a chunk of the shard. Includes the withheld deletions once the receiving cluster
     /// has every message that existed when they happened.
-    fn frame(&mut self, part: ShardChunk, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
+    fn frame(&mut self, part: ShardChunk) -> pb::FollowFrame {
         let ShardChunk {
             batches,
             epochs,
             at,
             expired_marker,
         } = part;
-        if self.removed.is_none() && (at.floor > self.floor || !deleted.is_empty()) {
+        if self.removed.is_none() && at.floor > self.floor {
             self.removed = Some(PendingDeletions {
                 floor: at.floor,
-                deleted,
+                deleted: Vec::new(),
                 tail: at.tail,
             });
         }
         if at.floor > self.sent {
             // This shard has deleted every message that the receiving cluster holds, so send the new first sequence
             // immediately.
-            (self.floor, self.sent, self.removed) = (at.floor, at.floor, None);
+            self.floor = at.floor;
+            self.sent = at.floor;
+            self.removed = None;
         }
         if let Some(last) = batches.last() {
             self.sent = Sequence::new(last.base).plus(stored_count(last));
         }
-        let removed = self.removed.take_if(|removed| removed.tail <= self.sent);
-        self.floor = removed.as_ref().map_or(self.floor, |removed| removed.floor);
+        let is_complete = self.is_mirror_complete();
+        let removed = self.removed.take_if(|removed| is_complete && removed.tail <= self.sent);
+        self.floor = removed
+            .as_ref()
+            .map_or(self.floor, |removed| removed.floor.max(self.floor));
         let is_awaited = at.standby.required_from.is_some() && self.source.is_for_standby();
         let (gathered, gathered_at) = self.source.source_progress();
         pb::FollowFrame {
@@ -256,6 +308,9 @@ impl<S: FeedSource> ChangeFeed<S> {
         };
         if current != self.reported {
             self.unreported.get_or_insert((current, at.floor, at.last_deletion));
+        }
+        if !self.is_mirror_complete() {
+            return None;
         }
         let sent = self
             .unreported

@@ -18,9 +18,6 @@ pub trait FeedSource {
     /// Returns whether the receiving cluster is the stream's standby.
     fn is_for_standby(&self) -> bool;
 
-    /// Returns whether the stream's settings let a message replace an earlier one.
-    fn replaces_messages(&self) -> bool;
-
     fn positions(&self) -> Positions;
 
     /// See [`ChunkReader::source_progress`].
@@ -29,8 +26,8 @@ pub trait FeedSource {
     /// See [`ChunkReader::next`].
     fn read(&mut self) -> impl Future<Output = Result<ShardChunk, ReadError>>;
 
-    /// See [`ChunkReader::settled_tail`].
-    fn settled_tail(&mut self) -> impl Future<Output = Sequence>;
+    /// See [`ChunkReader::settled_positions`].
+    fn settled_positions(&mut self) -> impl Future<Output = Positions>;
 
     /// Returns one page of deleted records, for the batches that start at or after `from`.
     fn deleted(&mut self, from: Sequence) -> impl Future<Output = Result<Vec<pb::DeletedRecords>, ReadError>>;
@@ -65,10 +62,6 @@ impl FeedSource for ClusterShard {
             .is_some_and(|stream| self.candidate.as_ref() == Some(&stream.spec.standby))
     }
 
-    fn replaces_messages(&self) -> bool {
-        self.stream().is_some_and(|stream| stream.spec.replaces_messages())
-    }
-
     fn positions(&self) -> Positions {
         self.reader.positions()
     }
@@ -82,8 +75,13 @@ impl FeedSource for ClusterShard {
         self.reader.next().await
     }
 
-    async fn settled_tail(&mut self) -> Sequence {
-        self.reader.settled_tail().await
+    async fn settled_positions(&mut self) -> Positions {
+        let mut settled = self.reader.settled_positions().await;
+        // A node of an earlier release does not report this.
+        if self.stream().is_some_and(|stream| stream.spec.replaces_messages()) {
+            settled.standby.replaced_below = Sequence::new(u64::MAX);
+        }
+        settled
     }
 
     async fn deleted(&mut self, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {

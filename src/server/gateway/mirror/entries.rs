@@ -3,10 +3,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_accepted_batch;
 use crate::control::view::StreamView;
+use crate::machine::shard::KEPT_GAP_MAX;
 use crate::raft::Positions;
 use crate::wire::internal as pb;
+
+#[derive(PartialEq, Eq)]
+enum Progress {
+    Storing,
+    /// The last entry has been returned.
+    Drained,
+}
 
 /// The part of a frame that remains to be stored.
 pub struct Entries {
@@ -15,7 +24,7 @@ pub struct Entries {
     batches: VecDeque<pb::MirroredBatch>,
     stream: Option<Arc<StreamView>>,
     entry_bytes: usize,
-    has_started: bool,
+    progress: Progress,
 }
 
 impl Entries {
@@ -26,13 +35,17 @@ impl Entries {
             frame,
             stream,
             entry_bytes,
-            has_started: false,
+            progress: Progress::Storing,
         }
     }
 
     /// Returns whether a further entry would only continue the deletions of the previous one.
     pub fn is_drained(&self) -> bool {
-        self.batches.is_empty()
+        self.progress == Progress::Drained
+    }
+
+    pub(super) fn has_batches(&self) -> bool {
+        !self.batches.is_empty()
     }
 
     /// Takes as many batches as fit in one entry. Attaches to each batch the storage instructions, such as TTLs, that its
@@ -67,7 +80,6 @@ impl Entries {
         if batches.is_empty() && !self.changes_state(at, sources) {
             return None;
         }
-        self.has_started = true;
         let frame = &mut self.frame;
         let mut entry = pb::Mirror {
             epochs: frame.epochs.clone(),
@@ -82,13 +94,29 @@ impl Entries {
             expired_marker: frame.expired_marker,
             ..pb::Mirror::default()
         };
-        // Deletions wait for the last entry, whose messages may supersede the deleted ones. An earlier entry needs the
-        // origin's floor only to skip a gap.
-        if self.batches.is_empty() {
+        let start = entry
+            .batches
+            .first()
+            .map_or(frame.floor, |first| first.base.min(frame.floor));
+        let end = entry
+            .batches
+            .last()
+            .map_or(start, |last| last.base + stored_count(last));
+        let keeps_messages = end < frame.complete_at && at.messages > 0;
+        if keeps_messages && start.saturating_sub(tail) > KEPT_GAP_MAX {
+            // The shard keeps its messages only across a gap of limited size, so cross this one in steps.
+            for batch in entry.batches.drain(..).rev() {
+                self.batches.push_front(batch);
+            }
+            entry.floor = tail + KEPT_GAP_MAX;
+            entry.is_empty = true;
+        } else if self.batches.is_empty() {
             entry.deleted = std::mem::take(&mut frame.deleted);
             entry.is_empty = frame.floor == frame.tail;
             entry.deletions_sent = frame.deletions_sent;
-        } else if frame.floor <= tail {
+            self.progress = Progress::Drained;
+        } else if frame.floor <= tail && !keeps_messages {
+            // Deletions wait for the last entry, whose messages may supersede the deleted ones.
             entry.floor = at.floor.get();
         }
         Some(entry)
@@ -97,7 +125,9 @@ impl Entries {
     /// Returns whether the frame changes the shard even without batches.
     fn changes_state(&self, at: &Positions, sources: &[pb::SourceStamp]) -> bool {
         let frame = &self.frame;
-        let has_reports = !self.has_started && (frame.ids.is_some() || frame.deletions_sent.is_some());
+        let awaits_less = (1..at.standby.complete_at.get()).contains(&frame.complete_at);
+        let has_reports = frame.ids.is_some() || frame.deletions_sent.is_some() || awaits_less;
+        let has_reports = has_reports && self.progress != Progress::Drained;
         let trims = frame.floor > at.floor.get() && at.floor < at.tail;
         let skips = frame.floor == frame.tail && frame.floor > at.tail.get();
         let is_ahead = |stamp: &pb::SourceStamp| {

@@ -219,11 +219,13 @@ impl Mirrors {
         let wants_consumers = mirrors_consumers(&self.local.broker);
         let request = pb::FollowRequest {
             consumers: wants_consumers,
+            complete_at: shared.positions().standby.complete_at.get(),
             ..follow_request(origin.stream, origin.index, (tail, &epochs))
         };
         let mut consumers = ConsumerImport::new(writer);
         let mut frames = Frames::new(self.links.open_feed(&origin.cluster, request).await?);
         let mut rounds_lacking = 0;
+        let mut has_ignored_deletions = false;
         let mut pipeline = Pipeline::new(writer, &self.permits);
         loop {
             let frame = if pipeline.is_empty() {
@@ -256,7 +258,10 @@ impl Mirrors {
                 progress.consumers = update.as_ref().map(|_| consumers.status());
             }
             let theirs = (frame.batches.is_empty() && frame.deleted.is_empty()).then_some((frame.tail, frame.messages));
+            let deletions_need = if frame.deleted.is_empty() { 0 } else { frame.complete_at };
             pipeline.store(frame).await?;
+            // An origin of an earlier release sends deletions too soon. A new feed repeats them.
+            has_ignored_deletions |= shared.positions().tail.get() < deletions_need;
             let is_upgraded = !wants_consumers && mirrors_consumers(&self.local.broker);
             if let Some(update) = update {
                 while !update.changes.is_empty() && !pipeline.is_empty() {
@@ -265,7 +270,7 @@ impl Mirrors {
                 consumers.store(update).await?;
                 task.progress.lock().consumers = Some(consumers.status());
             }
-            if is_upgraded || consumers.needs_resend() {
+            if is_upgraded || consumers.needs_resend() || (has_ignored_deletions && theirs.is_some()) {
                 return Ok(());
             }
             let at = shared.positions();

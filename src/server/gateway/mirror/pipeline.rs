@@ -68,7 +68,7 @@ impl<'a> Pipeline<'a> {
         }
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
         let mut entries = Entries::new(frame, stream, ENTRY_BYTES);
-        while !entries.is_drained() {
+        while entries.has_batches() {
             let part = pb::FollowFrame {
                 batches: entries.take_batches(),
                 ..entries.frame.clone()

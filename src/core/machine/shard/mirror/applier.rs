@@ -1,6 +1,7 @@
 //! Stores the origin's batches and repeats its deletions.
 
 use std::cell::RefCell;
+use std::ops::Range;
 
 use mainstem_protocol::feature::Feature;
 
@@ -13,14 +14,13 @@ use crate::machine::shard::publish::sources::SourcePositions;
 use crate::machine::shard::publish::subjects::Subjects;
 use crate::machine::shard::retention::Retention;
 use crate::machine::shard::schedules::Schedules;
-use crate::machine::shard::store::GAP_MAX;
-use crate::machine::shard::store::MessageStore;
 use crate::machine::shard::store::trim::{Rule, Trimmed};
+use crate::machine::shard::store::{GAP_MAX, MessageStore, single};
 use crate::model::{OF_SCHEDULE, OF_SOURCE, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// Maximum number of sequences that a mirror stores as deleted messages in order to keep its older ones.
-const KEPT_GAP_MAX: u64 = 1_000_000;
+/// Maximum number of sequences that one entry stores as deleted messages in order to keep a mirror's older ones.
+pub const KEPT_GAP_MAX: u64 = 1_000_000;
 
 thread_local! {
     static SUBJECTS: RefCell<Subjects> = RefCell::default();
@@ -68,7 +68,12 @@ impl MirrorApplier<'_> {
         let mut work = self.store.budget(level);
         // When the origin delivers a scheduled message, it deletes the original in the same log entry, but reports that
         // deletion only later. Find those originals now, so that the mirror also deletes them in the same entry.
-        let waited = self.schedules.follow(&mirror.batches);
+        let awaits_replacements = self.awaits_replacements(mirror);
+        let intact = mirror
+            .batches
+            .iter()
+            .filter(|batch| !awaits_replacements || batch.deleted.is_empty());
+        let waited = self.schedules.follow(intact);
         let stored = SUBJECTS.with_borrow_mut(|subjects| {
             subjects.clear();
             let stored = self.store_mirrored(view, sink, mirror, &known, subjects);
@@ -83,7 +88,9 @@ impl MirrorApplier<'_> {
             )));
         }
         self.store.delete_ranges(view, sink, waited)?;
-        self.store.delete_mirrored(view, sink, &mirror.deleted, &mut work)?;
+        if !awaits_replacements {
+            self.store.delete_mirrored(view, sink, &mirror.deleted, &mut work)?;
+        }
         // Trimming gets a separate work budget, so that repeating the same command always makes progress.
         let mut work = self.store.budget(level);
         let floor = Sequence::new(mirror.floor);
@@ -112,6 +119,38 @@ impl MirrorApplier<'_> {
         }
         self.dedup.forget_mirrored(sink, self.config, level);
         Ok(trimmed)
+    }
+
+    /// Returns whether the shard will be missing some replacements even after the command.
+    fn awaits_replacements(&self, mirror: &pb::Mirror) -> bool {
+        let end = match mirror.batches.last() {
+            Some(last) => last.to_stored().end(),
+            None if mirror.is_empty => Sequence::new(mirror.floor),
+            None => Sequence::FIRST,
+        };
+        Feature::CompleteCopies.is_active(self.store.level()) && end.max(self.store.tail()).get() < mirror.complete_at
+    }
+
+    /// Returns the messages of `subjects` below the origin's floor whose replacements are already stored. Deleting them
+    /// bounds the size of a mirror that never catches up.
+    fn superseded(
+        &self,
+        view: &dyn ShardView,
+        subjects: &mut Subjects,
+        floor: u64,
+    ) -> Result<Vec<Range<u64>>, ViewError> {
+        let kept = match self.config.max_per_subject {
+            0 if self.config.compact_after_us.is_some() => 1,
+            0 => return Ok(Vec::new()),
+            max => max as usize,
+        };
+        let mut superseded = Vec::new();
+        for (subject, ..) in subjects.sorted() {
+            let stored = self.store.newest_of_subject(view, subject, 4 * kept)?;
+            let older = stored.iter().skip(kept).map(|message| single(message.sequence));
+            superseded.extend(older.filter(|range| range.start < floor));
+        }
+        Ok(superseded)
     }
 
     /// Moves the tail past messages that the origin has trimmed. That deletes the older messages, unless the command
@@ -145,6 +184,7 @@ impl MirrorApplier<'_> {
         subjects: &mut Subjects,
     ) -> Result<Option<MirrorRejection>, ViewError> {
         let new = mirror.batches.iter().map(|batch| (batch.to_stored(), batch));
+        let had_messages = self.store.messages() > 0;
         let mut first = None;
         for (batch, mirrored) in new
             .filter(|(batch, _)| batch.end() > self.store.tail())
@@ -168,6 +208,10 @@ impl MirrorApplier<'_> {
         // `max_per_subject` is not enforced here, because the origin reports the deletions that the limit causes. The
         // mirror could also count wrongly, by including messages that the origin has deleted since.
         let Some(base) = first else { return Ok(None) };
+        if self.awaits_replacements(mirror) && self.store.floor().get() < mirror.floor && had_messages {
+            let superseded = self.superseded(view, subjects, mirror.floor)?;
+            self.store.delete_ranges(view, sink, superseded)?;
+        }
         self.store.put_postings(sink, self.config, subjects, base);
         self.retention.flush_ttls(sink, self.store.shard(), base);
         self.schedules.flush(sink, self.store.shard(), base);

@@ -14,6 +14,7 @@ use crate::machine::outcome::{MirrorOutcome, MirrorRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::TimeUs;
 use crate::wire::internal::v1 as pb;
+pub use applier::KEPT_GAP_MAX;
 use applier::MirrorApplier;
 
 impl ShardMachine {
@@ -49,7 +50,7 @@ impl ShardMachine {
         if Feature::WatchResync.is_active(level) {
             self.note_missed_marker(mirror);
         }
-        self.await_replacements(mirror.complete_at);
+        self.await_replacements(level, mirror.complete_at);
         let trimmed = self.at_level(level, |shard| {
             let mut applier = MirrorApplier {
                 config: &shard.config,

@@ -107,7 +107,7 @@ impl Schedules {
 
     /// Records which schedules a mirror's origin has delivered in `batches`. Returns the sequences of the one-time
     /// scheduled messages that the mirror must now delete.
-    pub fn follow(&mut self, batches: &[pb::MirroredBatch]) -> Vec<Range<u64>> {
+    pub fn follow<'a>(&mut self, batches: impl Iterator<Item = &'a pb::MirroredBatch>) -> Vec<Range<u64>> {
         let mut originals = Vec::new();
         for batch in batches {
             let Some(number) = batch.producer.filter(|number| number.epoch == OF_SCHEDULE) else {
