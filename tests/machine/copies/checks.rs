@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem::machine::ItemOutcome;
+use mainstem::machine::{ItemOutcome, PublishRejection};
 
 use super::model::{Fate, Model};
 use super::shard::Contents;
@@ -63,6 +63,7 @@ impl Model {
 
     /// The same rule for the producer's latest batches.
     pub fn check_producer(&self, promoted: &mut Copy, contents: &Contents, below: u64, time_us: u64) {
+        let is_incomplete = below < promoted.machine.tail().get();
         let latest = &self.batches[self.batches.len().saturating_sub(3)..];
         let outcomes = promoted.publish(time_us, latest.iter().map(|(item, _)| item.clone()).collect());
         for ((_, sequences), outcome) in latest.iter().zip(outcomes) {
@@ -74,6 +75,8 @@ impl Model {
                         .all(|sequence| self.is_accounted_for(sequence, contents));
                     assert!(is_stored, "a lost batch is a duplicate: {sequences:?}");
                 }
+                // This reports an unknown outcome, which only an incomplete copy may do.
+                ItemOutcome::Rejected(PublishRejection::ResponseEvicted { .. }) if is_incomplete => {}
                 other => assert!(
                     sequences.start >= below,
                     "a batch is forgotten: {sequences:?} got {other:?}"

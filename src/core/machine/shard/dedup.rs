@@ -250,6 +250,12 @@ impl Deduplication {
         self.ids_purged += (before - self.ids.len()) as u64;
     }
 
+    /// Forgets the IDs of the messages in the ascending ranges `lost`, and the responses to their batches.
+    pub fn forget_messages(&mut self, sink: &mut dyn ShardSink, lost: &[Range<u64>]) {
+        self.purge_ids(sink, |window, rewrite| window.purge_ranges(lost, rewrite));
+        self.producers.forget_responses_in(lost);
+    }
+
     /// Advances the two times that govern deduplication. New message IDs and producers get the timestamp `time`. Their
     /// age is measured against `earliest`, the time of the slowest clock in the cluster.
     ///

@@ -279,6 +279,9 @@ impl ShardMachine {
         self.revision = revision;
         if Feature::CompleteCopies.is_active(level) {
             self.remember_replacements(&config);
+            if !config.follows {
+                self.forget_unreplaced(view, sink, level)?;
+            }
         }
         self.retention.configure(&self.config, &config);
         self.store.configure(&config);

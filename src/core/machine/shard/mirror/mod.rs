@@ -4,6 +4,7 @@
 //! limits and duplicates are not checked again.
 
 mod applier;
+mod promotion;
 pub(super) mod state;
 
 use mainstem_protocol::feature::Feature;
