@@ -286,7 +286,8 @@ impl ShardMachine {
         self.retention.configure(&self.config, &config);
         self.store.configure(&config);
         if Feature::HistoryEdits.is_active(level) {
-            self.retention.configure_history(&mut self.store, &self.config, &config);
+            self.retention
+                .configure_history(&mut self.store, &self.config, &config, level);
         }
         let did_await = self.config.awaits_consumers;
         let did_follow = std::mem::replace(&mut self.config, config).follows;

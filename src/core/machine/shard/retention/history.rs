@@ -4,6 +4,8 @@
 
 use std::collections::HashMap;
 
+use mainstem_protocol::feature::Feature;
+
 use super::Retention;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::store::MessageStore;
@@ -17,9 +19,20 @@ const MESSAGES_PER_LOOKUP: usize = 4;
 
 impl Retention {
     /// Records which messages new settings may turn into excess messages.
-    pub fn configure_history(&self, store: &mut MessageStore, old: &pb::ShardConfig, new: &pb::ShardConfig) {
+    pub fn configure_history(
+        &self,
+        store: &mut MessageStore,
+        old: &pb::ShardConfig,
+        new: &pb::ShardConfig,
+        level: u32,
+    ) {
         // The origin of a mirror, or of a backup, may not have finished its own scan. A restore has no writer epoch.
-        let inherits_scan = old.follows && !new.follows && (store.has_excess() || new.epoch_mark == 0);
+        let is_unfinished = store.has_excess() || new.epoch_mark == 0;
+        // A forced promotion can precede the deletion of replaced values, which would reappear when the current ones
+        // expire. With a longer history, the shard cannot tell which messages the origin has deleted.
+        let is_forced = new.awaits_consumers;
+        let has_replaced = Feature::CompleteCopies.is_active(level) && is_forced && new.max_per_subject == 1;
+        let inherits_scan = old.follows && !new.follows && (is_unfinished || has_replaced);
         if self.bounds.max_per_subject == 0 {
             store.excess = 0..0;
         } else if inherits_scan || is_history_lowered(old.max_per_subject, new.max_per_subject) {
