@@ -49,6 +49,10 @@ impl FeedSource for Source {
         self.is_for_standby
     }
 
+    fn allows_ttls(&self) -> bool {
+        self.shard.borrow().machine.config().allow_ttl
+    }
+
     fn positions(&self) -> Positions {
         self.shard.borrow().positions()
     }

@@ -259,7 +259,9 @@ impl<S: FeedSource> ChangeFeed<S> {
             messages: at.messages,
             bytes: at.bytes,
             last_time_us: at.last_time.map_or(0, |time| time.get()),
-            has_schedules: at.has_schedules,
+            // The settings may have changed since `at` was sampled.
+            has_schedules: at.has_schedules || self.source.positions().has_schedules,
+            has_ttls: self.source.allows_ttls(),
             expired_marker,
             deletions_sent: self.deletions_sent(expired_marker),
             ..pb::FollowFrame::default()
@@ -370,6 +372,7 @@ impl<S: FeedSource> ChangeFeed<S> {
                 tail,
                 last_time_us: frame.last_time_us,
                 has_schedules: frame.has_schedules,
+                has_ttls: frame.has_ttls,
                 expired_marker: frame.expired_marker,
                 ..pb::FollowFrame::default()
             };

@@ -18,6 +18,8 @@ pub trait FeedSource {
     /// Returns whether the receiving cluster is the stream's standby.
     fn is_for_standby(&self) -> bool;
 
+    fn allows_ttls(&self) -> bool;
+
     fn positions(&self) -> Positions;
 
     /// See [`ChunkReader::source_progress`].
@@ -60,6 +62,10 @@ impl FeedSource for ClusterShard {
     fn is_for_standby(&self) -> bool {
         self.stream()
             .is_some_and(|stream| self.candidate.as_ref() == Some(&stream.spec.standby))
+    }
+
+    fn allows_ttls(&self) -> bool {
+        self.stream().is_some_and(|stream| stream.spec.allow_ttl)
     }
 
     fn positions(&self) -> Positions {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::broker::mirror::stored_count;
-use crate::broker::publish::instructions::for_accepted_batch;
+use crate::broker::publish::instructions::for_stored_batch;
 use crate::control::view::StreamView;
 use crate::machine::shard::KEPT_GAP_MAX;
 use crate::raft::Positions;
@@ -67,7 +67,8 @@ impl Entries {
 
     fn instructions_of(&self, batch: &pb::MirroredBatch) -> Option<pb::Instructions> {
         let stream = self.stream.as_ref()?;
-        for_accepted_batch(stream, &batch.batch, self.frame.has_schedules)
+        let has_ttls = self.frame.has_ttls || stream.spec.allow_ttl;
+        for_stored_batch(stream, &batch.batch, (has_ttls, self.frame.has_schedules))
     }
 
     /// Returns the next entry for a shard with the state `at` and the source positions `sources`, or `None` if it would

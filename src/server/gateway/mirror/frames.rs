@@ -106,6 +106,7 @@ fn join(one: pb::FollowFrame, next: pb::FollowFrame) -> pb::FollowFrame {
         batches,
         consumers,
         has_schedules: one.has_schedules || next.has_schedules,
+        has_ttls: one.has_ttls || next.has_ttls,
         ..next
     }
 }
