@@ -200,9 +200,8 @@ impl World {
         let origin = self.writer().shards[shard].clone();
         let page_size = self.rng.random_range(1..5);
         let mirror = self.regions[region].shards[shard].clone();
-        let former = self.regions[region].former[shard].take();
+        let former = self.regions[region].former[shard].clone();
         self.regions[region].links[shard].get_or_insert_with(|| {
-            let floor = origin.borrow().machine.floor();
             let source = Source {
                 shard: origin,
                 next: mirror.borrow().machine.tail(),
@@ -211,8 +210,9 @@ impl World {
             };
             let mut link = Link::open(source, &mirror.borrow());
             if let Some((former, common)) = former {
+                let tail = mirror.borrow().machine.tail();
                 link.in_flight
-                    .extend(reused_frame(former.borrow().chunk(Sequence::FIRST, 100), floor, common));
+                    .extend(reused_frame(former.borrow().chunk(tail, page_size), tail, common));
             }
             link
         })

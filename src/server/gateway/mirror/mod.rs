@@ -24,6 +24,7 @@ use self::consumers::ConsumerImport;
 use self::error::MirrorError;
 use self::frames::Frames;
 use self::pipeline::{NODE_IN_FLIGHT_MAX, Pipeline};
+use self::reuse::FormerCopy;
 use self::store::ShardWriter;
 use super::feed::mirrors_consumers;
 use super::leadership::Leadership;
@@ -33,7 +34,6 @@ use super::local::LocalCluster;
 use super::retry::retry_until_cancelled;
 use crate::base::Tasks;
 use crate::control::view::StreamView;
-use crate::machine::Epochs;
 use crate::model::{Sequence, ShardId, StreamId, micros};
 use crate::wire::{internal as pb, v1};
 
@@ -209,12 +209,24 @@ impl Mirrors {
         };
         // Wait until the shard has applied its mirror settings. Until then it may still accept publishes.
         writer.wait_for_settings().await?;
-        if let Some(quarantined) = origin.quarantined
-            && let Err(error) = self.seed_from_quarantined(quarantined, writer).await
-        {
-            // Not fatal, because the mirror can fetch all these messages from the origin instead.
-            tracing::debug!(%shard, problem = error.to_string(), "cannot reuse messages from the quarantined stream");
+        // A failure is not fatal, because the mirror can fetch all these messages from the origin instead.
+        let log = |error: &MirrorError| tracing::debug!(%shard, %error, "cannot reuse the messages of the former copy");
+        if let Ok(Some(former)) = FormerCopy::find(writer, &self.links).await.inspect_err(log) {
+            self.follow_feed(task, writer, former.floor).await?;
+            let _ = former.copy_to(writer).await.inspect_err(log);
         }
+        self.follow_feed(task, writer, Sequence::new(u64::MAX)).await
+    }
+
+    /// Stores the frames of one feed. Stops after batches that reach the sequence `until`.
+    async fn follow_feed(
+        &self,
+        task: &MirrorTask,
+        writer: ShardWriter<'_>,
+        until: Sequence,
+    ) -> Result<(), MirrorError> {
+        let origin = writer.origin;
+        let shared = writer.shard;
         let (epochs, tail) = shared.epochs();
         let wants_consumers = mirrors_consumers(&self.local.broker);
         let request = pb::FollowRequest {
@@ -259,13 +271,17 @@ impl Mirrors {
             }
             let theirs = (frame.batches.is_empty() && frame.deleted.is_empty()).then_some((frame.tail, frame.messages));
             let deletions_need = if frame.deleted.is_empty() { 0 } else { frame.complete_at };
+            let is_last = frame.batches.last().is_some_and(|last| last.base >= until.get());
             pipeline.store(frame).await?;
+            if is_last {
+                return pipeline.finish().await;
+            }
             // An origin of an earlier release sends deletions too soon. A new feed repeats them.
             has_ignored_deletions |= shared.positions().tail.get() < deletions_need;
             let is_upgraded = !wants_consumers && mirrors_consumers(&self.local.broker);
             if let Some(update) = update {
-                while !update.changes.is_empty() && !pipeline.is_empty() {
-                    pipeline.finish_oldest().await?;
+                if !update.changes.is_empty() {
+                    pipeline.finish().await?;
                 }
                 consumers.store(update).await?;
                 task.progress.lock().consumers = Some(consumers.status());
@@ -287,47 +303,6 @@ impl Mirrors {
                 );
             }
         }
-    }
-
-    /// Fills a new mirror with the messages that the quarantined former copy has in common with the origin, so that
-    /// those messages do not cross the link again.
-    async fn seed_from_quarantined(&self, quarantined: StreamId, writer: ShardWriter<'_>) -> Result<(), MirrorError> {
-        let (origin, shared) = (writer.origin, writer.shard);
-        let stream = self.local.control.view().stream_by_id(quarantined);
-        let Some(stream) = stream.filter(|stream| stream.state == v1::StreamState::Active) else {
-            return Ok(());
-        };
-        let access = self.local.broker.shard(&stream, origin.index)?;
-        let (epochs, at) = self.local.committed_state(&access).await?;
-        let tail = at.tail;
-        if tail <= shared.positions().tail {
-            return Ok(());
-        }
-        let common = self
-            .links
-            .common_prefix(&origin.cluster, origin.stream, origin.index, (tail, &epochs))
-            .await?;
-        let common = common.unwrap_or(Sequence::FIRST);
-        let empty = follow_request(origin.stream, origin.index, (Sequence::FIRST, &Epochs::default()));
-        let their_floor = Sequence::new(self.links.first_frame(&origin.cluster, empty).await?.floor);
-        let mut parts = self
-            .local
-            .broker
-            .mirroring()
-            .chunk_reader(&access, shared.positions().tail);
-        while shared.positions().tail < common {
-            let part = parts.next().await?;
-            let count = part.batches.len();
-            let Some(frame) = reuse::reused_frame(part, their_floor, common) else {
-                break;
-            };
-            let is_last = frame.batches.len() < count;
-            writer.store(frame).await?;
-            if is_last {
-                break;
-            }
-        }
-        Ok(())
     }
 
     /// Returns the status of the shards that this node is mirroring.

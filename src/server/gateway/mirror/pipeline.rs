@@ -61,9 +61,7 @@ impl<'a> Pipeline<'a> {
             && frame.floor < frame.tail
             && frame.floor <= shared.positions().floor.get();
         if !only_adds {
-            while !self.is_empty() {
-                self.finish_oldest().await?;
-            }
+            self.finish().await?;
             return self.writer.store(frame).await;
         }
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
@@ -94,9 +92,7 @@ impl<'a> Pipeline<'a> {
 
     /// Applies the origin's floor without its new messages, so that a purge at the origin frees a full disk here.
     async fn store_only_trim(&mut self, frame: pb::FollowFrame) -> Result<(), MirrorError> {
-        while !self.is_empty() {
-            self.finish_oldest().await?;
-        }
+        self.finish().await?;
         let tail = self.writer.shard.positions().tail.get();
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
         // Keep messages that the new ones may supersede, unless the origin is empty.
@@ -126,6 +122,14 @@ impl<'a> Pipeline<'a> {
             self.finish_oldest().await?;
         }
         Ok(None)
+    }
+
+    /// Waits until all proposed entries are applied.
+    pub async fn finish(&mut self) -> Result<(), MirrorError> {
+        while !self.is_empty() {
+            self.finish_oldest().await?;
+        }
+        Ok(())
     }
 
     /// Waits until the oldest proposed Raft log entry is applied. If the shard rejected that entry, for example after a
