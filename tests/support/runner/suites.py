@@ -4,7 +4,7 @@
 PROCESS_PER_TEST = {"cluster", "node", "raft_cluster", "simulation"}
 
 # Each test file in these directories is a job.
-PROCESS_PER_FILE = ["src/python/tests", "tests/external/commands", "tests/external/nats"]
+PROCESS_PER_FILE = ["src/python/tests", "tests/external/commands", "tests/external/nats", "tests/external/standby"]
 
 NEED_TOOLS = [
     "tests/external/backup",

@@ -1,0 +1,44 @@
+"""An idempotent Kafka producer that repeats batches on demand, which client libraries cannot do."""
+
+import socket
+import struct
+import time
+
+PRODUCE, INIT_PRODUCER_ID = 0, 22
+NULL, ALL_ACKS, TIMEOUT_MS = -1, -1, 20_000
+# A record with no key, the value "x" and no headers.
+RECORD = b"\x0e\x00\x00\x00\x01\x02x\x00"
+
+
+def crc32c(data: bytes) -> int:
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = (crc >> 1) ^ (0x82F63B78 * (crc & 1))
+    return crc ^ 0xFFFFFFFF
+
+
+class KafkaProducer:
+    def __init__(self, address: str, topic: str) -> None:
+        self._port = int(address.rpartition(":")[2])
+        self._topic = struct.pack(">h", len(topic)) + topic.encode()
+        self._time_ms = int(time.time() * 1000)
+        response = self._call(INIT_PRODUCER_ID, 0, struct.pack(">hi", NULL, TIMEOUT_MS))
+        _, error, self._id, self._epoch = struct.unpack(">ihqh", response)
+        assert error == 0
+
+    def produce(self, sequence: int) -> tuple[int, int]:
+        """Sends a batch of one record to partition 0, and returns the error code and the offset."""
+        body = struct.pack(">hiqqqhii", 0, 0, self._time_ms, self._time_ms, self._id, self._epoch, sequence, 1) + RECORD
+        batch = struct.pack(">qiibI", 0, len(body) + 9, NULL, 2, crc32c(body)) + body
+        request = struct.pack(">hhii", NULL, ALL_ACKS, TIMEOUT_MS, 1) + self._topic
+        response = self._call(PRODUCE, 3, request + struct.pack(">iii", 1, 0, len(batch)) + batch)
+        return struct.unpack_from(">hq", response, len(self._topic) + 12)
+
+    def _call(self, api: int, version: int, body: bytes) -> bytes:
+        request = struct.pack(">hhih", api, version, 1, NULL) + body
+        with socket.create_connection(("127.0.0.1", self._port), 60) as connection, connection.makefile("rb") as reader:
+            connection.sendall(struct.pack(">i", len(request)) + request)
+            size, _ = struct.unpack(">ii", reader.read(8))
+            return reader.read(size - 4)

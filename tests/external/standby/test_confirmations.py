@@ -1,0 +1,122 @@
+"""No response depends on state that the standby is missing."""
+
+import pytest
+
+from deployment import create_bucket, create_stream, eventually, holds_within, wait_for_settings
+
+# The shards of a stream reconcile their consumers every 30 seconds.
+RECONCILIATION_SECONDS = 36
+WRITER_GET = "/v1/kv/state/key?consistency=writer"
+
+
+@pytest.mark.parametrize("change", ["new-consumer", "wider-filter"])
+def test_acknowledged_message_survives_if_the_first_shard_misses_a_consumer_change(deployment, change):
+    eu, us = deployment.add("eu"), deployment.add("us", nodes=3)
+    us.protect(eu)
+    create_stream(eu, us, "orders", shards=2, dedicated=True, retention="interest")
+    subject = next(one for one in (f"orders.{n}" for n in range(64)) if eu.client.publish(one).shard == 1)
+    eu.client.create_consumer("orders", "old" if change == "new-consumer" else "billing", filters=["orders.old"])
+    eventually(lambda: us.client.consumers("orders"))
+    assert eu.client.publish(subject).mirrored
+    first, second = (shard.replicas[0].node_name for shard in us.client.stream("orders").proto.shards)
+    assert first != second
+    leader = next(node for node in us.nodes if node.folder.name == first)
+    deployment.route(leader, eu.nodes[0]).set(held=True)
+
+    declare = eu.client.create_consumer if change == "new-consumer" else eu.client.update_consumer
+    declare("orders", "billing", filters=["orders.>"])
+    was_acknowledged = eu.try_publish(subject, "kept")
+    if not was_acknowledged:
+        deployment.heal(eu, us)
+        eventually(lambda: eu.try_publish(subject, "kept"))
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    if was_acknowledged:
+        holds_within(RECONCILIATION_SECONDS, lambda: us.client.stream("orders").messages == 0, interval=1)
+    assert us.client.stream("orders").messages > 0
+    assert "kept" in us.finish_jobs("orders", "billing", us.client.stream("orders").messages)
+
+
+@pytest.mark.parametrize("local_filter", ["orders.us", "orders.>"], ids=["narrower-filter", "same-filter"])
+def test_acknowledged_message_survives_a_conflicting_local_consumer(deployment, regions, local_filter):
+    eu, us = regions
+    create_stream(eu, us, "orders", retention="interest")
+    us.client.create_consumer("orders", "billing", filters=[local_filter])
+    eu.client.create_consumer("orders", "billing", filters=["orders.>"])
+    if local_filter == "orders.>":
+        assert eu.client.publish("orders.eu", "kept", id="1").mirrored
+    elif not eu.try_publish("orders.eu", "kept"):
+        us.client.delete_consumer("orders", "billing")
+        eventually(lambda: eu.try_publish("orders.eu", "kept"))
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    # A fetch moves the consumer past the messages that its filter excludes.
+    status, body = us.http("POST", "/v1/streams/orders/consumers/billing/next?wait=1s")
+    assert status == 200, body
+    assert not holds_within(3, lambda: us.client.stream("orders").messages == 0, interval=0.5)
+
+
+def test_acknowledged_schedule_is_delivered_after_a_failover(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders")
+    eu.client.create_consumer("orders", "billing")
+    eventually(lambda: us.client.consumers("orders"))
+    wait_for_settings(eu, us, "orders")
+    eu.client.update_stream("orders", allow_schedules=True)
+    assert eu.client.publish("orders", "due", delay=3, id="1").mirrored
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    assert us.finish_jobs("orders", "billing", 1) == ["due"]
+
+
+@pytest.fixture
+def outdated_writer(deployment, regions):
+    """`eu` is cut off, and `us` has taken over and changed a key."""
+    eu, us = regions
+    create_bucket(eu, us, "state").put("key", "old")
+    assert eu.http("GET", WRITER_GET) == (200, "old")
+    deployment.cut(eu, us)
+    us.client.promote_mirror("KV_state", force=True)
+    us.client.bucket("state").put("key", "new")
+    return eu, us
+
+
+def test_writer_get_fails_in_a_region_that_is_cut_off(outdated_writer):
+    eu, _ = outdated_writer
+    status, body = eu.http("GET", WRITER_GET)
+    assert status != 200, body
+
+
+def test_writer_get_is_not_stale_when_the_link_returns(deployment, outdated_writer):
+    eu, us = outdated_writer
+    eventually(lambda: eu.link_states() == ["LINK_STATE_DOWN"], interval=0.5)
+    deployment.heal(eu, us)
+
+    def has_detected_takeover():
+        assert eu.http("GET", WRITER_GET) != (200, "old")
+        return eu.client.stream("KV_state").proto.written_in == "us"
+
+    eventually(has_detected_takeover, interval=0.02)
+
+
+@pytest.mark.parametrize(
+    ("reason", "settings"),
+    [
+        pytest.param("SUBJECT_FULL", {"max_per_subject": 1, "discard": "new-per-subject"}, id="subject"),
+        pytest.param("STREAM_FULL", {"max_messages": 2, "discard": "new"}, id="stream"),
+    ],
+)
+def test_limit_does_not_reveal_an_unconfirmed_message(deployment, regions, reason, settings):
+    eu, us = regions
+    create_stream(eu, us, "orders", **settings)
+    assert eu.client.publish("orders.1", "confirmed", id="1").mirrored
+    deployment.cut(eu, us)
+    assert eu.store_without_ack("orders", "/v1/pub/orders.2", b"unconfirmed")
+
+    assert not eu.try_publish("orders.2", "retry")
+    deployment.heal(eu, us)
+    eventually(lambda: reason in eu.http("POST", "/v1/pub/orders.2", "retry")[1])
+    assert us.payloads("orders") == ["confirmed", "unconfirmed"]

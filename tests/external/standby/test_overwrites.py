@@ -1,0 +1,121 @@
+"""A mirror never applies a deletion before the message that replaces the deleted one."""
+
+import os
+import time
+
+import pytest
+
+from deployment import create_bucket, eventually, holds_within
+
+KEYS = [f"k{index}" for index in range(20)]
+VALUE_BYTES = 300_000
+# One frame of the feed, and a part of the next.
+PARTIAL_FEED_BYTES = 3_000_000
+
+
+def wait_until_applied(feed, mirror):
+    """Waits until the feed has used its allowance, and the mirror's tail has stopped advancing."""
+    holds_within(15, feed.is_exhausted)
+    tail = None
+    while tail != (tail := mirror.tail("KV_state")):
+        time.sleep(1)
+
+
+def test_failover_keeps_a_key_that_is_overwritten_while_the_feed_lags(deployment, regions):
+    eu, us = regions
+    bucket = create_bucket(eu, us, "state")
+    bucket.put("unchanged", "first")
+    bucket.put("key", "first")
+    large = os.urandom(750_000)
+    feed = deployment.feed(eu, us)
+
+    def put_after_backlog(fillers, value):
+        puts = [*((f"filler{index}", large) for index in fillers), ("key", value)]
+        if not all(eu.store_without_ack("KV_state", f"/v1/kv/state/{key}", payload) for key, payload in puts):
+            pytest.skip("the machine is too busy to store the backlog before the writer rejects puts")
+
+    feed.set(allowance=0)
+    put_after_backlog(range(10), b"second")
+    # The feed advances enough to find the first value deleted, but not enough to read the second.
+    feed.set(allowance=2 * len(large))
+    holds_within(5, feed.is_exhausted, interval=0.01)
+    put_after_backlog(range(10, 14), large)
+    # The second value is now a hole, and only half of the third value arrives.
+    feed.set(allowance=12.5 * len(large))
+    wait_until_applied(feed, us)
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    promoted = us.client.bucket("state")
+    assert {"unchanged", "key"} <= set(promoted.keys())
+    assert promoted.get("key").value in (b"first", b"second", large)
+
+
+@pytest.mark.parametrize("durability", ["mirrored", "quorum"], ids=["lowered", "asynchronous"])
+def test_failover_during_a_catch_up_keeps_every_key(deployment, regions, durability):
+    eu, us = regions
+    bucket = create_bucket(eu, us, "state", durability)
+    for key in KEYS:
+        bucket.put(key, "first")
+    eventually(lambda: us.tail("KV_state") == eu.tail("KV_state"))
+    deployment.lose(us)
+    if durability == "mirrored":
+        eu.run("region lower-durability --standby us --yes")
+    large = os.urandom(VALUE_BYTES)
+    for key in [*KEYS, KEYS[0]]:
+        bucket.put(key, large)
+    feed = deployment.feed(eu, us)
+    feed.set(allowance=PARTIAL_FEED_BYTES)
+    us.start()
+    wait_until_applied(feed, us)
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    promoted = us.client.bucket("state")
+    assert sorted(promoted.keys()) == sorted(KEYS)
+    assert all(promoted.get(key).value in (b"first", large) for key in KEYS)
+
+
+def test_third_region_keeps_a_key_whose_overwrite_was_not_confirmed(deployment, regions):
+    eu, us = regions
+    ap = deployment.add("ap")
+    bucket = create_bucket(eu, us, "state")
+    bucket.put("unchanged", "first")
+    ap.client.create_mirror("KV_state", "eu")
+    ap.wait_for_mirror("KV_state")
+    deployment.lose(ap)
+    revision = bucket.put("key", "acknowledged")
+    deployment.cut(eu, us)
+    assert eu.store_without_ack("KV_state", "/v1/kv/state/key", b"unconfirmed")
+    ap.start()
+    # A correct feed may withhold this revision.
+    holds_within(4, lambda: ap.tail("KV_state") > revision)
+    deployment.lose(eu)
+    us.fail_over(eu)
+    us.client.bucket("state").put("later", "last")
+
+    eventually(lambda: "last" in ap.payloads("KV_state"))
+    assert ap.payloads("KV_state") == ["first", "acknowledged", "last"]
+    ap.client.promote_mirror("KV_state")
+    assert ap.client.bucket("state").get("key").value == b"acknowledged"
+
+
+def test_unfinished_first_copy_is_reported(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    bucket = eu.client.create_bucket("state")
+    for value in (b"first", os.urandom(VALUE_BYTES)):
+        for key in KEYS:
+            bucket.put(key, value)
+    feed = deployment.feed(eu, us)
+    feed.set(allowance=PARTIAL_FEED_BYTES)
+    us.protect(eu)
+    eventually(us.stream_names)
+    wait_until_applied(feed, us)
+    deployment.lose(eu)
+
+    reports = ("region status", "region failover --from eu --force --dry-run")
+    for line in reports:
+        assert "never been complete" in us.run(line, succeeds=None)
+    eu.start()
+    us.wait_for_mirror("KV_state")
+    eventually(lambda: all("never been complete" not in us.run(line, succeeds=None) for line in reports), interval=1)

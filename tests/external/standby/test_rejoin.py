@@ -1,0 +1,81 @@
+"""A region that rejoins receives the whole state of a stream."""
+
+import pytest
+
+from deployment import create_stream, eventually
+from kafka_producer import KafkaProducer
+from scenarios import JOBS, busy_stream, expire_jobs_in_the_old_region, finish_jobs_in_the_old_region, publish_jobs
+from servers import ANY_PORT
+
+
+def fail_over_with_an_unconfirmed_message(deployment, eu, us):
+    deployment.cut(eu, us)
+    assert eu.store_without_ack("orders", "/v1/pub/orders", b"unconfirmed")
+    us.fail_over(eu)
+    deployment.heal(eu, us)
+    eu.wait_for_takeover("orders")
+
+
+def test_failback_keeps_the_ids_of_finished_jobs(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", retention="work-queue", duplicate_window=3600)
+    eu.client.create_consumer("orders", "worker")
+    publish_jobs(eu)
+    assert eu.finish_jobs("orders", "worker", len(JOBS)) == JOBS
+    eu.client.publish("orders", "waiting")
+    eventually(lambda: us.payloads("orders") == ["waiting"])
+    fail_over_with_an_unconfirmed_message(deployment, eu, us)
+    assert us.client.publish("orders", JOBS[0], id=JOBS[0]).duplicate
+    eu.fail_back(us)
+
+    assert sum(ack.duplicate for ack in publish_jobs(eu)) == len(JOBS)
+    assert eu.payloads("orders") == ["waiting"]
+
+
+def test_failback_keeps_the_offsets_of_trimmed_kafka_batches(deployment):
+    eu, us = deployment.add("eu", "--kafka-listen", ANY_PORT), deployment.add("us")
+    us.protect(eu)
+    create_stream(eu, us, "orders", max_messages=2)
+    assert eu.client.publish("orders", "first", id="1").mirrored
+    producer = KafkaProducer(eu.nodes[0].kafka, "orders")
+    acks = [producer.produce(sequence) for sequence in range(4)]
+    assert not any(error for error, _ in acks)
+    assert producer.produce(0) == acks[0]
+    fail_over_with_an_unconfirmed_message(deployment, eu, us)
+    # Both copies now have the same floor, so the rejoin can reuse the old one.
+    us.client.publish("orders", "later")
+    eu.fail_back(us)
+    assert eu.client.publish("orders", "last", id="2").sequence
+
+    for sequence, ack in enumerate(acks):
+        assert producer.produce(sequence) == ack
+
+
+@pytest.mark.parametrize(
+    "history", [finish_jobs_in_the_old_region, expire_jobs_in_the_old_region], ids=["consumed", "expired"]
+)
+def test_rejoin_fetches_deleted_messages_before_the_level_is_restored(deployment, regions, history):
+    eu, us = regions
+    history(deployment, eu, us)
+    with busy_stream(us):
+        eventually(lambda: eu.client.rejoin_mirror("orders"))
+        eventually(lambda: us.is_level_in_force("orders"))
+        assert eu.payloads("orders")[: len(JOBS)] == JOBS
+    eventually(lambda: eu.stream_names() == ["orders"])
+    expected = us.payloads("orders")
+    deployment.lose(us)
+    eu.client.promote_mirror("orders", force=True)
+    assert eu.payloads("orders") == expected
+
+
+def test_failback_rebuilds_an_incomplete_copy_without_stalling_publishes(deployment, regions):
+    eu, us = regions
+    finish_jobs_in_the_old_region(deployment, eu, us)
+    with busy_stream(us) as durations:
+        eu.fail_back(us)
+
+    assert max(durations) < 15
+    assert eu.payloads("orders") == JOBS + ["later"] * len(durations)
+    assert eu.finish_jobs("orders", "audit", len(JOBS)) == JOBS
+    eventually(lambda: eu.is_level_in_force("orders"))
+    eventually(lambda: eu.stream_names() == ["orders"])

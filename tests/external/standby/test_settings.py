@@ -1,0 +1,108 @@
+"""A standby follows its writer's local limits and grants."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from deployment import create_stream, eventually, wait_for_settings
+from servers import cli, program
+
+LIMITS = {"local_bytes": 100_000, "local_age": 3600}
+
+
+def set_tier(deployment, region):
+    region.run(f"cluster tier set {deployment.folder}/objects-{region.name}")
+
+
+def local_limits(region):
+    spec = region.spec("orders")
+    return {"local_bytes": spec.local_bytes, "local_age": spec.local_age_us // 1_000_000}
+
+
+def test_mirror_follows_local_limits_until_they_are_overridden(deployment, regions):
+    eu, us = regions
+    for region in regions:
+        set_tier(deployment, region)
+    create_stream(eu, us, "orders")
+    eu.client.update_stream("orders", **LIMITS)
+    eventually(lambda: local_limits(us) == LIMITS, 15)
+    for index in range(4):
+        eu.client.publish("orders", os.urandom(200_000), id=str(index))
+    eventually(lambda: us.client.stream("orders").proto.shards[0].offloaded_bytes)
+
+    overridden = {"local_bytes": 200_000, "local_age": 7200}
+    us.client.update_stream("orders", **overridden)
+    eu.client.update_stream("orders", local_bytes=300_000, local_age=60)
+    wait_for_settings(eu, us, "orders")
+    assert local_limits(us) == overridden
+
+
+@pytest.mark.parametrize("role", ["mirror", "promoted"])
+def test_local_limits_arrive_once_the_standby_has_a_tier(deployment, regions, role):
+    eu, us = regions
+    set_tier(deployment, eu)
+    create_stream(eu, us, "orders")
+    eu.client.update_stream("orders", **LIMITS)
+    wait_for_settings(eu, us, "orders")
+    if role == "promoted":
+        deployment.lose(eu)
+        us.fail_over(eu)
+    else:
+        assert "tier" in us.run("region status", succeeds=None)
+
+    set_tier(deployment, us)
+    eventually(lambda: local_limits(us) == LIMITS, 15)
+
+
+def test_rebuilt_region_regains_its_local_limits(deployment, regions):
+    eu, us = regions
+    for region in regions:
+        set_tier(deployment, region)
+    create_stream(eu, us, "orders", **LIMITS)
+    deployment.lose(eu)
+    us.fail_over(eu)
+    shutil.rmtree(eu.nodes[0].folder / "data")
+    eu.start()
+    deployment.link(eu, renew=True)
+    eu.fail_back(us)
+
+    set_tier(deployment, eu)
+    eventually(lambda: local_limits(eu) == local_limits(us) == LIMITS, 15)
+    eu.client.create_stream("orders", durability="mirrored", **LIMITS)
+
+
+def test_revocation_reaches_the_standby_after_export_and_apply(deployment, tmp_path):
+    subprocess.check_output([program(), "certs", "--clusters", "eu,us", "--out", tmp_path])
+    tls = "--gateway-ca {0}/ca.pem --gateway-cert {0}/{1}.pem --gateway-key {0}/{1}-key.pem"
+    eu, us = (deployment.add(name, *tls.format(tmp_path, name).split()) for name in ("eu", "us"))
+    us.protect(eu)
+    create_stream(eu, us, "payments", "quorum")
+    us.client.create_stream("reports")
+    for here, there in ((eu, us), (us, eu)):
+        key_file = tmp_path / f"{here.name}-admin.key"
+        here.run(f"user create admin --role admin --key-out {key_file}")
+        here.key_file = key_file
+        here.run("access close --yes")
+        here.run(f"gateway add {there.name} --share users")
+    eu.run(f"user create app --read payments --publish payments --key-out {tmp_path}/app.key")
+    key = (tmp_path / "app.key").read_text().strip()
+
+    def read_status(stream):
+        return us.http("GET", f"/v1/streams/{stream}/messages?consistency=local", Authorization=f"Bearer {key}")[0]
+
+    eventually(lambda: read_status("payments") == 200)
+    exported = cli(us.address, "--key-file", str(us.key_file), "export")
+    # The export may omit a user that has only carried grants.
+    header = '[users."eu/app"]'
+    before, _, section = exported.partition(header)
+    grant = '{ actions = ["read"], stream = "reports" }'
+    section = (section or "\ngrants = []\n").replace("grants = [", f"grants = [{grant},", 1)
+    (tmp_path / "us.toml").write_text(before + header + section)
+    us.run(f"apply {tmp_path}/us.toml")
+    eventually(lambda: read_status("reports") == 200)
+
+    eu.run("revoke app read payments")
+    eventually(lambda: read_status("payments") == 403, 15)
+    assert read_status("reports") == 200
