@@ -49,7 +49,7 @@ impl StreamAdmin {
         current: &v1::StreamSpec,
         writer: &str,
     ) -> Result<(), AdminError> {
-        let mut comparable = super::mirrors::with_local_settings(spec::as_declared(requested, current), current);
+        let mut comparable = spec::as_declared(requested, current).with_options_of(current, |option| option.is_local());
         if comparable.sources != current.sources {
             // The program may name its sources as seen from the writer.
             let own = self.local.view.cluster().unwrap_or_default().cluster_name;

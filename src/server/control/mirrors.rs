@@ -41,16 +41,6 @@ pub fn localize_sources(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> 
     named.filter(is_other).collect()
 }
 
-/// The settings that a mirror does not take from its writer.
-pub(crate) const LOCAL_SETTINGS: [&str; 5] = ["replicas", "placement", "dedicated", "local_age_us", "local_bytes"];
-
-pub(crate) fn with_local_settings(mut spec: v1::StreamSpec, own: &v1::StreamSpec) -> v1::StreamSpec {
-    for option in STREAM.iter().filter(|option| LOCAL_SETTINGS.contains(&option.path)) {
-        option.copy(own, &mut spec);
-    }
-    spec
-}
-
 impl StreamAdmin {
     /// Creates a mirror of another cluster's stream and waits until its shards exist. `spec` must be normalised. The
     /// returned `bool` is true if the mirror already existed.
@@ -195,7 +185,7 @@ impl StreamAdmin {
         if let Some(what) = stream.unconfirmed_mirror() {
             return Err(AdminError::Refused(MetaRejection::InFlight { what }));
         }
-        let mut spec = with_local_settings(theirs.clone(), &stream.spec);
+        let mut spec = theirs.clone().with_options_of(&stream.spec, |option| option.is_local());
         spec.sources = localize_sources(theirs, clusters);
         self.check_durability(&spec)?;
         let own = (&stream.spec, self.local.view.feature_level());

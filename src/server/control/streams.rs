@@ -15,6 +15,7 @@ use crate::base::boxed;
 use crate::machine::placement::Settings;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{Revision, Sequence, ShardId, StreamId};
+use crate::wire::options;
 use crate::wire::{internal as pb, spec, v1};
 
 /// Timeout for a committed change of a stream to appear in this node's copy of the catalog.
@@ -406,7 +407,7 @@ impl StreamAdmin {
         if let Some(copy) = current.written_elsewhere()
             && !paths
                 .iter()
-                .all(|path| super::mirrors::LOCAL_SETTINGS.contains(&path.as_str()))
+                .all(|path| options::find(options::STREAM, path).is_some_and(|option| option.is_local()))
         {
             let (name, cluster) = (requested.name.clone(), copy.cluster.clone());
             return Err(AdminError::IsMirror { name, cluster });

@@ -82,7 +82,8 @@ pub mod copying {
     pub use crate::mirror::entries::Entries;
     pub use crate::mirror::reuse::reused_frame;
     pub use crate::standby::confirmed_by;
-    pub use crate::standby::retention::{MissingInterest, settings};
+    pub use crate::standby::interest::MissingInterest;
+    pub use crate::standby::settings::settings_report;
 }
 
 /// Connects to nodes of other clusters over TLS, and verifies which cluster they belong to.

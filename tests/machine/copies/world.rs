@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use mainstem::control::view::StreamView;
-use mainstem::gateway::copying::{MissingInterest, confirmed_by, reused_frame, settings};
+use mainstem::gateway::copying::{MissingInterest, confirmed_by, reused_frame, settings_report};
+use mainstem::machine::FEATURE_LEVEL;
 use mainstem::model::Sequence;
 use mainstem_core::wire::internal::v1 as pb;
 use mainstem_core::wire::spec::shard_config;
@@ -239,10 +240,9 @@ impl World {
         let standby = &self.regions[STANDBY];
         let mirror = standby.shards[shard].borrow();
         let report = pb::FollowFrame {
-            retention: Some(settings(&standby.stream.spec)),
             complete_tail: standby.complete_tail(shard),
             epochs: mirror.machine.epochs().stored().to_vec(),
-            ..Default::default()
+            ..settings_report(&standby.stream.spec, FEATURE_LEVEL)
         };
         let writer = &self.regions[WRITER];
         let mut origin = writer.shards[shard].borrow_mut();

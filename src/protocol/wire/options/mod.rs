@@ -24,6 +24,7 @@ macro_rules! option {
 mod added;
 mod consumer;
 mod display;
+mod mirroring;
 mod stream;
 mod value;
 
@@ -33,6 +34,7 @@ pub use added::{BASE_VERSION, first_inactive, inherit, merge_from_cluster};
 pub use consumer::CONSUMER;
 use display::Line;
 pub use display::{Section, lines};
+pub use mirroring::Mirroring;
 pub use stream::STREAM;
 pub use value::{Slot, Unit, Value};
 
@@ -46,6 +48,8 @@ pub struct SpecOption<S> {
     pub is_editable: bool,
     /// The cluster version that is required to set the option.
     pub since: Option<u32>,
+    /// `None` for a consumer option, which a mirror receives with its consumer.
+    pub mirroring: Option<Mirroring>,
     pub is_in_json: bool,
     /// The flag of the `create` command, without the leading hyphens.
     pub flag: Option<&'static str>,
@@ -111,6 +115,7 @@ impl<S> SpecOption<S> {
             path,
             is_editable: false,
             since: None,
+            mirroring: None,
             is_in_json: true,
             flag: None,
             help: None,
@@ -131,6 +136,11 @@ impl<S> SpecOption<S> {
 
     const fn since(mut self, feature: Feature) -> Self {
         self.since = Some(feature.version());
+        self
+    }
+
+    const fn mirror(mut self, mirroring: Mirroring) -> Self {
+        self.mirroring = Some(mirroring);
         self
     }
 

@@ -1,5 +1,6 @@
 //! The table of stream options.
 
+use super::Mirroring::{Confirmed, Followed, Local, Overridable, Required};
 use super::Section::{ConsoleLimits, ConsolePublishing, ConsoleRemoval, InfoFeatures, InfoLimits};
 use super::Unit::{Bytes, Messages, Micros, Plain};
 use super::display::line;
@@ -17,38 +18,40 @@ const CODECS: &[&str] = &["none", "lz4", "zstd"];
 /// options, such as "4, by key", or that list several values are written by the command line and the console.
 #[rustfmt::skip]
 pub const STREAM: &[Row] = &[
-    option!(namespace, |s| Value::Text(&s.namespace)).slot(|s| Slot::Name(&mut s.namespace)).form(2, "Namespace", ""),
-    option!(name, |s| Value::Text(&s.name))
+    option!(namespace, |s| Value::Text(&s.namespace)).mirror(Followed)
+        .slot(|s| Slot::Name(&mut s.namespace)).form(2, "Namespace", ""),
+    option!(name, |s| Value::Text(&s.name)).mirror(Followed)
         .slot(|s| Slot::Name(&mut s.name)).form(1, "Name", "Letters, digits, - and _"),
-    option!(description, |s| Value::Text(&s.description)).editable().flag("description")
+    option!(description, |s| Value::Text(&s.description)).mirror(Followed).editable().flag("description")
         .slot(|s| Slot::Text(&mut s.description)).form(2, "Description", ""),
-    option!(subjects, |s| Value::Subjects(&s.subjects)).editable().flag("subject")
+    option!(subjects, |s| Value::Subjects(&s.subjects)).mirror(Followed).editable().flag("subject")
         .slot(|s| Slot::List(&mut s.subjects)).form(1, "Subjects", "Separated by spaces. Default: NAME and NAME.>"),
-    option!(partitioning, |s| Value::Partitioning(s.partitioning.as_ref())).flag("partition-by"),
+    option!(partitioning, |s| Value::Partitioning(s.partitioning.as_ref())).mirror(Followed).flag("partition-by"),
     // In JSON output, the key `shards` holds the list of shards instead of their number.
-    option!(shards, |s| number(s.shards, s.shards > 1)).without_json().flag("shards")
+    option!(shards, |s| number(s.shards, s.shards > 1)).mirror(Followed).without_json().flag("shards")
         .slot(|s| Slot::Count(&mut s.shards)).form(3, "Shards", "Cannot be changed later"),
-    option!(replicas, |s| number(s.replicas, s.replicas > 1)).editable().flag("replicas")
+    option!(replicas, |s| number(s.replicas, s.replicas > 1)).mirror(Local).editable().flag("replicas")
         .slot(|s| Slot::Count(&mut s.replicas)).form(8, "Replicas", "1 to 7"),
-    option!(limits.max_age_us, |s| optional(limits(s).max_age_us, Micros)).editable().flag("max-age")
+    option!(limits.max_age_us, |s| optional(limits(s).max_age_us, Micros)).mirror(Confirmed).editable().flag("max-age")
         .slot(|s| Slot::Duration(&mut limits_mut(s).max_age_us)).form(3, "Maximum age", "Such as 7d. Empty: unlimited")
         .lines(&[
             line(InfoLimits, 1, "max age", "{}").or("no limit"),
             line(ConsoleLimits, 1, "Maximum age", "{}").or("unlimited"),
         ]),
-    option!(limits.max_bytes, |s| optional(limits(s).max_bytes, Bytes)).editable().flag("max-bytes")
+    option!(limits.max_bytes, |s| optional(limits(s).max_bytes, Bytes)).mirror(Confirmed).editable().flag("max-bytes")
         .slot(|s| Slot::Size(&mut limits_mut(s).max_bytes)).form(4, "Size per shard", "Such as 1GiB. Empty: unlimited")
         .lines(&[
             line(InfoLimits, 2, "max bytes", "{} per shard").or("no limit"),
             line(ConsoleLimits, 2, "Size per shard", "{}").or("unlimited"),
         ]),
-    option!(limits.max_messages, |s| optional(limits(s).max_messages, Messages)).editable().flag("max-messages")
+    option!(limits.max_messages, |s| optional(limits(s).max_messages, Messages)).mirror(Confirmed)
+        .editable().flag("max-messages")
         .slot(|s| Slot::Limit(&mut limits_mut(s).max_messages)).form(5, "Messages per shard", "Empty: unlimited")
         .lines(&[
             line(InfoLimits, 3, "max messages", "{} per shard").or("no limit"),
             line(ConsoleLimits, 3, "Messages per shard", "{}").or("unlimited"),
         ]),
-    option!(limits.max_message_bytes, |s| optional(limits(s).max_message_bytes, Bytes))
+    option!(limits.max_message_bytes, |s| optional(limits(s).max_message_bytes, Bytes)).mirror(Confirmed)
         .editable().flag("max-message-size")
         .slot(|s| Slot::SmallSize(&mut limits_mut(s).max_message_bytes))
         .form(9, "Maximum message size", "Empty: the server's limit")
@@ -56,56 +59,59 @@ pub const STREAM: &[Row] = &[
             line(InfoLimits, 4, "max message size", "{}").or("the server's limit"),
             line(ConsolePublishing, 1, "Maximum message size", "{}").or("the server's limit"),
         ]),
-    option!(limits.discard, |s| Value::Discard(limits(s).discard())).editable().flag("discard")
+    option!(limits.discard, |s| Value::Discard(limits(s).discard())).mirror(Confirmed).editable().flag("discard")
         .slot(|s| Slot::Choice(&mut limits_mut(s).discard, &["delete the oldest", "reject new messages"]))
         .form(7, "At a limit", ""),
-    option!(duplicate_window_us, |s| optional(s.duplicate_window_us, Micros)).editable().flag("duplicate-window")
+    option!(duplicate_window_us, |s| optional(s.duplicate_window_us, Micros)).mirror(Confirmed)
+        .editable().flag("duplicate-window")
         .slot(|s| Slot::Duration(&mut s.duplicate_window_us)).form(10, "Deduplication window", "Default: 2m")
         .lines(&[line(ConsolePublishing, 2, "Deduplication window", "{}")]),
     option!(duplicate_ids_max, |s| {
         number(s.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT), s.duplicate_ids_max.is_some())
-    }).editable().flag("duplicate-ids"),
-    option!(metadata, |s| Value::Pairs(&s.metadata)).editable().flag("metadata"),
-    option!(durability, |s| Value::Durability(s.durability()))
+    }).mirror(Confirmed).editable().flag("duplicate-ids"),
+    option!(metadata, |s| Value::Pairs(&s.metadata)).mirror(Followed).editable().flag("metadata"),
+    option!(durability, |s| Value::Durability(s.durability())).mirror(Confirmed)
         .since(Feature::MirroredDurability).editable().flag("durability")
         .help("With `mirrored`, an ack also waits until a standby region has stored the message")
         .slot(|s| Slot::Choice(&mut s.durability, &["quorum", "mirrored"]))
         .form(14, "Durability", "Mirrored: acks also wait for a standby region"),
-    option!(dedicated).editable().flag("dedicated"),
-    option!(placement, |s| Value::Placement(s.placement.as_ref())).editable().flag("placement"),
-    option!(sources, |s| Value::Sources(&s.sources)).since(Feature::Sources).editable().flag("source"),
-    option!(retention, |s| Value::Retention(s.retention())).since(ExtendedStreamOptions).flag("retention")
+    option!(dedicated).mirror(Local).editable().flag("dedicated"),
+    option!(placement, |s| Value::Placement(s.placement.as_ref())).mirror(Local).editable().flag("placement"),
+    option!(sources, |s| Value::Sources(&s.sources)).mirror(Followed).since(Feature::Sources).editable().flag("source"),
+    option!(retention, |s| Value::Retention(s.retention())).mirror(Confirmed)
+        .since(ExtendedStreamOptions).flag("retention")
         .slot(|s| Slot::Choice(&mut s.retention, &["limits", "interest", "work queue"]))
         .form(4, "Retention policy", "Cannot be changed later"),
-    option!(max_per_subject, |s| nonzero(s.max_per_subject, Plain))
+    option!(max_per_subject, |s| nonzero(s.max_per_subject, Plain)).mirror(Required(Feature::HistoryEdits))
         .since(ExtendedStreamOptions).editable().flag("max-per-subject")
         .slot(|s| Slot::Count(&mut s.max_per_subject)).form(6, "Messages per subject", "Empty: unlimited")
         .lines(&[line(InfoFeatures, 1, "max per subject", "{} messages")]),
     // Set by `mainstem stream seal`.
-    option!(sealed).since(ExtendedStreamOptions).editable().lines(&[
+    option!(sealed).mirror(Confirmed).since(ExtendedStreamOptions).editable().lines(&[
         line(InfoFeatures, 5, "sealed", "no message is added or removed; the limits have no effect"),
     ]),
-    option!(deny_delete).since(ExtendedStreamOptions).editable().flag("deny-delete").lines(&[
+    option!(deny_delete).mirror(Confirmed).since(ExtendedStreamOptions).editable().flag("deny-delete").lines(&[
         line(InfoFeatures, 7, "not allowed", "deleting single messages"),
         line(ConsoleRemoval, 2, "Deleting messages", "not allowed").or("allowed"),
     ]),
-    option!(deny_purge).since(ExtendedStreamOptions).editable().flag("deny-purge").lines(&[
+    option!(deny_purge).mirror(Confirmed).since(ExtendedStreamOptions).editable().flag("deny-purge").lines(&[
         line(InfoFeatures, 6, "not allowed", "purges"),
         line(ConsoleRemoval, 1, "Purging", "not allowed").or("allowed"),
     ]),
     // Set by `--discard new-per-subject`.
-    option!(discard_new_per_subject).since(ExtendedStreamOptions).editable(),
-    option!(first_sequence, |s| number(s.first_sequence.max(1), s.first_sequence > 1))
+    option!(discard_new_per_subject).mirror(Confirmed).since(ExtendedStreamOptions).editable(),
+    option!(first_sequence, |s| number(s.first_sequence.max(1), s.first_sequence > 1)).mirror(Followed)
         .since(ExtendedStreamOptions).flag("first-sequence")
         .lines(&[line(ConsolePublishing, 8, "First sequence", "{}")]),
-    option!(counters).since(ExtendedStreamOptions).flag("counters").lines(&[
+    option!(counters).mirror(Followed).since(ExtendedStreamOptions).flag("counters").lines(&[
         line(InfoFeatures, 3, "counters", "each message adds to the total of its subject"),
         line(ConsolePublishing, 7, "Counters", "each subject is a counter"),
     ]),
-    option!(transform, |s| Value::Transform(s.transform.as_ref()))
+    option!(transform, |s| Value::Transform(s.transform.as_ref())).mirror(Followed)
         .since(ExtendedStreamOptions).flag("subject-transform")
         .lines(&[line(InfoFeatures, 2, "subject transform", "{}")]),
-    option!(allow_ttl).since(ExtendedStreamOptions).editable().flag("allow-ttl").alias("allow-msg-ttl")
+    option!(allow_ttl).mirror(Confirmed)
+        .since(ExtendedStreamOptions).editable().flag("allow-ttl").alias("allow-msg-ttl")
         .help("Allow per-message TTLs (`mainstem pub --ttl`). `false` does not affect stored messages")
         .form(11, "Allow message TTLs", "")
         .lines(&[
@@ -113,7 +119,7 @@ pub const STREAM: &[Row] = &[
             line(ConsolePublishing, 3, "Message TTLs", "allowed").or("not allowed"),
         ]),
     // Requires `allow_ttl`, so it needs no version check of its own.
-    option!(delete_marker_ttl_us, |s| optional(s.delete_marker_ttl_us, Micros))
+    option!(delete_marker_ttl_us, |s| optional(s.delete_marker_ttl_us, Micros)).mirror(Confirmed)
         .editable().flag("delete-marker-ttl").alias("subject-del-markers-ttl")
         .help("When the last message of a subject expires, store a delete marker for this long so that readers \
                notice; `none` disables markers")
@@ -122,12 +128,13 @@ pub const STREAM: &[Row] = &[
             line(InfoFeatures, 9, "delete markers", "kept for {}"),
             line(ConsolePublishing, 4, "Delete marker TTL", "{}"),
         ]),
-    option!(allow_rollup).since(ExtendedStreamOptions).editable().flag("allow-rollup").form(12, "Allow rollups", "")
+    option!(allow_rollup).mirror(Confirmed)
+        .since(ExtendedStreamOptions).editable().flag("allow-rollup").form(12, "Allow rollups", "")
         .lines(&[
             line(InfoFeatures, 4, "roll-ups", "messages may replace earlier ones"),
             line(ConsolePublishing, 5, "Rollups", "allowed").or("not allowed"),
         ]),
-    option!(allow_schedules)
+    option!(allow_schedules).mirror(Confirmed)
         .since(ExtendedStreamOptions).editable().flag("allow-schedules").alias("allow-msg-schedules")
         .help("Allow scheduled messages (`mainstem pub --delay`, `--at` and `--every`). `false` does not cancel \
                existing schedules")
@@ -136,41 +143,46 @@ pub const STREAM: &[Row] = &[
             line(InfoFeatures, 10, "schedules", "allowed"),
             line(ConsolePublishing, 6, "Schedules", "allowed").or("not allowed"),
         ]),
-    option!(standby, |s| Value::Text(&s.standby)).since(Feature::MirroredDurability).editable().flag("standby")
+    option!(standby, |s| Value::Text(&s.standby)).mirror(Followed)
+        .since(Feature::MirroredDurability).editable().flag("standby")
         .help("Linked cluster for which mirrored acks wait [default: the first one that mirrors the stream]")
         .slot(|s| Slot::Text(&mut s.standby))
         .lines(&[line(ConsolePublishing, 9, "Durability", "mirrored to {}")]),
-    option!(compression, |s| choice(s.compression, s.compression().as_str_name(), CODECS))
+    option!(compression, |s| choice(s.compression, s.compression().as_str_name(), CODECS)).mirror(Followed)
         .since(Feature::StreamCompression).editable().flag("compression")
         .help("Compress the batches that nodes build from unary, HTTP and NATS publishes and from sources. Publish \
                sessions, such as `mainstem pub`, keep their own codec")
         .slot(|s| Slot::Choice(&mut s.compression, CODECS)).form(15, "Compression", "For batches that nodes build")
         .lines(&[line(InfoFeatures, 11, "compression", "{}"), line(ConsolePublishing, 10, "Compression", "{}")]),
-    option!(local_age_us, |s| optional(s.local_age_us, Micros)).since(Feature::Tiering).editable().flag("local-age")
+    option!(local_age_us, |s| optional(s.local_age_us, Micros)).mirror(Overridable)
+        .since(Feature::Tiering).editable().flag("local-age")
         .help("Offload older messages to the cluster's tier (`mainstem cluster tier`); `none` removes the limit")
         .slot(|s| Slot::Duration(&mut s.local_age_us)).form(16, "Local age", "Older messages move to the tier")
         .lines(&[line(InfoLimits, 5, "local age", "{}"), line(ConsoleLimits, 4, "Local age", "{}")]),
-    option!(local_bytes, |s| optional(s.local_bytes, Bytes)).since(Feature::Tiering).editable().flag("local-bytes")
+    option!(local_bytes, |s| optional(s.local_bytes, Bytes)).mirror(Overridable)
+        .since(Feature::Tiering).editable().flag("local-bytes")
         .help("Offload the oldest messages beyond this size per shard to the cluster's tier; `none` removes the limit")
         .slot(|s| Slot::Size(&mut s.local_bytes)).form(17, "Local size per shard", "The excess moves to the tier")
         .lines(&[line(InfoLimits, 6, "local bytes", "{} per shard"), line(ConsoleLimits, 5, "Local size per shard", "{}")]),
-    option!(explicit_shards).since(Feature::ExplicitShards).flag("explicit-shards")
+    option!(explicit_shards).mirror(Required(Feature::ExplicitShards))
+        .since(Feature::ExplicitShards).flag("explicit-shards")
         .help("Let producers choose the shard. Kafka producers need this if there are several shards")
         .lines(&[
             line(InfoFeatures, 12, "shard of a message", "chosen by its producer"),
             line(ConsolePublishing, 11, "Shard of a message", "chosen by its producer"),
         ]),
-    option!(compact_after_us, |s| optional(s.compact_after_us, Micros))
+    option!(compact_after_us, |s| optional(s.compact_after_us, Micros)).mirror(Required(Feature::Compaction))
         .since(Feature::Compaction).editable().flag("compact-after")
         .help("Delete the earlier messages of a subject once a newer one has this age. Cannot be enabled later")
         .slot(|s| Slot::Duration(&mut s.compact_after_us))
         .lines(&[line(InfoFeatures, 13, "compaction", "after {}"), line(ConsoleLimits, 6, "Compaction after", "{}")]),
-    option!(tombstone_ttl_us, |s| optional(s.tombstone_ttl_us, Micros))
+    option!(tombstone_ttl_us, |s| optional(s.tombstone_ttl_us, Micros)).mirror(Confirmed)
         .since(Feature::Compaction).editable().flag("tombstone-ttl")
         .help("With --compact-after, remove a delete marker after this further time; `none` keeps it")
         .slot(|s| Slot::Duration(&mut s.tombstone_ttl_us))
         .lines(&[line(InfoFeatures, 14, "tombstones", "kept for {}"), line(ConsoleLimits, 7, "Tombstone TTL", "{}")]),
-    option!(kafka_topic, |s| Value::Text(&s.kafka_topic)).since(Feature::Kafka).flag("kafka-topic")
+    option!(kafka_topic, |s| Value::Text(&s.kafka_topic)).mirror(Required(Feature::Kafka))
+        .since(Feature::Kafka).flag("kafka-topic")
         .help("Name for Kafka clients, which has dots in place of some underscores [default: the stream's name]")
         .slot(|s| Slot::Text(&mut s.kafka_topic))
         .lines(&[line(InfoFeatures, 15, "Kafka topic", "{}"), line(ConsolePublishing, 12, "Kafka topic", "{}")]),

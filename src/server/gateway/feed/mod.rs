@@ -26,6 +26,7 @@ use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::model::limits::ACK_PENDING_MAX;
 use crate::service::{ServiceError, drained};
+use crate::wire::options::STREAM;
 use crate::wire::{internal as pb, raised_limits};
 
 /// Interval at which a call that streams an idle shard sends the shard's current range of sequences, so that the
@@ -77,15 +78,8 @@ pub(super) async fn follow(
     }
     let access = broker.shard(&stream, request.shard)?;
     let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
-    // An older cluster would drop these settings, and they cannot be added later.
-    let spec = &stream.spec;
-    let is_newer = spec.explicit_shards || spec.compact_after_us.is_some() || !spec.kafka_topic.is_empty();
-    if !request.gathers && is_newer && !Feature::ExplicitShards.is_active(request.feature_level) {
-        let why = format!(
-            "a mirror of stream {:?} needs cluster version 5; upgrade the mirroring cluster",
-            stream.spec.name
-        );
-        return Err(ServiceError::new(reason::MIRROR_FAILED, why));
+    if !request.gathers {
+        check_options(&stream, request.feature_level)?;
     }
     if request.probe {
         return Ok(futures_util::stream::empty().boxed());
@@ -151,6 +145,20 @@ fn adapt_to_older_cluster(frame: &mut pb::FollowFrame) -> Result<(), ServiceErro
         spec.max_ack_pending = spec.max_ack_pending.min(ACK_PENDING_MAX as u32);
     }
     Ok(())
+}
+
+/// Fails if a mirror at `level` would drop an option that it needs.
+fn check_options(stream: &StreamView, level: u32) -> Result<(), ServiceError> {
+    let unknown = STREAM
+        .iter()
+        .filter(|option| option.is_inactive(level) && option.is_unsafe_at(level));
+    let needed = unknown.filter(|option| option.value(&stream.spec).is_set());
+    let Some(version) = needed.filter_map(|option| option.since).max() else {
+        return Ok(());
+    };
+    let name = &stream.spec.name;
+    let why = format!("a mirror of stream {name:?} needs cluster version {version}; upgrade the mirroring cluster");
+    Err(ServiceError::new(reason::MIRROR_FAILED, why))
 }
 
 /// Rejects mirroring of a detached stream, which is a former mirror that was made independent. Clusters do not exchange

@@ -1,9 +1,10 @@
 //! Mirrored durability. The leader of each shard follows the tail of the standby's mirror, and commits it to the shard's
 //! log, which releases the waiting acks and readers. See `docs/internals/regions.md`.
 
+pub(super) mod interest;
 mod maintenance;
 pub(super) mod report;
-pub(super) mod retention;
+pub(super) mod settings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ const LAG_LIMIT: Duration = Duration::from_secs(2);
 /// Returns the sequence below which the standby that sent `frame` has the messages of the local copy. A promotion of the
 /// standby starts a new epoch, so nothing that it stores afterwards counts.
 pub fn confirmed_by(frame: pb::FollowFrame, stream: &StreamView, epochs: &Epochs, tail: Sequence) -> Sequence {
-    if frame.retention != Some(retention::settings(&stream.spec)) {
+    if !settings::has_settings(&frame, &stream.spec) {
         return Sequence::FIRST;
     }
     let theirs = Sequence::new(frame.complete_tail).max(Sequence::FIRST);
@@ -99,7 +100,7 @@ impl Gateway {
         let (group, shard) = leader.ok_or("the shard's leader has changed")?;
         group.read_barrier().await?;
         let mut feed = self.open_confirmations(stream, place.index).await?;
-        let mut interest = retention::MissingInterest::default();
+        let mut interest = interest::MissingInterest::default();
         while shard.moved_to(group.id).is_none() {
             let mut frame = feed.next().await?;
             while let Some(Ok(later)) = feed.next().now_or_never() {

@@ -8,6 +8,7 @@ use futures_util::stream::{BoxStream, try_unfold};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::settings::settings_report;
 use crate::Gateway;
 use crate::base::reason;
 use crate::broker::Consistency;
@@ -89,33 +90,21 @@ impl Reporter {
                 "its mirror has no reachable leader",
             ));
         }
-        let stream = local
-            .broker
-            .view()
-            .stream_of(self.place.shard)
-            .filter(|stream| stream.state == v1::StreamState::Active);
-        let copy = stream.as_ref().and_then(|stream| stream.copy.as_ref());
-        if !copy.is_some_and(|copy| copy.role() == pb::CopyRole::Mirror && copy.cluster == self.writer) {
+        let is_mirror = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.cluster == self.writer;
+        let stream = local.broker.view().stream_of(self.place.shard);
+        let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
+        let Some(stream) = stream.filter(|stream| stream.copy.as_ref().is_some_and(is_mirror)) else {
             let message = format!("its copy of the stream is not a mirror of {}", self.writer);
             return Err(ServiceError::new(reason::MIRROR_FAILED, message));
-        }
-        // Read the tail first, so that the epochs cover it.
-        let tail = access.positions().standby.complete_tail;
-        let retention = stream.map(|stream| super::retention::settings(&stream.spec));
-        let interest = if retention
-            .as_ref()
-            .is_some_and(|spec| spec.retention() == v1::RetentionPolicy::Interest)
-        {
-            Some(local.broker.consumers().consumer_summary(&access, false).await?)
-        } else {
-            None
         };
-        Ok(pb::FollowFrame {
-            retention,
-            interest,
-            complete_tail: tail.get(),
-            epochs: local.broker.mirroring().epochs_of(&access).await?.stored().to_vec(),
-            ..pb::FollowFrame::default()
-        })
+        let level = local.broker.view().feature_level();
+        let mut report = settings_report(&stream.spec, level);
+        // Read the tail first, so that the epochs cover it.
+        report.complete_tail = access.positions().standby.complete_tail.get();
+        report.epochs = local.broker.mirroring().epochs_of(&access).await?.stored().to_vec();
+        if stream.spec.retention() == v1::RetentionPolicy::Interest {
+            report.interest = Some(local.broker.consumers().consumer_summary(&access, false).await?);
+        }
+        Ok(report)
     }
 }

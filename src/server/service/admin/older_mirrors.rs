@@ -8,6 +8,7 @@ use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
 use crate::wire::jetstream;
+use crate::wire::options::STREAM;
 use crate::wire::v1::StreamSpec;
 use crate::wire::{raised_limits, spec};
 
@@ -28,8 +29,11 @@ fn newer_setting(settings: &StreamSpec) -> Option<String> {
 
 /// Returns the name of a setting whose change needs cluster version 4.
 fn newer_change(old: &StreamSpec, new: &StreamSpec) -> Option<String> {
-    if old.max_per_subject != new.max_per_subject {
-        return Some("max_per_subject".to_owned());
+    let mut required = STREAM
+        .iter()
+        .filter(|option| option.is_unsafe_at(Feature::OlderMirrorCheck.version() - 1));
+    if let Some(changed) = required.find(|option| option.value(old).to_string() != option.value(new).to_string()) {
+        return Some(changed.path.to_owned());
     }
     newer_setting(new).filter(|setting| newer_setting(old).as_ref() != Some(setting))
 }

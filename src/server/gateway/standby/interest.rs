@@ -1,26 +1,12 @@
-//! Withholds confirmations while a promotion of the standby could delete the confirmed messages, because settings and
-//! consumers reach a mirror later than messages.
+//! Withholds the confirmations of an interest stream while a promotion of the standby would delete the messages, because
+//! their consumers have not arrived.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
-use crate::wire::{internal as pb, v1};
-
-/// Returns the settings that decide which messages and IDs a stream retains.
-pub fn settings(spec: &v1::StreamSpec) -> v1::StreamSpec {
-    v1::StreamSpec {
-        limits: spec.limits,
-        max_per_subject: spec.max_per_subject,
-        compact_after_us: spec.compact_after_us,
-        tombstone_ttl_us: spec.tombstone_ttl_us,
-        retention: spec.retention,
-        allow_ttl: spec.allow_ttl,
-        duplicate_window_us: spec.duplicate_window_us,
-        ..Default::default()
-    }
-}
+use crate::wire::internal as pb;
 
 /// The consumers of an interest stream whose current filters the standby is missing.
 #[derive(Default)]
