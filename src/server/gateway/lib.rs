@@ -82,7 +82,7 @@ pub mod copying {
     pub use crate::mirror::entries::Entries;
     pub use crate::mirror::reuse::reused_frame;
     pub use crate::standby::confirmed_by;
-    pub use crate::standby::interest::MissingInterest;
+    pub use crate::standby::interest::{MissingInterest, surviving_consumers};
     pub use crate::standby::settings::settings_report;
 }
 

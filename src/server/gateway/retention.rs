@@ -218,6 +218,11 @@ impl RetentionCheck<'_> {
     }
 }
 
+/// Returns whether a consumer with the settings `ours` retains every new message that one with `theirs` does.
+pub(super) fn retains_as_much(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> bool {
+    spec_mismatch(ours, theirs).is_none()
+}
+
 fn spec_mismatch(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> Option<Mismatch> {
     if !covers(&ours.filters, &theirs.filters) {
         Some(Mismatch::Filters)

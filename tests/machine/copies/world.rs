@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use mainstem::control::view::StreamView;
-use mainstem::gateway::copying::{MissingInterest, confirmed_by, reused_frame, settings_report};
+use mainstem::gateway::copying::{MissingInterest, confirmed_by, reused_frame, settings_report, surviving_consumers};
 use mainstem::machine::FEATURE_LEVEL;
 use mainstem::model::Sequence;
 use mainstem_core::wire::internal::v1 as pb;
@@ -249,7 +249,10 @@ impl World {
         let tail = origin.machine.tail();
         let mut confirmed = confirmed_by(report, &writer.stream, origin.machine.epochs(), tail);
         if self.kind == Kind::Interest {
-            let theirs = mirror.consumer_summary();
+            let theirs = surviving_consumers(
+                &mirror.consumer_summary(),
+                &standby.shards[0].borrow().consumer_summary(),
+            );
             confirmed = confirmed.min(self.interest[shard].limit(tail, &origin.statuses(), &theirs));
         }
         origin.apply(|machine, _, sink| machine.apply_confirm(sink, confirmed.get()));

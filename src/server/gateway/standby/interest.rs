@@ -6,7 +6,37 @@ use std::sync::Arc;
 
 use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
+use crate::retention::retains_as_much;
 use crate::wire::internal as pb;
+
+fn filter_revision(summary: &pb::ConsumerSummary, id: u64) -> Option<u64> {
+    summary
+        .filter_revisions
+        .get(summary.ids.binary_search(&id).ok()?)
+        .copied()
+}
+
+/// Returns the consumers of a mirrored shard that would survive a promotion, after which the first shard decides.
+pub fn surviving_consumers(own: &pb::ConsumerSummary, first: &pb::ConsumerSummary) -> pb::ConsumerSummary {
+    let mut surviving = own.clone();
+    let followed = own.ids.iter().copied().zip(own.filter_revisions.iter().copied());
+    let shared = followed.filter(|(id, revision)| filter_revision(first, *id) >= Some(*revision));
+    (surviving.ids, surviving.filter_revisions) = shared.unzip();
+    surviving
+}
+
+/// Returns whether the standby has a consumer, or a local one with its name that retains the same messages.
+fn is_retained(status: &ConsumerStatus, theirs: &pb::ConsumerSummary) -> bool {
+    let own = &status.consumer;
+    if filter_revision(theirs, own.id) == Some(own.filter_revision) {
+        return true;
+    }
+    match theirs.namesakes.iter().find(|namesake| namesake.name == status.name()) {
+        Some(namesake) => own.spec.as_ref().is_some_and(|spec| retains_as_much(namesake, spec)),
+        // An earlier release reports only the name.
+        None => theirs.conflicts.iter().any(|name| name == status.name()),
+    }
+}
 
 /// The consumers of an interest stream whose current filters the standby is missing.
 #[derive(Default)]
@@ -29,12 +59,7 @@ impl MissingInterest {
         let previous = std::mem::take(&mut self.since);
         for status in consumers {
             let own = &status.consumer;
-            let revision = theirs
-                .ids
-                .binary_search(&own.id)
-                .ok()
-                .and_then(|at| theirs.filter_revisions.get(at));
-            if revision != Some(&own.filter_revision) && !theirs.conflicts.iter().any(|name| name == status.name()) {
+            if !is_retained(status, theirs) {
                 self.since
                     .insert(own.id, *previous.get(&own.id).unwrap_or(&self.compared_at));
             }

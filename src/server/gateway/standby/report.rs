@@ -8,12 +8,13 @@ use futures_util::stream::{BoxStream, try_unfold};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::interest::surviving_consumers;
 use super::settings::settings_report;
 use crate::Gateway;
 use crate::base::reason;
-use crate::broker::Consistency;
 use crate::broker::read::reader::ShardReader;
-use crate::control::view::ShardPlace;
+use crate::broker::{Consistency, ShardAccess};
+use crate::control::view::{ShardPlace, StreamView};
 use crate::feed::HEARTBEAT_INTERVAL;
 use crate::model::Sequence;
 use crate::service::{ServiceError, drained};
@@ -29,6 +30,8 @@ struct Reporter {
     reader: ShardReader,
     reported: pb::FollowFrame,
     polls_until: Instant,
+    /// The consumers of the stream's first shard when they were last needed.
+    first_shard: pb::ConsumerSummary,
 }
 
 pub(crate) async fn follow(
@@ -48,6 +51,7 @@ pub(crate) async fn follow(
         place: access.place,
         reported: pb::FollowFrame::default(),
         polls_until: Instant::now(),
+        first_shard: pb::ConsumerSummary::default(),
         gateway,
         writer,
     };
@@ -103,8 +107,26 @@ impl Reporter {
         report.complete_tail = access.positions().standby.complete_tail.get();
         report.epochs = local.broker.mirroring().epochs_of(&access).await?.stored().to_vec();
         if stream.spec.retention() == v1::RetentionPolicy::Interest {
-            report.interest = Some(local.broker.consumers().consumer_summary(&access, false).await?);
+            report.interest = Some(self.interest(&stream, &access).await?);
         }
         Ok(report)
+    }
+
+    /// Returns the shard's consumers that a promotion would keep.
+    async fn interest(
+        &mut self,
+        stream: &StreamView,
+        access: &ShardAccess,
+    ) -> Result<pb::ConsumerSummary, ServiceError> {
+        let broker = &self.gateway.local.broker;
+        let own = broker.consumers().consumer_summary(access, false).await?;
+        if self.place.index == 0 || surviving_consumers(&own, &self.first_shard).ids == own.ids {
+            return Ok(own);
+        }
+        self.first_shard = broker
+            .consumers()
+            .consumer_summary(&broker.shard(stream, 0)?, false)
+            .await?;
+        Ok(surviving_consumers(&own, &self.first_shard))
     }
 }

@@ -287,6 +287,7 @@ impl ShardHandle {
                 summary.filter_revisions.push(status.consumer.filter_revision);
             } else if let Some(shadowed) = status.shadowed {
                 summary.conflicts.push(status.name().to_owned());
+                summary.namesakes.extend(status.consumer.spec.clone());
                 summary.digest = summary.digest.wrapping_add(shadowed.digest);
             }
         }
