@@ -272,7 +272,11 @@ fn describe_lag(mirror: &Mirror) -> String {
 
 fn problem(mirror: &Mirror) -> &str {
     let mut problems = mirror.shards.iter().map(|shard| shard.problem.as_str());
-    problems.find(|problem| !problem.is_empty()).unwrap_or_default()
+    let defect = mirror.shards.iter().find_map(|shard| shard.completeness().defect());
+    problems
+        .find(|problem| !problem.is_empty())
+        .or(defect)
+        .unwrap_or_default()
 }
 
 fn print(mirror: &Mirror, format: FormatArg, text: impl FnOnce() -> String) -> Result<(), Failure> {
@@ -509,7 +513,9 @@ async fn wait_until_caught_up(client: &Client, stream: &str) -> Result<Mirror, F
     let mut last_report = Instant::now();
     loop {
         let mirror = find_mirror(client, stream).await?;
-        let is_late = |shard: &MirrorShard| shard.behind_us.is_none_or(|behind| behind > CAUGHT_UP_US);
+        let is_late = |shard: &MirrorShard| {
+            shard.completeness().defect().is_some() || shard.behind_us.is_none_or(|behind| behind > CAUGHT_UP_US)
+        };
         if mirror.role() != MirrorRole::Mirror || !mirror.shards.iter().any(is_late) {
             return Ok(mirror);
         }

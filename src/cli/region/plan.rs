@@ -2,7 +2,7 @@
 //! else is remembered, so an interrupted command can be repeated.
 
 use super::display_name;
-use super::status::{describe_lag, describe_listing, state_name};
+use super::status::{describe_lag, describe_listing, state_name, warnings};
 use crate::client::proto::{GetRegionStatusRequest, RegionStatus, RegionStream, RegionStreamState as State};
 use crate::output;
 use crate::units::{show_quantity, show_time_us};
@@ -75,6 +75,7 @@ impl Selection {
             }
             State::WrittenHere => Step::Done,
             State::TakenOver => Step::Run(Action::Rejoin),
+            State::Mirrored if stream.completeness().defect().is_some() => Step::Wait,
             State::Mirrored if stream.behind_us.is_some_and(|lag| lag <= CAUGHT_UP_US) => Step::Run(Action::Promote),
             State::Mirrored | State::Pending if reason.is_empty() => Step::Wait,
             State::Mirrored | State::Pending | State::Stalled => Step::Blocked(reason),
@@ -108,6 +109,8 @@ impl Selection {
                 "only if {} has lowered the level or changed the standby",
                 self.query.cluster
             )
+        } else if let Some(defect) = stream.completeness().defect() {
+            format!("possible: {defect}")
         } else {
             "possible".to_owned()
         }
@@ -167,6 +170,13 @@ impl Selection {
             .count();
         if promoted.iter().any(|stream| stream.mirrored_durability) {
             text += &format!(" Mirrored durability will be lowered until {from} has rejoined.");
+        }
+        for stream in promoted
+            .iter()
+            .filter(|stream| !warnings(stream).is_empty())
+            .take(LISTED_NAMES_MAX)
+        {
+            text += &format!(" {}: {}.", display_name(stream), warnings(stream).join("; "));
         }
         if unknown > 0 {
             text += &format!(" The lag of {} is unknown.", show_quantity(unknown as u64, "mirror"));

@@ -33,6 +33,19 @@ pub(super) fn state_name(state: State) -> &'static str {
     }
 }
 
+/// Returns the ways in which a copy differs from its origin, apart from its lag.
+pub(super) fn warnings(stream: &RegionStream) -> Vec<&str> {
+    stream.completeness().defect().into_iter().collect()
+}
+
+fn describe_reason(stream: &RegionStream) -> String {
+    let mut reasons = warnings(stream);
+    if !stream.reason.is_empty() {
+        reasons.push(&stream.reason);
+    }
+    reasons.join("; ")
+}
+
 pub(super) fn count(region: &RegionStatus, state: State) -> u64 {
     region.streams.iter().filter(|stream| stream.state() == state).count() as u64
 }
@@ -60,6 +73,8 @@ pub(super) struct StreamJson<'a> {
     stream: &'a str,
     state: &'static str,
     reason: &'a str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<&'a str>,
     in_policy: bool,
     behind_messages: Option<u64>,
     behind_us: Option<u64>,
@@ -72,6 +87,7 @@ pub(super) fn stream_json(stream: &RegionStream) -> StreamJson<'_> {
         stream: &stream.name,
         state: state_name(stream.state()),
         reason: &stream.reason,
+        warnings: warnings(stream),
         in_policy: stream.in_policy,
         behind_messages: stream.behind_messages,
         behind_us: stream.behind_us,
@@ -262,7 +278,9 @@ fn print_region(region: &RegionStatus, is_standby: bool, all: bool) -> Result<()
             display_name(slowest)
         ))?;
     }
-    let is_fine = |stream: &RegionStream| matches!(stream.state(), State::Mirrored | State::WrittenHere);
+    let is_fine = |stream: &RegionStream| {
+        matches!(stream.state(), State::Mirrored | State::WrittenHere) && warnings(stream).is_empty()
+    };
     let listed: Vec<_> = region.streams.iter().filter(|stream| all || !is_fine(stream)).collect();
     if listed.is_empty() {
         return Ok(());
@@ -273,7 +291,7 @@ fn print_region(region: &RegionStatus, is_standby: bool, all: bool) -> Result<()
             display_name(stream),
             state_name(stream.state()).to_owned(),
             describe_lag(stream),
-            stream.reason.clone(),
+            describe_reason(stream),
         ]);
     }
     output::line(table)

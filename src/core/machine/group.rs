@@ -209,7 +209,10 @@ impl GroupMachine {
             },
             Op::Confirm(confirm) => match self.open_shard(confirm.shard_id) {
                 Ok(shard) => {
-                    shard.apply_confirm(sink, confirm.tail);
+                    match confirm.check {
+                        Some(check) => shard.apply_check(sink, check),
+                        None => shard.apply_confirm(sink, confirm.tail),
+                    }
                     GroupOutcome::Updated(UpdateOutcome::Applied)
                 }
                 Err(outcome) => outcome,

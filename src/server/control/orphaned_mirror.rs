@@ -65,12 +65,17 @@ impl StreamAdmin {
         result
     }
 
-    async fn replace_with_placeholder(&self, mirror: &StreamView) -> Result<(), AdminError> {
-        let prefix: String = mirror.spec.name.chars().take(PREFIX_MAX).collect();
-        let aside = (1..u64::MAX)
+    /// Returns an unused name under which a stream can be set aside.
+    pub fn free_aside_name(&self, stream: &StreamView) -> String {
+        let prefix: String = stream.spec.name.chars().take(PREFIX_MAX).collect();
+        (1..u64::MAX)
             .map(|n| format!("{prefix}-aside-{n}"))
-            .find(|name| self.local.view.stream(&mirror.spec.namespace, name).is_none())
-            .unwrap_or_default();
+            .find(|name| self.local.view.stream(&stream.spec.namespace, name).is_none())
+            .unwrap_or_default()
+    }
+
+    async fn replace_with_placeholder(&self, mirror: &StreamView) -> Result<(), AdminError> {
+        let aside = self.free_aside_name(mirror);
         // A policy does not record the removal of a stream with this role, so it mirrors an undeleted stream again.
         let copy = pb::StreamCopy {
             role: pb::CopyRole::Aside.into(),

@@ -79,6 +79,7 @@ use crate::wire::{internal as pb, v1};
 pub mod copying {
     pub use crate::feed::changes::{ChangeFeed, Polled};
     pub use crate::feed::source::FeedSource;
+    pub use crate::mirror::comparison::first_missing;
     pub use crate::mirror::entries::Entries;
     pub use crate::mirror::reuse::reused_frame;
     pub use crate::standby::confirmed_by;
@@ -290,18 +291,6 @@ impl Links for Gateway {
         stream: &'a StreamView,
         cluster: &'a str,
     ) -> BoxFuture<'a, Result<Vec<(Sequence, Sequence)>, LinkError>> {
-        Box::pin(async move {
-            let shards = self.local.broker.shards_of(stream, &[])?;
-            let mut compared = Vec::with_capacity(shards.len());
-            for access in &shards {
-                let (epochs, at) = self.local.committed_state(access).await?;
-                let tail = at.tail;
-                let common = self
-                    .links
-                    .common_prefix(cluster, stream.id, access.place.index, (tail, &epochs));
-                compared.push((tail, common.await?.unwrap_or(Sequence::FIRST)));
-            }
-            Ok(compared)
-        })
+        Box::pin(self.links.compare(stream, cluster))
     }
 }

@@ -16,7 +16,7 @@ use crate::control::Control;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::model::access::SYSTEM_NAMESPACE;
-use crate::model::{Revision, StreamId};
+use crate::model::{Revision, Sequence, StreamId};
 use crate::raft::Positions;
 use crate::service::ServiceError;
 use crate::wire::{internal as pb, v1};
@@ -71,6 +71,24 @@ impl LocalCluster {
         let tail = ready.positions().tail;
         let chunk = self.broker.mirroring().chunk_reader(&ready, tail).next().await?;
         Ok((chunk.epochs.below(chunk.at.tail), chunk.at))
+    }
+
+    /// Returns a shard's range of sequences, and one page of the deleted records of the batches from `from` on.
+    pub(super) async fn deletions(&self, access: &ShardAccess, from: Sequence) -> Result<pb::FollowFrame, ReadError> {
+        let deleted = self.broker.mirroring().deleted(access, from).await?;
+        // A trim also drops the lists of deleted records, so the floor must be read afterwards.
+        let at = self
+            .broker
+            .replicas()
+            .ready(access, Consistency::Linearizable)
+            .await?
+            .positions();
+        Ok(pb::FollowFrame {
+            floor: at.floor.get(),
+            tail: at.tail.get(),
+            deleted,
+            ..pb::FollowFrame::default()
+        })
     }
 
     /// Wraps a protobuf message in a gRPC request that identifies this cluster as the caller.

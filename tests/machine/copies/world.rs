@@ -4,8 +4,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use mainstem::control::view::StreamView;
-use mainstem::gateway::copying::{MissingInterest, confirmed_by, reused_frame, settings_report, surviving_consumers};
+use mainstem::gateway::copying::{
+    MissingInterest, confirmed_by, first_missing, reused_frame, settings_report, surviving_consumers,
+};
 use mainstem::machine::FEATURE_LEVEL;
 use mainstem::model::Sequence;
 use mainstem_core::wire::internal::v1 as pb;
@@ -51,6 +54,27 @@ fn writer_config(stream: &StreamView, shard: usize, epoch: u64) -> pb::ShardConf
         awaits_consumers: epoch > 0,
         ..mirror_config(stream, shard)
     }
+}
+
+/// Runs the real comparison with small pages, and checks its result.
+fn is_missing_messages(copy: &Copy, origin: &Copy) -> bool {
+    let page = |shard: &Copy, from, size| {
+        std::future::ready(Ok::<_, ()>(pb::FollowFrame {
+            floor: shard.machine.floor().get(),
+            tail: shard.machine.tail().get(),
+            deleted: shard.deleted_page(from, size),
+            ..Default::default()
+        }))
+    };
+    let found = first_missing(|from| page(copy, from, 2), |from| page(origin, from, 3));
+    let found = found.now_or_never().unwrap().unwrap().map(Sequence::get);
+    let own = copy.contents();
+    let expected = origin
+        .contents()
+        .into_keys()
+        .find(|sequence| !own.contains_key(sequence));
+    assert_eq!(found, expected.filter(|sequence| *sequence < copy.machine.tail().get()));
+    found.is_some()
 }
 
 pub struct Region {
@@ -314,7 +338,7 @@ impl World {
                 .epochs()
                 .common(tail, origin.machine.epochs(), origin.machine.tail())
                 .unwrap();
-            is_usable &= common == tail;
+            is_usable &= common == tail && !is_missing_messages(&copy, &origin);
             rebuilt.former[shard] = Some((shared.clone(), common));
         }
         if is_usable {

@@ -6,6 +6,7 @@ use super::ShardMachine;
 use crate::machine::port::ShardSink;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
+use crate::wire::v1::CopyCompleteness;
 
 /// The sequences that mirrored durability depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +21,10 @@ pub struct Confirmations {
     pub complete_at: Sequence,
     /// A deleted message below this sequence may have been replaced by a later one.
     pub replaced_below: Sequence,
+    /// The tail at which a mirror has finished its first copy.
+    pub initial_tail: Sequence,
+    /// A mirror's latest comparison with its origin.
+    pub check: Option<pb::CopyCheck>,
 }
 
 impl Confirmations {
@@ -29,7 +34,40 @@ impl Confirmations {
         complete_tail: Sequence::new(0),
         complete_at: Sequence::new(0),
         replaced_below: Sequence::new(0),
+        initial_tail: Sequence::new(0),
+        check: None,
     };
+
+    /// Returns the result of comparing a mirror with the writer of `epoch`.
+    pub fn verdict(&self, epoch: Option<pb::WriterEpoch>) -> Option<pb::CopyVerdict> {
+        let check = self.check?;
+        (check.epoch_mark == epoch.unwrap_or_default().mark).then(|| check.verdict())
+    }
+
+    /// Decides whether a mirror that follows the writer of `epoch` has everything below `complete_tail`. Confirmations,
+    /// the restoration of the level, health and failovers all use this definition.
+    pub fn completeness(&self, epoch: Option<pb::WriterEpoch>, level: u32) -> CopyCompleteness {
+        // Only a forced promotion can undo deletions.
+        let is_forced = epoch.is_some_and(|epoch| epoch.mark != 0 && !epoch.granted);
+        let has_missed_forced = self
+            .check
+            .zip(epoch)
+            .is_some_and(|(check, epoch)| check.last_forced != epoch.last_forced);
+        if !Feature::CompleteCopies.is_active(level) {
+            CopyCompleteness::Unspecified
+        } else if self
+            .check
+            .is_some_and(|check| check.verdict() == pb::CopyVerdict::MissingMessages)
+        {
+            CopyCompleteness::MissingMessages
+        } else if self.complete_tail < self.initial_tail {
+            CopyCompleteness::NeverComplete
+        } else if (is_forced || has_missed_forced) && self.verdict(epoch).is_none() {
+            CopyCompleteness::Unchecked
+        } else {
+            CopyCompleteness::Complete
+        }
+    }
 
     /// Returns the first sequence that clients must not see, in a shard whose next sequence is `tail`.
     pub fn visible_tail(&self, tail: Sequence) -> Sequence {
@@ -56,6 +94,8 @@ impl ShardMachine {
             complete_tail: self.tail(),
             complete_at: Sequence::new(0),
             replaced_below: Sequence::new(state.replaced_below),
+            initial_tail: Sequence::new(state.initial_tail),
+            check: state.check,
         };
         if self.tail().get() < state.complete_at {
             current.complete_tail = Sequence::new(state.last_complete);
@@ -82,12 +122,29 @@ impl ShardMachine {
         self.write(sink);
     }
 
+    /// Records the result of comparing a mirror with its origin.
+    pub fn apply_check(&mut self, sink: &mut dyn ShardSink, check: pb::CopyCheck) {
+        if self.config.follows {
+            self.confirmation.check = Some(check);
+            self.write(sink);
+        }
+    }
+
+    /// Records where a mirror's first copy ends. A failover can move that tail back.
+    pub(super) fn track_first_copy(&mut self, origin_tail: u64) {
+        if self.tail() == Sequence::FIRST || (1..self.confirmation.initial_tail).contains(&origin_tail) {
+            self.confirmation.initial_tail = origin_tail;
+        }
+    }
+
     /// Starts or stops waiting for confirmations, according to the shard's settings.
     pub(super) fn configure_confirmation(&mut self) {
         let from = self.confirmation.required_from.unwrap_or(self.tail().get());
         self.confirmation.required_from = self.config.mirrored.then_some(from);
         if !self.config.follows {
             self.confirmation.complete_at = 0;
+            self.confirmation.initial_tail = 0;
+            self.confirmation.check = None;
         }
     }
 

@@ -331,6 +331,7 @@ fn describe_mirror(
 ) -> (State, String) {
     // Two nodes can report the same shard during a leader change.
     let shards: BTreeMap<u32, &v1::MirrorShard> = reported.iter().map(|shard| (shard.index, *shard)).collect();
+    stream.completeness = shards.values().map(|shard| shard.completeness).max().unwrap_or(0);
     if shards.len() >= local.shards.len() {
         let behind = |shard: &&v1::MirrorShard| Some(shard.origin_tail?.saturating_sub(shard.tail));
         stream.behind_messages = shards.values().map(behind).sum();

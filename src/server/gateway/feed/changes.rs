@@ -368,6 +368,7 @@ impl<S: FeedSource> ChangeFeed<S> {
                 epochs: frame.epochs.clone(),
                 ids: frame.ids.clone(),
                 complete_at: frame.complete_at,
+                whole_tail: frame.tail,
                 floor,
                 tail,
                 last_time_us: frame.last_time_us,

@@ -81,6 +81,10 @@ pub(super) async fn follow(
     if !request.gathers {
         check_options(&stream, request.feature_level)?;
     }
+    if let Some(from) = request.deleted_from {
+        let page = local.deletions(&access, Sequence::new(from)).await?;
+        return Ok(futures_util::stream::iter([Ok(page)]).boxed());
+    }
     if request.probe {
         return Ok(futures_util::stream::empty().boxed());
     }

@@ -11,6 +11,8 @@ use tonic::transport::Channel;
 use super::Link;
 use crate::Dial;
 use crate::base::Tasks;
+use crate::control::operations::LinkError;
+use crate::control::view::StreamView;
 use crate::error::CallError;
 use crate::liveness::RemoteFeed;
 use crate::local::LocalCluster;
@@ -159,6 +161,17 @@ impl LinkSet {
             Some(diverged) => diverged.common.map(Sequence::new),
             None => Some(copy.0),
         })
+    }
+
+    /// Returns the tail of each shard of a stream, and the sequence up to which it equals its copy in `cluster`.
+    pub async fn compare(&self, stream: &StreamView, cluster: &str) -> Result<Vec<(Sequence, Sequence)>, LinkError> {
+        let mut compared = Vec::new();
+        for access in self.local.broker.shards_of(stream, &[])? {
+            let (epochs, at) = self.local.committed_state(&access).await?;
+            let common = self.common_prefix(cluster, stream.id, access.place.index, (at.tail, &epochs));
+            compared.push((at.tail, common.await?.unwrap_or(Sequence::FIRST)));
+        }
+        Ok(compared)
     }
 
     /// Checks that another cluster allows this cluster to mirror a stream.

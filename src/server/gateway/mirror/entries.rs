@@ -10,6 +10,10 @@ use crate::machine::shard::KEPT_GAP_MAX;
 use crate::raft::Positions;
 use crate::wire::internal as pb;
 
+pub(super) fn origin_tail(frame: &pb::FollowFrame) -> u64 {
+    frame.tail.max(frame.whole_tail)
+}
+
 #[derive(PartialEq, Eq)]
 enum Progress {
     Storing,
@@ -86,6 +90,7 @@ impl Entries {
             epochs: frame.epochs.clone(),
             clock_us: frame.last_time_us,
             complete_at: frame.complete_at,
+            origin_tail: origin_tail(frame),
             floor: frame.floor,
             batches,
             gathered: frame.gathered.clone(),
@@ -126,7 +131,8 @@ impl Entries {
     /// Returns whether the frame changes the shard even without batches.
     fn changes_state(&self, at: &Positions, sources: &[pb::SourceStamp]) -> bool {
         let frame = &self.frame;
-        let awaits_less = (1..at.standby.complete_at.get()).contains(&frame.complete_at);
+        let awaits_less = (1..at.standby.complete_at.get()).contains(&frame.complete_at)
+            || (1..at.standby.initial_tail.get()).contains(&origin_tail(frame));
         let has_reports = frame.ids.is_some() || frame.deletions_sent.is_some() || awaits_less;
         let has_reports = has_reports && self.progress != Progress::Drained;
         let trims = frame.floor > at.floor.get() && at.floor < at.tail;

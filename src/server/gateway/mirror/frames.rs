@@ -34,12 +34,23 @@ impl Frames {
         }
     }
 
+    /// Returns the next frame without consuming it.
+    pub(crate) async fn peek(&mut self) -> Result<pb::FollowFrame, FeedError> {
+        let frame = self.next_unmerged().await?;
+        self.ahead = Some(Ok(frame.clone()));
+        Ok(frame)
+    }
+
+    async fn next_unmerged(&mut self) -> Result<pb::FollowFrame, FeedError> {
+        match self.ahead.take() {
+            Some(ahead) => ahead,
+            None => self.feed.next().await,
+        }
+    }
+
     /// Returns the next frame, merged with any that have already arrived after it. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
-        let mut all = match self.ahead.take() {
-            Some(ahead) => ahead?,
-            None => self.feed.next().await?,
-        };
+        let mut all = self.next_unmerged().await?;
         let mut bytes = size(&all);
         while bytes < ENTRY_BYTES
             && let Some(next) = self.feed.next().now_or_never()

@@ -3,12 +3,15 @@
 //! The leader of each mirrored shard opens a *feed*, a streaming call over the link to the origin cluster. It writes
 //! the feed's messages, called *frames*, through the shard's own Raft log.
 
+pub(super) mod comparison;
 mod consumers;
 pub(super) mod entries;
 mod error;
 pub(super) mod frames;
 mod pipeline;
+mod repair;
 pub(super) mod reuse;
+mod status;
 mod store;
 
 use std::collections::BTreeMap;
@@ -24,17 +27,18 @@ use self::consumers::ConsumerImport;
 use self::error::MirrorError;
 use self::frames::Frames;
 use self::pipeline::{NODE_IN_FLIGHT_MAX, Pipeline};
+use self::repair::Repair;
 use self::reuse::FormerCopy;
+use self::status::Progress;
 use self::store::ShardWriter;
 use super::feed::mirrors_consumers;
 use super::leadership::Leadership;
 use super::link::{LinkSet, follow_request};
-use super::liveness::SILENCE_TIMEOUT;
 use super::local::LocalCluster;
 use super::retry::retry_until_cancelled;
 use crate::base::Tasks;
 use crate::control::view::StreamView;
-use crate::model::{Sequence, ShardId, StreamId, micros};
+use crate::model::{Sequence, ShardId, StreamId};
 use crate::wire::{internal as pb, v1};
 
 /// Number of consecutive updates from the origin in which a caught-up mirror must hold fewer messages than the origin
@@ -69,22 +73,6 @@ impl Origin {
             quarantined: StreamId::parse(&copy.aside_id),
         })
     }
-}
-
-/// Replication progress of a mirrored shard.
-#[derive(Debug, Clone, Default)]
-struct Progress {
-    origin_tail: Option<u64>,
-    /// Set if the origin's acks waited for this cluster at the last contact.
-    acknowledged_tail: Option<u64>,
-    /// Append time of the origin's newest message.
-    origin_time: u64,
-    /// Average message size at the origin, in bytes.
-    message_bytes: u64,
-    last_frame: Option<Instant>,
-    /// `None` if the feed does not carry consumers.
-    consumers: Option<v1::MirrorConsumers>,
-    problem: String,
 }
 
 /// A running replication task for one shard.
@@ -234,8 +222,38 @@ impl Mirrors {
             complete_at: shared.positions().standby.complete_at.get(),
             ..follow_request(origin.stream, origin.index, (tail, &epochs))
         };
-        let mut consumers = ConsumerImport::new(writer);
         let mut frames = Frames::new(self.links.open_feed(&origin.cluster, request).await?);
+        if let Some(diverged) = frames.peek().await?.diverged {
+            return Err(match diverged.common {
+                Some(from) => MirrorError::Diverged {
+                    from,
+                    origin: origin.cluster.clone(),
+                },
+                None => MirrorError::Unrelated(origin.cluster.clone()),
+            });
+        }
+        let repair = Repair {
+            writer,
+            links: &self.links,
+        };
+        tokio::select! {
+            biased;
+            never = repair.run() => match never {},
+            result = self.store_frames(task, writer, frames, wants_consumers, until) => result,
+        }
+    }
+
+    async fn store_frames(
+        &self,
+        task: &MirrorTask,
+        writer: ShardWriter<'_>,
+        mut frames: Frames,
+        wants_consumers: bool,
+        until: Sequence,
+    ) -> Result<(), MirrorError> {
+        let origin = writer.origin;
+        let shared = writer.shard;
+        let mut consumers = ConsumerImport::new(writer);
         let mut rounds_lacking = 0;
         let mut has_ignored_deletions = false;
         let mut pipeline = Pipeline::new(writer, &self.permits);
@@ -250,18 +268,9 @@ impl Mirrors {
             };
             let mut frame = frame?;
             let update = frame.consumers.take();
-            if let Some(diverged) = frame.diverged {
-                return Err(match diverged.common {
-                    Some(from) => MirrorError::Diverged {
-                        from,
-                        origin: origin.cluster.clone(),
-                    },
-                    None => MirrorError::Unrelated(origin.cluster.clone()),
-                });
-            }
             {
                 let mut progress = task.progress.lock();
-                progress.origin_tail = Some(frame.tail);
+                progress.origin_tail = Some(entries::origin_tail(&frame));
                 progress.acknowledged_tail = frame.acknowledged_tail;
                 progress.origin_time = frame.last_time_us;
                 progress.message_bytes = frame.bytes / frame.messages.max(1);
@@ -308,50 +317,10 @@ impl Mirrors {
     /// Returns the status of the shards that this node is mirroring.
     pub(super) fn status(&self) -> Vec<pb::MirroredShard> {
         let running = self.running.lock();
-        let state = |(shard, task): (&ShardId, &Arc<MirrorTask>)| {
-            let progress = task.progress.lock().clone();
-            let at = self
-                .local
-                .broker
-                .replicas()
-                .local_leader(*shard)
-                .map(|(_, shared)| shared.positions());
-            let own_time = at.and_then(|at| at.last_time).map_or(0, |time| time.get());
-            let heard_ago = progress.last_frame.map(|heard| micros(heard.elapsed()));
-            // The lag is unknown after an error or a timeout.
-            let is_current = progress.problem.is_empty()
-                && progress
-                    .last_frame
-                    .is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT);
-            let is_behind = at.is_some_and(|at| progress.origin_tail.is_some_and(|tail| at.tail.get() < tail));
-            let behind_us = if is_behind {
-                progress.origin_time.saturating_sub(own_time)
-            } else {
-                0
-            };
-            let tail = at.map_or(0, |at| at.tail.get());
-            let origin_tail = if is_current { progress.origin_tail } else { None };
-            let missing = origin_tail.map(|there| there.saturating_sub(tail));
-            pb::MirroredShard {
-                stream_id: task.origin.stream.to_string(),
-                shard: Some(v1::MirrorShard {
-                    index: task.origin.index,
-                    tail,
-                    origin_tail: progress.origin_tail,
-                    has_acknowledged: at
-                        .zip(progress.acknowledged_tail)
-                        .is_some_and(|(at, tail)| at.standby.complete_tail.get() >= tail),
-                    behind_us: missing.map(|_| behind_us),
-                    behind_bytes: missing.map(|messages| messages.saturating_mul(progress.message_bytes)),
-                    problem: progress.problem,
-                    heard_us: heard_ago.map(|ago| self.local.clock.now_us().saturating_sub(ago)),
-                    consumers: progress.consumers.map(|consumers| v1::MirrorConsumers {
-                        behind_us: missing.and(consumers.behind_us),
-                        ..consumers
-                    }),
-                }),
-            }
-        };
-        running.iter().map(state).collect()
+        let status = running.iter().map(|(shard, task)| pb::MirroredShard {
+            stream_id: task.origin.stream.to_string(),
+            shard: Some(status::describe(&self.local, *shard, task)),
+        });
+        status.collect()
     }
 }

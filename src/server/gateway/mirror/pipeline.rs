@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::ENTRY_BYTES;
-use super::entries::Entries;
+use super::entries::{Entries, origin_tail};
 use super::error::MirrorError;
 use super::store::ShardWriter;
 use crate::broker::error::PublishError;
@@ -79,6 +79,7 @@ impl<'a> Pipeline<'a> {
                 clock_us: part.last_time_us,
                 floor: part.floor,
                 complete_at: part.complete_at,
+                origin_tail: origin_tail(&part),
                 expired_marker: part.expired_marker,
                 batches: part.batches.clone(),
                 dedup: part.dedup.clone(),

@@ -157,7 +157,7 @@ impl Gateway {
         // After a forced promotion of the new mirror, only the former copy may have some of those messages.
         if copy.role() == pb::CopyRole::Mirror || copy.epoch.is_some_and(|epoch| epoch.granted) {
             for (access, tail) in self.local.broker.shards_of(stream, &[])?.into_iter().zip(tails) {
-                if self.local.committed_state(&access).await?.1.tail.get() < tail {
+                if self.local.committed_state(&access).await?.1.standby.complete_tail.get() < tail {
                     return Ok(());
                 }
             }

@@ -131,6 +131,7 @@ impl Gateway {
                 let op = pb::group_command::Op::Confirm(pb::Confirm {
                     shard_id: place.shard.get(),
                     tail: confirmed.get(),
+                    check: None,
                 });
                 group
                     .submit(self.local.broker.view().feature_level(), op)

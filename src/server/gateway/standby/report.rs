@@ -16,6 +16,7 @@ use crate::broker::read::reader::ShardReader;
 use crate::broker::{Consistency, ShardAccess};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::feed::HEARTBEAT_INTERVAL;
+use crate::machine::Confirmations;
 use crate::model::Sequence;
 use crate::service::{ServiceError, drained};
 use crate::wire::{internal as pb, v1};
@@ -29,6 +30,8 @@ struct Reporter {
     place: ShardPlace,
     reader: ShardReader,
     reported: pb::FollowFrame,
+    /// The shard's state before the last report was built.
+    examined: Confirmations,
     polls_until: Instant,
     /// The consumers of the stream's first shard when they were last needed.
     first_shard: pb::ConsumerSummary,
@@ -50,6 +53,7 @@ pub(crate) async fn follow(
         reader: replicas.reader(&access, Sequence::FIRST, None),
         place: access.place,
         reported: pb::FollowFrame::default(),
+        examined: Confirmations::NONE,
         polls_until: Instant::now(),
         first_shard: pb::ConsumerSummary::default(),
         gateway,
@@ -67,13 +71,14 @@ impl Reporter {
         let heartbeat_at = self.gateway.local.pacer.tick_start() + HEARTBEAT_INTERVAL;
         loop {
             let poll_at = Some(Instant::now() + POLL_INTERVAL).filter(|at| *at < self.polls_until.min(heartbeat_at));
-            while self.reported.complete_tail == self.reader.positions().standby.complete_tail.get() {
+            while self.examined == self.reader.positions().standby {
                 tokio::select! {
                     () = self.reader.changed() => {}
                     () = tokio::time::sleep_until(poll_at.unwrap_or(heartbeat_at)) => break,
                     () = drained(&mut draining) => return Err(ServiceError::stopping()),
                 }
             }
+            self.examined = self.reader.positions().standby;
             let frame = self.current().await?;
             if frame != self.reported {
                 (self.reported, self.polls_until) = (frame.clone(), Instant::now() + super::LAG_LIMIT);
@@ -104,7 +109,11 @@ impl Reporter {
         let level = local.broker.view().feature_level();
         let mut report = settings_report(&stream.spec, level);
         // Read the tail first, so that the epochs cover it.
-        report.complete_tail = access.positions().standby.complete_tail.get();
+        let state = access.positions().standby;
+        let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
+        if state.completeness(epoch, level).defect().is_none() {
+            report.complete_tail = state.complete_tail.get();
+        }
         report.epochs = local.broker.mirroring().epochs_of(&access).await?.stored().to_vec();
         if stream.spec.retention() == v1::RetentionPolicy::Interest {
             report.interest = Some(self.interest(&stream, &access).await?);

@@ -34,6 +34,8 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a planned promotion waits for a lagging mirror.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
+/// Replaces `CATCH_UP_TIMEOUT` while the mirror is being copied, checked or rebuilt.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(14);
 /// Amount by which a forced promotion raises the stream's writer epoch if the cluster was rescued from a lost quorum.
 /// The rescue may have lost the latest epochs, and skipping ahead avoids reusing them.
 const EPOCHS_SKIPPED: u64 = 1_000;
@@ -273,6 +275,8 @@ impl MirrorHandler {
             failover::request_promotion(copy, token).map_err(|error| cannot(&error))?;
             let origin = &copy.cluster;
             let (shards, ()) = tokio::try_join!(self.wait_up_to_date(&stream), self.check_responds(&stream, origin))?;
+            // The mirror may have been rebuilt in the meantime.
+            let stream = self.resolver.stream(&request.namespace, &request.name).await?;
             consumers_follow = shards.iter().all(|shard| shard.consumers.is_some());
             let conflict = if consumers_follow && !self.has_name_conflicts(&stream).await? {
                 Ok(None)
@@ -352,32 +356,39 @@ impl MirrorHandler {
         Ok(!summary.conflicts.is_empty())
     }
 
-    /// Waits briefly until a mirror's messages and consumers lag by at most `LAG_US_MAX`. Returns its shards' status.
+    /// Waits briefly until a mirror is complete, and its messages and consumers lag by at most `LAG_US_MAX`. Returns its
+    /// shards' status.
     async fn wait_up_to_date(&self, stream: &Arc<StreamView>) -> Result<Vec<v1::MirrorShard>, ServiceError> {
         let started = Instant::now();
         let exceeds_limit = |behind_us: Option<u64>| behind_us.is_none_or(|behind| behind > LAG_US_MAX);
         let is_late = |shard: &&v1::MirrorShard| {
             !shard.problem.is_empty()
+                || shard.completeness().defect().is_some()
                 || exceeds_limit(shard.behind_us)
                 || shard
                     .consumers
                     .as_ref()
                     .is_some_and(|consumers| exceeds_limit(consumers.behind_us))
         };
+        let mut timeout = CATCH_UP_TIMEOUT;
         loop {
             let mirror = self.mirror(stream).await;
             let Some(late) = mirror.shards.iter().find(is_late).cloned() else {
                 return Ok(mirror.shards);
             };
-            if started.elapsed() < CATCH_UP_TIMEOUT {
+            let defect = late.completeness().defect();
+            if defect.is_some() {
+                timeout = COMPLETION_TIMEOUT;
+            }
+            if started.elapsed() < timeout {
                 tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
                 continue;
             }
             let why = match late.behind_us {
                 _ if !late.problem.is_empty() => late.problem,
-                None => "its origin has not responded".to_owned(),
+                None => defect.unwrap_or("its origin has not responded").to_owned(),
                 Some(behind) if behind > LAG_US_MAX => format!("it is {} s behind", behind / 1_000_000),
-                Some(_) => "its consumers are still being copied".to_owned(),
+                Some(_) => defect.unwrap_or("its consumers are still being copied").to_owned(),
             };
             return Err(failed(format!(
                 "shard {} of stream {:?} is not up to date: {why}. Wait for it to catch up, or use force, which \
@@ -481,10 +492,7 @@ impl MirrorHandler {
                 (changed.unwrap_or(stream), String::new())
             }
             _ => {
-                let view = self.broker.view();
-                let name = |n: u64| format!("{}-aside-{n}", stream.spec.name);
-                let is_free = |n: &u64| view.stream(&stream.spec.namespace, &name(*n)).is_none();
-                let aside = (1..).find(is_free).map(name).unwrap_or_default();
+                let aside = self.control.streams().free_aside_name(&stream);
                 let set = self
                     .control
                     .streams()

@@ -51,6 +51,9 @@ impl ShardMachine {
         if Feature::WatchResync.is_active(level) {
             self.note_missed_marker(mirror);
         }
+        if Feature::CompleteCopies.is_active(level) {
+            self.track_first_copy(mirror.origin_tail);
+        }
         self.await_replacements(level, mirror.complete_at);
         let trimmed = self.at_level(level, |shard| {
             let mut applier = MirrorApplier {
