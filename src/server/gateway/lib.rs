@@ -215,6 +215,10 @@ impl Links for Gateway {
         self.links.get(cluster).is_some_and(|link| link.is_up())
     }
 
+    fn standby_report<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, Result<pb::FollowFrame, LinkError>> {
+        Box::pin(async move { Ok(self.fresh_report(stream).await?) })
+    }
+
     fn taken_over_by(&self, stream: &StreamView) -> Option<String> {
         self.uncommitted_writer(stream)
     }

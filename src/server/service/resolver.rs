@@ -181,11 +181,13 @@ impl StreamResolver {
             v1::Consistency::Unspecified | v1::Consistency::Linearizable => self.check_current(&stream)?,
             v1::Consistency::Writer => {
                 self.check_writes(&stream)?;
-                if self.operations.may_be_stale(&stream) {
-                    let message = format!(
-                        "the standby {:?} is unreachable, and may have taken over stream {name:?}",
-                        stream.spec.standby
-                    );
+                if stream.awaits_standby()
+                    && let Err(cause) = self.operations.confirm_standby(&stream).await
+                {
+                    // This cluster may have learned of a failover in the meantime.
+                    self.check_writes(&*self.stream(namespace, name).await?)?;
+                    let standby = &stream.spec.standby;
+                    let message = format!("the standby {standby:?} may have taken over stream {name:?}: {cause}");
                     return Err(ServiceError::new(reason::STANDBY_UNAVAILABLE, message));
                 }
             }

@@ -1,17 +1,26 @@
 //! Chooses the standby of a stream with mirrored durability, and lowers the level during an outage.
 
+use std::time::Duration;
+
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use mainstem_protocol::feature::Feature;
+use tokio::time::{Instant, timeout_at};
 
 use super::{OperationError, Operations};
 use crate::Origin;
+use crate::base::{Backoff, boxed};
 use crate::error::AdminError;
 use crate::machine::meta::StreamSelector;
 use crate::region::held_streams;
+use crate::view::StreamView;
 use crate::wire::v1;
-use mainstem_protocol::feature::Feature;
 
 const CONCURRENT_UPDATES_MAX: usize = 64;
+/// Time that a request waits for a response from the standby.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(400);
 
 impl Operations {
     /// Returns the first linked cluster that can be a stream's standby. If `wanted` is not empty, considers only that one.
@@ -64,6 +73,26 @@ impl Operations {
             return Err(AdminError::NotReady(why).into());
         }
         Err(OperationError::Invalid(why))
+    }
+
+    /// Waits until the stream's standby states that it is the standby, and so has not taken over. Returns the cause if it
+    /// does not.
+    #[boxed]
+    pub async fn confirm_standby(&self, stream: &StreamView) -> Result<(), String> {
+        let links = self.links().map_err(|error| error.to_string())?;
+        let deadline = Instant::now() + STANDBY_TIMEOUT;
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let mut cause = "it is unreachable".to_owned();
+        while links.is_up(&stream.spec.standby) && Instant::now() < deadline {
+            match timeout_at(deadline, links.standby_report(stream)).await {
+                Ok(Ok(_)) => return Ok(()),
+                // The mirror of a new stream may not exist yet.
+                Ok(Err(error)) => cause = error.to_string(),
+                Err(_) => break,
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+        Err(cause)
     }
 
     /// Lowers the level of the selected streams until at least `until_us`.

@@ -30,6 +30,9 @@ pub trait Links: Send + Sync + 'static {
     /// Returns whether this node's link to `cluster` is up.
     fn is_up(&self, cluster: &str) -> bool;
 
+    /// Returns a report that the stream's standby has built after this call began. Fails if the standby has taken over.
+    fn standby_report<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, Result<pb::FollowFrame, LinkError>>;
+
     /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
-use super::{LAG_LIMIT, confirmed_by};
+use super::{LAG_LIMIT, confirmed_by, reports_request};
 use crate::Gateway;
 use crate::control::Origin;
 use crate::control::operations::LinkError;
@@ -131,7 +131,10 @@ impl Gateway {
         let mut checks = Vec::new();
         for access in self.local.broker.shards_of(stream, &[])? {
             checks.push(async move {
-                let mut feed = self.open_confirmations(stream, access.place.index).await?;
+                let mut feed = self
+                    .links
+                    .open_feed(&stream.spec.standby, reports_request(stream, access.place.index))
+                    .await?;
                 let (epochs, at) = self.local.committed_state(&access).await?;
                 let caught_up = async {
                     while confirmed_by(feed.next().await?, stream, &epochs, at.tail) < at.tail {}

@@ -19,7 +19,6 @@ use crate::control::operations::LinkError;
 use crate::control::view::{ShardPlace, StreamView};
 use crate::error::CallError;
 use crate::leadership::Leadership;
-use crate::liveness::RemoteFeed;
 use crate::machine::Epochs;
 use crate::model::{Sequence, ShardId};
 use crate::policy::MAX_REPORTED_FAILURES;
@@ -39,6 +38,17 @@ pub fn confirmed_by(frame: pb::FollowFrame, stream: &StreamView, epochs: &Epochs
     epochs
         .common(tail, &Epochs::of(frame.epochs), theirs)
         .unwrap_or(Sequence::FIRST)
+}
+
+fn reports_request(stream: &StreamView, shard: u32) -> pb::FollowRequest {
+    pb::FollowRequest {
+        stream_id: stream.id.to_string(),
+        shard,
+        confirmations: true,
+        // An earlier release then sends no messages.
+        probe: true,
+        ..pb::FollowRequest::default()
+    }
 }
 
 impl Gateway {
@@ -99,7 +109,10 @@ impl Gateway {
         let leader = self.local.broker.replicas().local_leader(place.shard);
         let (group, shard) = leader.ok_or("the shard's leader has changed")?;
         group.read_barrier().await?;
-        let mut feed = self.open_confirmations(stream, place.index).await?;
+        let mut feed = self
+            .links
+            .open_feed(&stream.spec.standby, reports_request(stream, place.index))
+            .await?;
         let mut interest = interest::MissingInterest::default();
         while shard.moved_to(group.id).is_none() {
             let mut frame = feed.next().await?;
@@ -143,16 +156,13 @@ impl Gateway {
         Err("the shard has moved".into())
     }
 
-    async fn open_confirmations(&self, stream: &StreamView, shard: u32) -> Result<RemoteFeed, CallError> {
+    /// Returns a report that the standby has built after this call began. Fails if its copy is no longer a mirror.
+    pub(super) async fn fresh_report(&self, stream: &StreamView) -> Result<pb::FollowFrame, CallError> {
         let request = pb::FollowRequest {
-            stream_id: stream.id.to_string(),
-            shard,
-            confirmations: true,
-            // An earlier release then sends no messages.
-            probe: true,
-            ..pb::FollowRequest::default()
+            catalog_barrier: true,
+            ..reports_request(stream, 0)
         };
-        self.links.open_feed(&stream.spec.standby, request).await
+        self.links.first_frame(&stream.spec.standby, request).await
     }
 
     /// Returns the streams for which this node rejects publishes because of their standby.

@@ -42,6 +42,9 @@ pub(crate) async fn follow(
     writer: String,
     request: pb::FollowRequest,
 ) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, ServiceError> {
+    if request.catalog_barrier {
+        gateway.local.control.catch_up().await?;
+    }
     let (stream, replicas) = (
         gateway.local.active_stream(&request.stream_id).await?,
         gateway.local.broker.replicas(),
