@@ -201,6 +201,36 @@ pub enum PublishRejection {
 const ONE_OF_SUBJECTS: u64 = 1_000;
 
 impl PublishRejection {
+    /// Returns whether a client can infer from the rejection that some message is stored.
+    pub fn reveals_messages(self) -> bool {
+        match self {
+            Self::LastSequence { .. }
+            | Self::SubjectLastSequence { .. }
+            | Self::OneOfSubjects { .. }
+            | Self::ResponseEvicted { .. }
+            | Self::ProducerSequenceReused
+            | Self::StreamFull
+            | Self::SubjectFull { .. }
+            | Self::PartlyDuplicate { .. }
+            | Self::CounterFull { .. }
+            | Self::RollupTooLarge { .. } => true,
+            Self::BadBatch
+            | Self::MessageTooLarge { .. }
+            | Self::LargerThanStream
+            | Self::TooManyIds { .. }
+            | Self::SubjectExpectationUnsupported
+            | Self::ProducerSequenceZero
+            | Self::Fenced { .. }
+            | Self::OutOfOrder { .. }
+            | Self::UnknownProducer
+            | Self::TooManyProducers { .. }
+            | Self::IdsFull { .. }
+            | Self::SourceAt { .. }
+            | Self::Sealed
+            | Self::StreamChanged { .. } => false,
+        }
+    }
+
     /// Returns the retry class, which tells the client whether a retry can succeed.
     pub fn retry(self) -> RetryClass {
         if matches!(

@@ -10,7 +10,7 @@ use crate::error::ReadError;
 use crate::model::{Sequence, ShardId};
 use crate::raft::Positions;
 use crate::wire::internal::CopyRole;
-use crate::{ShardAccess, ShardSource};
+use crate::{Consistency, ShardAccess, ShardSource};
 
 /// Time that a request waits for the standby. It is below the default timeout of NATS clients.
 pub(crate) const STANDBY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -18,6 +18,19 @@ pub(crate) const STANDBY_TIMEOUT: Duration = Duration::from_secs(4);
 const SWITCH_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Replicas {
+    /// Returns a shard's tail after a read barrier.
+    pub(crate) fn committed_tail(&self, shard: ShardId) -> BoxFuture<'static, Result<Sequence, ReadError>> {
+        let replicas = self.this.upgrade();
+        Box::pin(async move {
+            let replicas = replicas.ok_or(ReadError::Stopping)?;
+            let source = replicas.current_source(shard).ok_or(ReadError::Removed)?;
+            Ok(match replicas.ready_at(source, Consistency::Linearizable).await? {
+                ShardSource::Local { shared, .. } => shared.positions().tail,
+                ShardSource::Remote(remote) => remote.positions().tail,
+            })
+        })
+    }
+
     /// Returns the first state of a shard that satisfies `is_met`.
     pub(crate) fn state_when(
         &self,

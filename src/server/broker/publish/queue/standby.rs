@@ -24,15 +24,18 @@ const WAIT_MIN: Duration = Duration::from_secs(1);
 enum Condition {
     /// An ack needs the messages below this sequence in the standby, even if the level is lowered in the meantime.
     Confirmed(Sequence),
-    /// A failed expectation reveals the message with this sequence.
+    /// A rejection depends on the messages below this sequence.
     Visible(Sequence),
+    /// A rejection depends on messages that it does not name. This becomes `Visible` once the shard's tail is known.
+    UnknownTail,
 }
 
 impl Condition {
     fn is_met(self, at: &Positions) -> bool {
         match self {
             Self::Confirmed(tail) => at.standby.confirmed >= tail,
-            Self::Visible(sequence) => at.visible_tail() > sequence,
+            Self::Visible(tail) => at.visible_tail() >= tail,
+            Self::UnknownTail => false,
         }
     }
 }
@@ -77,13 +80,11 @@ impl ShardQueue {
                 mirrored.then_some(Condition::Confirmed(*tail))
             }
             ItemOutcome::Rejected(rejection) => {
-                let actual = rejection.actual()?;
-                self.rounds
-                    .router
-                    .view
-                    .stream_of(self.shard)?
-                    .awaits_standby()
-                    .then_some(Condition::Visible(actual))
+                if !rejection.reveals_messages() || !self.rounds.router.view.stream_of(self.shard)?.awaits_standby() {
+                    return None;
+                }
+                let named = rejection.actual().filter(|actual| *actual >= Sequence::FIRST);
+                Some(named.map_or(Condition::UnknownTail, |actual| Condition::Visible(actual.plus(1))))
             }
         }
     }
@@ -93,13 +94,32 @@ impl ShardQueue {
         let Some((first, _, condition)) = self.unconfirmed.queue.front() else {
             return;
         };
-        let (wait, condition) = (STANDBY_TIMEOUT.saturating_sub(first.submitted.elapsed()), *condition);
+        let condition = *condition;
+        if matches!(condition, Some(Condition::UnknownTail)) {
+            return self.find_tail();
+        }
+        let wait = STANDBY_TIMEOUT.saturating_sub(first.submitted.elapsed());
         let is_met = move |at: &Positions| condition.is_none_or(|condition| condition.is_met(at));
         let state = self
             .rounds
             .replicas
             .state_when(self.shard, Instant::now() + wait.max(WAIT_MIN), is_met);
         self.after(state, |this, at| this.release(at.ok()));
+    }
+
+    /// Reads the shard's tail for the rejections that are held now.
+    fn find_tail(&mut self) {
+        let held = self.unconfirmed.queue.len();
+        let tail = self.rounds.replicas.committed_tail(self.shard);
+        self.after(async move { (held, tail.await) }, |this, (held, tail)| {
+            let Ok(tail) = tail else { return this.release(None) };
+            for (_, _, condition) in this.unconfirmed.queue.iter_mut().take(held) {
+                if matches!(condition, Some(Condition::UnknownTail)) {
+                    *condition = Some(Condition::Visible(tail));
+                }
+            }
+            this.await_first();
+        });
     }
 
     /// Sends the outcomes that the state `at` allows. Without a state, fails all that have a condition.
