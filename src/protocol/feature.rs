@@ -163,6 +163,7 @@ features! {
     Kafka = 5, "The Kafka listener";
 
     CompleteCopies = 6, "A mirror deletes no message before it has the replacement, and records whether it is complete.";
+    StandbyChanges = 6, "A stream keeps its standby until the next one has caught up.";
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ pub(super) struct StreamJson {
     partition_by: String,
     written_in: String,
     durability_lowered: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    next_standby: String,
     messages: u64,
     bytes: u64,
     shards: Vec<ShardJson>,
@@ -42,6 +44,7 @@ pub(super) fn stream_json(stream: &Stream) -> StreamJson {
         partition_by: partitioning(spec.partitioning.as_ref()),
         written_in: stream.written_in.clone(),
         durability_lowered: stream.durability_lowered,
+        next_standby: stream.next_standby.clone(),
         messages,
         bytes,
         shards: stream.shards.iter().map(shard_json).collect(),

@@ -193,6 +193,12 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         pairs.push(("written in", roles.writer(stream)));
     }
     pairs.extend(durability(&spec, stream.durability_lowered));
+    if !stream.next_standby.is_empty() {
+        pairs.push((
+            "next standby",
+            format!("{}, once its mirror has caught up", stream.next_standby),
+        ));
+    }
     pairs.extend(options::lines(STREAM, &spec, Section::InfoFeatures, number));
     if let Some(retention) = retention {
         pairs.push(("retention", retention.to_owned()));

@@ -299,32 +299,42 @@ impl StreamAdmin {
         self.finish_update(&namespace, &name, outcome).await
     }
 
-    /// Lowers a stream's mirrored durability until at least the given time, or restores it for `None`. Fails if `stream`
-    /// is not the latest revision.
+    /// Commits an update that was derived from `stream`, whose spec is the default. Fails if `stream` is not the latest
+    /// revision.
     #[boxed]
-    pub async fn set_lowered(
+    pub async fn amend(
         &self,
         stream: &StreamView,
-        until_us: Option<u64>,
+        mut update: pb::UpdateStream,
         origin: Origin,
     ) -> Result<(), AdminError> {
         if stream.rescued_revision != 0 {
             let why = "a rescue may have rolled back its settings: first confirm them with `mainstem stream edit`";
             return Err(AdminError::Invalid(why.into()));
         }
-        let (namespace, name) = stream.key();
+        (update.namespace, update.name) = stream.key();
+        update.spec.get_or_insert_with(|| stream.spec.clone());
+        update.base_revision = stream.revision.get();
+        update.stream_id = stream.id.to_string();
+        let outcome = self.propose_update(&origin, update).await?;
+        self.finish_update(&stream.spec.namespace, &stream.spec.name, outcome)
+            .await
+            .map(drop)
+    }
+
+    /// Lowers a stream's mirrored durability until at least the given time, or restores it for `None`.
+    pub async fn set_lowered(
+        &self,
+        stream: &StreamView,
+        until_us: Option<u64>,
+        origin: Origin,
+    ) -> Result<(), AdminError> {
         let update = pb::UpdateStream {
-            namespace: namespace.clone(),
-            name: name.clone(),
-            spec: Some(stream.spec.clone()),
-            base_revision: stream.revision.get(),
-            stream_id: stream.id.to_string(),
             lower_until_us: until_us,
             restore_durability: until_us.is_none(),
             ..pb::UpdateStream::default()
         };
-        let outcome = self.propose_update(&origin, update).await?;
-        self.finish_update(&namespace, &name, outcome).await.map(drop)
+        self.amend(stream, update, origin).await
     }
 
     /// Waits until this node and the stream's shards have applied an update.
@@ -427,12 +437,36 @@ impl StreamAdmin {
             return Err(AdminError::Invalid(why.to_owned()));
         }
         Ok(pb::UpdateStream {
+            standby_change: self.defer_standby(&current, &mut spec, paths),
             namespace: namespace.to_owned(),
             name: requested.name.clone(),
             spec: Some(spec),
             base_revision: current.revision.get(),
             stream_id: current.id.to_string(),
             ..pb::UpdateStream::default()
+        })
+    }
+
+    /// Keeps the current standby in `new`, and returns the change that leads to the requested one. A request for the
+    /// current standby cancels a pending change.
+    fn defer_standby(
+        &self,
+        current: &StreamView,
+        new: &mut v1::StreamSpec,
+        paths: &[String],
+    ) -> Option<pb::StandbyChange> {
+        let is_change = current.spec.is_mirrored() && new.is_mirrored() && paths.iter().any(|path| path == "standby");
+        if !is_change || !Feature::StandbyChanges.is_active(self.local.view.feature_level()) {
+            return None;
+        }
+        let requested = std::mem::replace(&mut new.standby, current.spec.standby.clone());
+        Some(pb::StandbyChange {
+            next: if requested == new.standby {
+                String::new()
+            } else {
+                requested
+            },
+            former: current.standby_change.former.clone(),
         })
     }
 

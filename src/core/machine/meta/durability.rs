@@ -4,12 +4,15 @@ use super::{StreamSelector, accepts_publishes, spec_of};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::StreamSpec;
 
-/// Returns a stream's `lowered_until_us` after an update. A new level or standby takes effect only when the mirror has
-/// caught up, so that publishes need not wait for its backlog.
+/// Returns a stream's `lowered_until_us` after an update. A new level takes effect only when the mirror has caught up, so
+/// that publishes need not wait for its backlog. Below cluster version 6, the same applies to a new standby.
 pub(super) fn lowered_after(stream: &pb::StreamRecord, new: &StreamSpec, update: &pb::UpdateStream) -> Option<u64> {
     let old = spec_of(stream);
     if !new.is_mirrored() || update.restore_durability {
         None
+    } else if old.standby != new.standby && update.standby_change.is_some() {
+        // The new standby has caught up, so a lowered level need not be held any longer.
+        stream.lowered_until_us.and(Some(0))
     } else if !old.is_mirrored() || old.standby != new.standby {
         Some(0)
     } else {
@@ -17,11 +20,24 @@ pub(super) fn lowered_after(stream: &pb::StreamRecord, new: &StreamSpec, update:
     }
 }
 
+/// Returns a stream's `standby_change` after an update.
+pub(super) fn change_after(
+    stream: &pb::StreamRecord,
+    new: &StreamSpec,
+    update: &pb::UpdateStream,
+) -> Option<pb::StandbyChange> {
+    let change = update.standby_change.as_ref().or(stream.standby_change.as_ref())?;
+    (new.is_mirrored() && *change != pb::StandbyChange::default()).then(|| change.clone())
+}
+
 /// Makes the previous writer the standby if `stream` has just become writable. Only after a planned promotion does that
 /// cluster have an identical copy, so the level is lowered otherwise.
 pub(super) fn follow_role(stream: &mut pb::StreamRecord, before: Option<&pb::StreamCopy>) {
-    let Some(before) = before.filter(|copy| !matches!(copy.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver))
-    else {
+    let follows = |copy: &pb::StreamCopy| !matches!(copy.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);
+    if stream.copy.as_ref().is_some_and(follows) {
+        stream.standby_change = None;
+    }
+    let Some(before) = before.filter(|copy| follows(copy)) else {
         return;
     };
     let copy = stream.copy.as_ref();

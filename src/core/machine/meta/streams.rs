@@ -134,7 +134,10 @@ impl MetaMachine {
             return Err(MetaRejection::Fixed { name: name(), fields });
         }
         let lowered_until_us = super::durability::lowered_after(&stream, new, update);
-        let changes_level = lowered_until_us != stream.lowered_until_us || old.is_mirrored() != new.is_mirrored();
+        let standby_change = super::durability::change_after(&stream, new, update);
+        let changes_level = lowered_until_us != stream.lowered_until_us
+            || standby_change != stream.standby_change
+            || old.is_mirrored() != new.is_mirrored();
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
         if spec::difference(old, new).is_none() && stream.rescued_revision == 0 && !changes_level {
             return Ok(Commit::Done(MetaOutcome::StreamUpdated(stream)));
@@ -176,6 +179,7 @@ impl MetaMachine {
                 rescued_revision: 0,
                 was_tiered: stream.uses_tier(),
                 lowered_until_us,
+                standby_change,
                 spec: Some(new.clone()),
                 ..pb::StreamRecord::clone(&stream)
             },

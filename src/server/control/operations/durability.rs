@@ -85,6 +85,7 @@ impl Operations {
         let mut cause = "it is unreachable".to_owned();
         while links.is_up(&stream.spec.standby) && Instant::now() < deadline {
             match timeout_at(deadline, links.standby_report(stream)).await {
+                Ok(Ok(report)) if report.names_other_standby => cause = "it names another standby".to_owned(),
                 Ok(Ok(_)) => return Ok(()),
                 // The mirror of a new stream may not exist yet.
                 Ok(Err(error)) => cause = error.to_string(),

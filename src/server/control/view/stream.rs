@@ -1,5 +1,7 @@
 //! The parsed form of a stream's catalog record, used to serve requests.
 
+use std::borrow::Cow;
+
 use tokio_util::sync::CancellationToken;
 
 use crate::AdminError;
@@ -66,6 +68,8 @@ pub struct StreamView {
     pub rescued_revision: u64,
     /// Set while mirrored durability is lowered: the earliest time at which it is restored.
     pub lowered_until_us: Option<u64>,
+    /// Empty unless the stream is changing its standby.
+    pub standby_change: pb::StandbyChange,
     /// Whether the tier may have objects of this stream.
     pub uses_tier: bool,
     /// Cancelled when the stream is removed, which ends long-running reads.
@@ -156,6 +160,7 @@ impl StreamView {
             copy_revision: Revision::new(record.copy_revision),
             rescued_revision: record.rescued_revision,
             lowered_until_us: record.lowered_until_us,
+            standby_change: record.standby_change.clone().unwrap_or_default(),
             uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),
@@ -229,6 +234,20 @@ impl StreamView {
     /// Returns true if this cluster writes the stream without the mirrored durability of its settings.
     pub fn is_lowered(&self) -> bool {
         self.lowered_until_us.is_some() && self.written_elsewhere().is_none()
+    }
+
+    /// Returns true if every shard has applied the stream's latest settings.
+    pub fn is_applied(&self) -> bool {
+        self.shards.iter().all(|place| place.updated >= self.awaited)
+    }
+
+    /// Returns the settings that the stream's mirrors should have.
+    pub fn spec_for_mirrors(&self) -> Cow<'_, v1::StreamSpec> {
+        let mut spec = Cow::Borrowed(&self.spec);
+        if !self.standby_change.former.is_empty() {
+            spec.to_mut().standby.clone_from(&self.standby_change.former);
+        }
+        spec
     }
 
     /// Returns true if all messages of a subject are in one shard.

@@ -232,7 +232,7 @@ impl Gateway {
                 Some(stream) => pb::CopyState {
                     // Send no settings that a rescue may have rolled back, because the mirror's settings may be newer.
                     spec: (is_current && stream.rescued_revision == 0)
-                        .then(|| spec_for(&stream.spec, theirs.feature_level)),
+                        .then(|| spec_for(&stream.spec_for_mirrors(), theirs.feature_level)),
                     ..self.announced_state(&stream)
                 },
                 None => pb::CopyState {

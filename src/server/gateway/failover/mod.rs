@@ -56,12 +56,13 @@ impl Drop for RunningOperation<'_> {
 impl Gateway {
     /// Calls `f` with the machine's view of a stream. `stream` is `None` if the stream is not in the catalog.
     fn with_context<T>(&self, stream: Option<&StreamView>, f: impl FnOnce(&Context<'_>) -> T) -> T {
-        let (no_copy, no_spec) = (pb::StreamCopy::default(), v1::StreamSpec::default());
+        let no_copy = pb::StreamCopy::default();
+        let spec = stream.map(StreamView::spec_for_mirrors).unwrap_or_default();
         f(&Context {
             cluster: &self.local.cluster_name,
             copy: stream.and_then(|stream| stream.copy.as_ref()).unwrap_or(&no_copy),
             copy_revision: stream.map_or(0, |stream| stream.copy_revision.get()),
-            spec: stream.map_or(&no_spec, |stream| &stream.spec),
+            spec: &spec,
             is_removed: stream.is_none_or(|stream| stream.state == v1::StreamState::Removed),
             is_rescued: stream.is_some_and(|stream| stream.rescued_revision != 0),
             is_leader: self.local.control.leads_meta(),

@@ -1,5 +1,5 @@
 //! The catalog leader's work for mirrored durability: it raises the streams that a policy selects, restores lowered
-//! streams, and removes former copies that hold only unacknowledged messages. It never lowers a level.
+//! streams, changes standbys, and removes former copies that are no longer needed. It never lowers a level.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +7,10 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
+use super::settings::has_settings;
 use super::{LAG_LIMIT, confirmed_by, reports_request};
 use crate::Gateway;
+use crate::carried_users::on_behalf_of;
 use crate::control::Origin;
 use crate::control::operations::LinkError;
 use crate::control::view::StreamView;
@@ -24,6 +26,8 @@ const CONCURRENT_STEPS_MAX: usize = 64;
 enum Step {
     Raise(String),
     Restore,
+    SwitchStandby,
+    AnnounceStandby,
     DiscardAside,
 }
 
@@ -59,6 +63,12 @@ impl Gateway {
         streams.retain(|stream| is_shared(stream) && stream.rescued_revision == 0);
         let mut steps = Vec::new();
         for stream in streams {
+            if !stream.standby_change.next.is_empty() {
+                steps.push((stream.clone(), Step::SwitchStandby));
+            }
+            if !stream.standby_change.former.is_empty() {
+                steps.push((stream.clone(), Step::AnnounceStandby));
+            }
             let standby = required.get(&stream.spec.namespace, &stream.spec.name);
             match standby.filter(|_| !stream.spec.is_mirrored() && stream.written_elsewhere().is_none()) {
                 Some(standby) => steps.push((stream, Step::Raise(standby.to_owned()))),
@@ -102,6 +112,8 @@ impl Gateway {
         let result = match step {
             Step::Raise(standby) => self.raise(&stream, standby).await,
             Step::Restore => self.restore(&stream).await,
+            Step::SwitchStandby => self.switch_standby(&stream).await,
+            Step::AnnounceStandby => self.announce_standby(&stream).await,
             Step::DiscardAside => self.discard_aside(&stream).await,
         };
         if let Err(error) = result {
@@ -123,31 +135,81 @@ impl Gateway {
         Ok(())
     }
 
-    /// Restores the level if the standby would confirm a new message in each shard in time.
-    async fn restore(&self, stream: &StreamView) -> Result<(), LinkError> {
-        if stream.lowered_until_us > Some(self.local.clock.now_us()) {
-            return Ok(());
-        }
+    /// Succeeds if the mirror in `cluster` confirms all acknowledged messages of each shard in time.
+    async fn check_caught_up(&self, stream: &StreamView, cluster: &str) -> Result<(), LinkError> {
         let mut checks = Vec::new();
         for access in self.local.broker.shards_of(stream, &[])? {
             checks.push(async move {
-                let mut feed = self
+                let mut reports = self
                     .links
-                    .open_feed(&stream.spec.standby, reports_request(stream, access.place.index))
+                    .open_feed(cluster, reports_request(stream, access.place.index))
                     .await?;
                 let (epochs, at) = self.local.committed_state(&access).await?;
+                let confirms = |report| {
+                    has_settings(&report, &stream.spec)
+                        && confirmed_by(report, stream, &epochs, at.tail) >= at.visible_tail()
+                };
                 let caught_up = async {
-                    while confirmed_by(feed.next().await?, stream, &epochs, at.tail) < at.tail {}
+                    while !confirms(reports.next().await?) {}
                     Ok::<_, LinkError>(())
                 };
                 timeout(LAG_LIMIT / 2, caught_up).await?
             });
         }
-        futures_util::future::try_join_all(checks).await?;
+        futures_util::future::try_join_all(checks).await.map(drop)
+    }
+
+    /// Makes acks wait for the next standby, which confirms nothing until it is announced. The former standby therefore
+    /// has every acknowledged message for as long as the mirrors name it.
+    async fn switch_standby(&self, stream: &StreamView) -> Result<(), LinkError> {
+        let standby = stream.standby_change.next.clone();
+        self.check_caught_up(stream, &standby).await?;
+        let origin = on_behalf_of(&standby);
+        let update = pb::UpdateStream {
+            standby_change: Some(pb::StandbyChange {
+                next: String::new(),
+                former: stream.spec_for_mirrors().standby.clone(),
+            }),
+            spec: Some(v1::StreamSpec {
+                standby,
+                ..stream.spec.clone()
+            }),
+            ..Default::default()
+        };
+        Ok(self.local.control.streams().amend(stream, update, origin).await?)
+    }
+
+    /// Names the new standby to the mirrors, once it has all messages that the former one has confirmed.
+    async fn announce_standby(&self, stream: &StreamView) -> Result<(), LinkError> {
+        if !stream.is_applied() {
+            return Ok(());
+        }
+        self.check_caught_up(stream, &stream.spec.standby).await?;
+        let update = pb::UpdateStream {
+            standby_change: Some(pb::StandbyChange {
+                former: String::new(),
+                ..stream.standby_change.clone()
+            }),
+            ..Default::default()
+        };
+        Ok(self
+            .local
+            .control
+            .streams()
+            .amend(stream, update, Origin::default())
+            .await?)
+    }
+
+    /// Restores the level if the standby would confirm a new message in each shard in time.
+    async fn restore(&self, stream: &StreamView) -> Result<(), LinkError> {
+        if stream.lowered_until_us > Some(self.local.clock.now_us()) {
+            return Ok(());
+        }
+        self.check_caught_up(stream, &stream.spec.standby).await?;
         self.local
             .control
             .streams()
-            .set_lowered(stream, None, crate::carried_users::on_behalf_of(&stream.spec.standby))
+            .set_lowered(stream, None, on_behalf_of(&stream.spec.standby))
             .await?;
         tracing::info!(stream = %stream.spec.name, standby = stream.spec.standby, "mirrored durability is in force");
         Ok(())

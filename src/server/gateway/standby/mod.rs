@@ -123,13 +123,22 @@ impl Gateway {
             let limit = frame.interest.as_ref().map_or(tail, |theirs| {
                 interest.limit(shard.positions().tail, &shard.consumers(), theirs)
             });
-            let stream = self
+            let current = self
                 .local
                 .broker
                 .view()
                 .stream_of(place.shard)
                 .ok_or("the stream was removed")?;
-            let confirmed = confirmed_by(frame, &stream, &epochs, tail).min(limit);
+            // A new leader's catalog can be older than the shard, and name a standby that has been replaced.
+            let is_outdated = current.revision < shard.positions().revision && current.rescued_revision == 0;
+            if is_outdated || current.spec.standby != stream.spec.standby {
+                return Err("the stream's settings have changed".into());
+            }
+            let confirmed = if frame.names_other_standby {
+                Sequence::FIRST
+            } else {
+                confirmed_by(frame, &current, &epochs, tail).min(limit)
+            };
             if shard.age_of(confirmed) < LAG_LIMIT {
                 shard.standby.record_success();
             } else {

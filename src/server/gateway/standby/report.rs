@@ -111,6 +111,9 @@ impl Reporter {
         };
         let level = local.broker.view().feature_level();
         let mut report = settings_report(&stream.spec, level);
+        let standby = &stream.spec.standby;
+        report.names_other_standby =
+            stream.spec.is_mirrored() && ![&local.cluster_name, &self.writer].contains(&standby);
         // Read the tail first, so that the epochs cover it.
         let state = access.positions().standby;
         let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);

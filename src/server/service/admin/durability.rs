@@ -29,7 +29,7 @@ impl StreamHandler {
         Ok(spec)
     }
 
-    /// Completes an update. Returns whether it selects a new standby.
+    /// Completes an update. Returns whether it asks for a level or a standby that is not in force yet.
     pub(super) async fn update_standby(
         &self,
         spec: &mut StreamSpec,
@@ -50,7 +50,10 @@ impl StreamHandler {
             paths.push("standby".to_owned());
         }
         self.resolve_standby(spec, &current.spec.standby).await?;
-        Ok(spec.is_mirrored() && spec.standby != current.spec.standby)
+        // The request may repeat one that has timed out. An operator's `lower-durability` sets a later time.
+        let is_pending = current.lowered_until_us == Some(0) || !current.standby_change.former.is_empty();
+        let is_only_durability = paths.iter().all(|path| path == "durability" || path == "standby");
+        Ok(spec.is_mirrored() && (spec.standby != current.spec.standby || (is_pending && is_only_durability)))
     }
 
     fn required_standby(&self, spec: &StreamSpec) -> Option<String> {
@@ -94,22 +97,28 @@ impl StreamHandler {
         Err(ServiceError::new(reason::BAD_SPEC, why))
     }
 
-    /// Waits until every shard of a stream waits for its new standby.
+    /// Waits until every shard of a stream waits for its new standby, and that cluster knows it.
     pub(super) async fn await_raised(&self, stream: &StreamView) -> Result<Arc<StreamView>, ServiceError> {
-        let is_raised =
-            |now: &StreamView| now.awaits_standby() && now.shards.iter().all(|place| place.updated >= now.awaited);
+        let next = Some(&stream.standby_change.next).filter(|next| !next.is_empty());
+        let wanted = next.unwrap_or(&stream.spec.standby);
+        let is_raised = |now: &StreamView| {
+            let is_announced = now.spec.standby == *wanted && now.standby_change.former.is_empty();
+            is_announced && now.awaits_standby() && now.is_applied()
+        };
         let now = self
             .broker
             .view()
             .stream_when(stream.id, RAISE_TIMEOUT, is_raised)
             .await;
-        now.filter(|now| is_raised(now)).ok_or_else(|| {
-            let message = format!(
-                "the change is committed, but acks wait for {} only once its mirror has caught up; `mainstem stream info` \
-                 shows the current level",
-                stream.spec.standby
-            );
-            ServiceError::new(reason::NOT_SETTLED, message)
-        })
+        if let Some(now) = now.filter(|now| is_raised(now))
+            && self.operations.confirm_standby(&now).await.is_ok()
+        {
+            return Ok(now);
+        }
+        let message = format!(
+            "the change is committed, but acks wait for {wanted} only once its mirror has caught up; `mainstem stream info` \
+             shows the current level and standby"
+        );
+        Err(ServiceError::new(reason::NOT_SETTLED, message))
     }
 }

@@ -538,6 +538,7 @@ fn stream_of(
         shards: shards.collect(),
         restoring: stream.is_restoring(),
         durability_lowered: stream.is_lowered(),
+        next_standby: stream.standby_change.next.clone(),
         written_in: stream
             .written_elsewhere()
             .map(|copy| copy.cluster.clone())

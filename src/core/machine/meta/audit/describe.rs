@@ -227,7 +227,11 @@ pub(super) fn describe(
         }
         Op::UpdateStream(update) => {
             let current = spec_of(streams.named(&update.namespace, &update.name)?);
-            let changes = list(spec::changes(current, update.spec.as_ref()?));
+            let mut new = update.spec.clone()?;
+            if let Some(change) = update.standby_change.as_ref().filter(|change| !change.next.is_empty()) {
+                new.standby.clone_from(&change.next);
+            }
+            let changes = list(spec::changes(current, &new));
             event("stream.update", &update.namespace, &update.name, [("changes", changes)])
         }
         Op::RemoveStream(remove) => {
