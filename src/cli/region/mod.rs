@@ -27,6 +27,8 @@ use crate::client::proto::{
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which a waiting command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Time within which a cluster that does not report it has normally received a policy.
+const POLICY_DELAY: Duration = Duration::from_secs(3);
 
 /// Protect all streams of a linked cluster, and fail them over together
 ///
@@ -236,13 +238,13 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
     }
     // A stream is not protected until the writer's acks wait for this cluster.
     let unraised = |region: &RegionStatus| {
-        let mirrors = region
-            .streams
-            .iter()
-            .filter(|stream| is_mirrored && stream.state() == RegionStreamState::Mirrored);
+        let mirrors = region.streams.iter().filter(|stream| {
+            is_mirrored && matches!(stream.state(), RegionStreamState::Mirrored | RegionStreamState::Stalled)
+        });
         mirrors.filter(|stream| !stream.has_acknowledged).count() as u64
     };
     let (started, mut last_report) = (Instant::now(), Instant::now());
+    let mut is_enforced = !is_mirrored;
     let region = loop {
         let mut region = fetch(client, &query).await.map_err(|failure| {
             let mut failure = failure.context("cannot check the mirrors");
@@ -251,12 +253,20 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         })?;
         region.streams.retain(|stream| stream.in_policy);
         let pending = status::count(&region, RegionStreamState::Pending) + unraised(&region);
-        if pending == 0 || !region.problem.is_empty() || started.elapsed() >= args.wait {
+        // Only a later listing has all streams that were created without the level.
+        let is_done = is_enforced && pending == 0;
+        is_enforced |= region
+            .enforces_durability
+            .unwrap_or_else(|| started.elapsed() >= POLICY_DELAY);
+        if is_done || !region.problem.is_empty() || started.elapsed() >= args.wait {
             break region;
         }
         if last_report.elapsed() >= PROGRESS_INTERVAL {
             last_report = Instant::now();
-            output::status(format!("waiting for {}", units::show_quantity(pending, "mirror")));
+            output::status(match pending {
+                0 => format!("waiting for {} to enforce the policy", args.from),
+                _ => format!("waiting for {}", units::show_quantity(pending, "mirror")),
+            });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
@@ -274,6 +284,11 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         format!(
             "the acks of {} do not wait for this cluster yet, which needs cluster version 5 and the right `take-over` in {}",
             units::show_quantity(unraised(&region), "stream"),
+            args.from
+        )
+    } else if !is_enforced {
+        format!(
+            "{} does not enforce it yet, which needs cluster version 5 and the right `take-over` there",
             args.from
         )
     } else {

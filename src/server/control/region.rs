@@ -107,6 +107,12 @@ impl Protection {
         self.problem.clone()
     }
 
+    /// Returns whether the linked cluster enforces the durability that `policy` requires, if it reports that.
+    pub fn enforces(&self, policy: &v1::RegionPolicy) -> Option<bool> {
+        let enforced = self.report.enforced.as_ref()?;
+        Some(enforced.mirrored_patterns == policy.mirrored_patterns && enforced.exclusions == policy.exclusions)
+    }
+
     /// Returns the ID of a stream that is part of a failover from this cluster to the linked cluster.
     pub fn held(&self, namespace: &str, name: &str) -> Option<&str> {
         let held = &self.report.held;

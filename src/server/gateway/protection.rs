@@ -247,6 +247,13 @@ impl ProtectionReports {
             },
             mirrors: report.mirrors.len() as u64,
         });
+        let enforced = report.enforced.insert(v1::RegionPolicy::default());
+        if record.allows_takeover_by(caller)
+            && let Some(policy) = record.remote_policy(caller)
+        {
+            enforced.mirrored_patterns.clone_from(&policy.mirrored_patterns);
+            enforced.exclusions.clone_from(&policy.exclusions);
+        }
         let version = xxhash_rust::xxh3::xxh3_64(&report.encode_to_vec()).max(1);
         pb::ProtectionReport { version, ..report }
     }

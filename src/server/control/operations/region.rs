@@ -187,10 +187,11 @@ impl Operations {
         }
         let regions = clusters.iter().zip(lists).map(|(cluster, (remote, protection))| {
             let failover = RemoteFailover::new(self.view(), protection);
-            let policy = record.region_policy(cluster);
+            let policy = record.region_policy(cluster).and_then(|record| record.policy.as_ref());
             v1::RegionStatus {
                 cluster: (*cluster).to_owned(),
-                policy: policy.and_then(|record| record.policy.clone()),
+                policy: policy.cloned(),
+                enforces_durability: policy.and_then(|policy| failover.protection.enforces(policy)),
                 streams: self.region_streams(cluster, &record, (&remote, &failover), &selector, &progress),
                 listed_us: remote.listed_us,
                 problem: remote.problem.or(failover.protection.problem).unwrap_or_default(),

@@ -20,7 +20,13 @@ impl StreamHandler {
     /// Completes the spec of a new stream. A region policy overrides the requested level.
     pub(super) async fn with_standby(&self, mut spec: StreamSpec) -> Result<StreamSpec, ServiceError> {
         let view = self.broker.view();
-        if view.stream(namespace_or_default(&spec.namespace), &spec.name).is_none() {
+        let namespace = namespace_or_default(&spec.namespace).to_owned();
+        let is_new = |spec: &StreamSpec| view.stream(&namespace, &spec.name).is_none();
+        if is_new(&spec) && view.cluster().is_some_and(|cluster| !cluster.remotes.is_empty()) {
+            // A linked cluster may just have been told that its policy is in force.
+            self.control.catch_up().await?;
+        }
+        if is_new(&spec) {
             if self.required_standby(&spec).is_some() {
                 spec.set_durability(Durability::Mirrored);
             }
