@@ -75,6 +75,30 @@ impl Operations {
         Err(OperationError::Invalid(why))
     }
 
+    /// Fails if a standby cannot mirror a new stream, because it has another one with that name. An unreachable standby
+    /// passes, so that streams can be created during an outage.
+    #[boxed]
+    pub async fn check_name_is_free(&self, standby: &str, namespace: &str, name: &str) -> Result<(), OperationError> {
+        let Ok(Ok(theirs)) = tokio::time::timeout(STANDBY_TIMEOUT, self.describe_in(standby, namespace, name)).await
+        else {
+            return Ok(());
+        };
+        self.control.catch_up().await?;
+        if self.view().stream(namespace, name).is_some() {
+            // A concurrent request has created the stream.
+            return Ok(());
+        }
+        let holder = if theirs.written_in.is_empty() {
+            "another stream"
+        } else {
+            "the mirror of an earlier stream"
+        };
+        Err(OperationError::Invalid(format!(
+            "the standby {standby} cannot mirror {namespace}/{name}, because {holder} has that name there; remove it with \
+             `mainstem stream rm {name}` in {standby}, or choose another name"
+        )))
+    }
+
     /// Waits until the stream's standby states that it is the standby, and so has not taken over. Returns the cause if it
     /// does not.
     #[boxed]

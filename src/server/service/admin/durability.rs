@@ -31,6 +31,11 @@ impl StreamHandler {
                 spec.set_durability(Durability::Mirrored);
             }
             self.resolve_standby(&mut spec, "").await?;
+            if spec.is_mirrored() {
+                self.operations
+                    .check_name_is_free(&spec.standby, &namespace, &spec.name)
+                    .await?;
+            }
         }
         Ok(spec)
     }
