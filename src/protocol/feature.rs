@@ -164,6 +164,7 @@ features! {
 
     CompleteCopies = 6, "A mirror deletes no message before it has the replacement, and records whether it is complete.";
     StandbyChanges = 6, "A stream keeps its standby until the next one has caught up.";
+    InheritedTiering = 6, "A mirror follows the local limits of its writer, unless they were edited on the mirror.";
 }
 
 #[cfg(test)]

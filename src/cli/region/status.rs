@@ -35,7 +35,11 @@ pub(super) fn state_name(state: State) -> &'static str {
 
 /// Returns the ways in which a copy differs from its origin, apart from its lag.
 pub(super) fn warnings(stream: &RegionStream) -> Vec<&str> {
-    stream.completeness().defect().into_iter().collect()
+    let mut warnings = Vec::from_iter(stream.completeness().defect());
+    if stream.awaits_tier {
+        warnings.push("the stream is tiered, but stays on this cluster's disks until `mainstem cluster tier set`");
+    }
+    warnings
 }
 
 fn describe_reason(stream: &RegionStream) -> String {

@@ -21,6 +21,7 @@ mod executor;
 mod existing_mirror;
 pub mod failover;
 mod hints;
+mod inherited;
 pub mod integrity;
 mod leader_log;
 mod local;

@@ -12,7 +12,7 @@ use crate::base::boxed;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
-use crate::wire::options::{self, STREAM};
+use crate::wire::options::{self, Mirroring, STREAM};
 use crate::wire::v1;
 use pb::meta_command::Op;
 
@@ -57,9 +57,7 @@ impl StreamAdmin {
             return Err(AdminError::NotReady(what.into()));
         }
         self.check_durability(&spec)?;
-        if self.local.view.cluster().is_none_or(|cluster| cluster.tier.is_none()) {
-            (spec.local_age_us, spec.local_bytes) = (None, None);
-        }
+        let inherited = self.inherit_options(&mut spec, None);
         let mut copy = super::failover::at_level(copy, self.local.view.feature_level());
         if Feature::MirrorOrigin.is_active(self.local.view.feature_level()) {
             copy.first_origin = copy.cluster.clone();
@@ -69,6 +67,7 @@ impl StreamAdmin {
             stream_id,
             spec: Some(spec),
             copy: Some(copy),
+            inherited,
             ..pb::CreateStream::default()
         };
         let outcome = self.catalog.propose_as(origin, Op::CreateStream(create)).await?;
@@ -185,18 +184,22 @@ impl StreamAdmin {
         if let Some(what) = stream.unconfirmed_mirror() {
             return Err(AdminError::Refused(MetaRejection::InFlight { what }));
         }
-        let mut spec = theirs.clone().with_options_of(&stream.spec, |option| option.is_local());
+        let mut spec = theirs
+            .clone()
+            .with_options_of(&stream.spec, |option| option.mirroring == Some(Mirroring::Local));
         spec.sources = localize_sources(theirs, clusters);
         self.check_durability(&spec)?;
         let own = (&stream.spec, self.local.view.feature_level());
         options::merge_from_cluster(STREAM, (&mut spec, their_level), own);
-        if spec == stream.spec {
+        let inherited = self.inherit_options(&mut spec, Some(stream));
+        if spec == stream.spec && inherited.is_none() {
             return Ok(());
         }
         let update = pb::UpdateStream {
             namespace: spec.namespace.clone(),
             name: spec.name.clone(),
             spec: Some(spec),
+            inherited,
             base_revision: stream.revision.get(),
             stream_id: stream.id.to_string(),
             ..pb::UpdateStream::default()

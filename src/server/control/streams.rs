@@ -437,6 +437,7 @@ impl StreamAdmin {
             return Err(AdminError::Invalid(why.to_owned()));
         }
         Ok(pb::UpdateStream {
+            inherited: self.override_options(&current, paths),
             standby_change: self.defer_standby(&current, &mut spec, paths),
             namespace: namespace.to_owned(),
             name: requested.name.clone(),

@@ -144,6 +144,7 @@ impl MetaMachine {
                 revision,
                 created_us: time_us,
                 failover_id: stream.failover_id,
+                inherited: stream.inherited.clone(),
                 state: StreamState::Creating as i32,
                 spec: Some(spec),
                 map: stream.map.clone(),

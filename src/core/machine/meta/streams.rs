@@ -109,6 +109,7 @@ impl MetaMachine {
                 map: Some((&map).into()),
                 shards,
                 copy: create.copy.clone(),
+                inherited: create.inherited.clone(),
                 shared_with: self.cluster.shared_with(create.copy.as_ref()),
                 ..pb::StreamRecord::default()
             },
@@ -138,8 +139,13 @@ impl MetaMachine {
         let changes_level = lowered_until_us != stream.lowered_until_us
             || standby_change != stream.standby_change
             || old.is_mirrored() != new.is_mirrored();
+        let inherited = update.inherited.clone().or_else(|| stream.inherited.clone());
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
-        if spec::difference(old, new).is_none() && stream.rescued_revision == 0 && !changes_level {
+        if spec::difference(old, new).is_none()
+            && stream.rescued_revision == 0
+            && !changes_level
+            && inherited == stream.inherited
+        {
             return Ok(Commit::Done(MetaOutcome::StreamUpdated(stream)));
         }
         // Only the writer checks for reverted permanent settings. A mirror accepts any change that its origin made.
@@ -180,6 +186,7 @@ impl MetaMachine {
                 was_tiered: stream.uses_tier(),
                 lowered_until_us,
                 standby_change,
+                inherited,
                 spec: Some(new.clone()),
                 ..pb::StreamRecord::clone(&stream)
             },

@@ -293,6 +293,7 @@ fn describe_copy(
 ) -> (State, String) {
     let copy = local.copy.clone().unwrap_or_default();
     let role = copy.role();
+    stream.awaits_tier = local.awaits_tier();
     stream.mirrored_durability = local.spec.is_mirrored();
     // A mirror from before cluster version 3 has no first origin. If it has never failed over, it was created elsewhere.
     let has_failed_over = copy.epoch.is_some_and(|epoch| epoch.mark != 0);

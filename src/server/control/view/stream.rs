@@ -70,6 +70,8 @@ pub struct StreamView {
     pub lowered_until_us: Option<u64>,
     /// Empty unless the stream is changing its standby.
     pub standby_change: pb::StandbyChange,
+    /// The writer's values of the options that a mirror can override.
+    pub inherited: Option<Box<pb::InheritedOptions>>,
     /// Whether the tier may have objects of this stream.
     pub uses_tier: bool,
     /// Cancelled when the stream is removed, which ends long-running reads.
@@ -161,6 +163,7 @@ impl StreamView {
             rescued_revision: record.rescued_revision,
             lowered_until_us: record.lowered_until_us,
             standby_change: record.standby_change.clone().unwrap_or_default(),
+            inherited: record.inherited.clone().map(Box::new),
             uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),
@@ -243,7 +246,7 @@ impl StreamView {
 
     /// Returns the settings that the stream's mirrors should have.
     pub fn spec_for_mirrors(&self) -> Cow<'_, v1::StreamSpec> {
-        let mut spec = Cow::Borrowed(&self.spec);
+        let mut spec = self.spec_with_tier().map_or(Cow::Borrowed(&self.spec), Cow::Owned);
         if !self.standby_change.former.is_empty() {
             spec.to_mut().standby.clone_from(&self.standby_change.former);
         }

@@ -29,6 +29,7 @@ enum Step {
     SwitchStandby,
     AnnounceStandby,
     DiscardAside,
+    StartTiering,
 }
 
 impl Gateway {
@@ -96,6 +97,9 @@ impl Gateway {
             }
         }
         for stream in view.copies() {
+            if is_shared(&stream) && stream.awaits_tier() && record.tier.is_some() {
+                steps.push((stream.clone(), Step::StartTiering));
+            }
             if is_shared(&stream)
                 && stream
                     .copy
@@ -114,6 +118,13 @@ impl Gateway {
             Step::Restore => self.restore(&stream).await,
             Step::SwitchStandby => self.switch_standby(&stream).await,
             Step::AnnounceStandby => self.announce_standby(&stream).await,
+            Step::StartTiering => self
+                .local
+                .control
+                .streams()
+                .apply_inherited(&stream)
+                .await
+                .map_err(Into::into),
             Step::DiscardAside => self.discard_aside(&stream).await,
         };
         if let Err(error) = result {

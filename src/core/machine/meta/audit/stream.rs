@@ -169,6 +169,7 @@ impl MetaMachine {
             }
             (None, replicas) => {
                 let create = pb::CreateStream {
+                    inherited: None,
                     stream_id: ensure.stream_id.clone(),
                     spec: Some(initial_spec(base, replicas.unwrap_or(1))?),
                     unreachable_nodes: ensure.unreachable_nodes.clone(),
