@@ -193,6 +193,7 @@ impl Operations {
                 policy: policy.cloned(),
                 enforces_durability: policy.and_then(|policy| failover.protection.enforces(policy)),
                 streams: self.region_streams(cluster, &record, (&remote, &failover), &selector, &progress),
+                outdated_clusters: self.outdated_clusters(&record.cluster_name, cluster, &failover.protection.report),
                 listed_us: remote.listed_us,
                 problem: remote.problem.or(failover.protection.problem).unwrap_or_default(),
             }
@@ -201,6 +202,17 @@ impl Operations {
             regions: regions.collect(),
             silent_nodes: replication.silent.clone(),
         })
+    }
+
+    fn outdated_clusters(&self, own: &str, linked: &str, report: &pb::ProtectionReport) -> Vec<String> {
+        let mut outdated = Vec::new();
+        if !Feature::CompleteCopies.is_active(self.view().feature_level()) {
+            outdated.push(own.to_owned());
+        }
+        if report.summary.is_some() && !Feature::CompleteCopies.is_active(report.feature_level) {
+            outdated.push(linked.to_owned());
+        }
+        outdated
     }
 
     /// Lists the streams that `cluster` writes, and the local copies of streams that are shared with it.
