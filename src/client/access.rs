@@ -145,10 +145,20 @@ impl Client {
 
     /// Lists all users, fetching every page.
     pub async fn list_users(&self) -> Result<Vec<v1::User>, ClientError> {
+        self.fetch_users(false).await
+    }
+
+    /// Like [`list_users`](Self::list_users), but omits the grants that are carried from a linked cluster.
+    pub async fn list_users_with_local_grants(&self) -> Result<Vec<v1::User>, ClientError> {
+        self.fetch_users(true).await
+    }
+
+    async fn fetch_users(&self, local_grants_only: bool) -> Result<Vec<v1::User>, ClientError> {
         let mut all = Vec::new();
         let mut page_token = String::new();
         loop {
             let request = message!(v1::ListUsersRequest {
+                local_grants_only,
                 page_size: PAGE_SIZE,
                 page_token,
             });

@@ -42,6 +42,29 @@ fn implies(wide: &Right, narrow: &Right) -> bool {
         && matches!((Filter::parse(&wide.3), Filter::parse(&narrow.3)), (Ok(wide), Ok(narrow)) if wide.covers(&narrow))
 }
 
+fn to_grant((namespace, stream, action, subject): Right) -> Grant {
+    Grant {
+        namespace,
+        stream,
+        actions: vec![action.into()],
+        subjects: vec![subject],
+    }
+}
+
+/// Removes the rights that a user holds only through a linked cluster. A local copy would survive their revocation there.
+fn without_carried(declared: Vec<Grant>, local: &[Grant], held: &[Grant]) -> Vec<Grant> {
+    let local = rights(local);
+    let held = rights(held);
+    let is_in = |set: &BTreeSet<Right>, right: &Right| set.iter().any(|wide| implies(wide, right));
+    let (carried, others): (Vec<_>, Vec<_>) = rights(&declared)
+        .into_iter()
+        .partition(|right| is_in(&held, right) && !is_in(&local, right));
+    if carried.is_empty() {
+        return declared;
+    }
+    others.into_iter().map(to_grant).collect()
+}
+
 fn describe(sign: char, (namespace, stream, action, subject): &Right) -> String {
     format!(
         "{sign} {} on {namespace}/{stream}, subjects {subject}",
@@ -55,7 +78,9 @@ impl<'a> Planner<'a> {
         if sections.roles.is_none() && sections.users.is_none() {
             return Ok(());
         }
-        let (roles, mut users) = (self.client.list_roles().await?, self.client.list_users().await?);
+        let roles = self.client.list_roles().await?;
+        let mut users = self.client.list_users_with_local_grants().await?;
+        let with_carried = self.client.list_users().await?;
         for (key, declared) in sections.roles.iter().flatten() {
             let current = roles.iter().find(|role| role.name == *key.get_ref());
             if declared.roles.is_some() || current.is_some_and(|role| role.built_in) {
@@ -64,7 +89,7 @@ impl<'a> Planner<'a> {
                     .mistake(key, "a role has only grants, and a built-in role cannot be changed"));
             }
             for (details, edit) in self
-                .edits(key, declared, current.map(|role| (&[][..], &role.grants[..])))
+                .edits(key, declared, current.map(|role| (&[][..], &role.grants[..])), &[])
                 .await?
             {
                 let proto::UpdateUserRequest {
@@ -101,9 +126,15 @@ impl<'a> Planner<'a> {
                 }
                 used.insert(role.to_string());
             }
+            let held = with_carried.iter().find(|user| user.name == *key.get_ref());
             let current = users.iter().find(|user| user.name == *key.get_ref());
             for (details, edit) in self
-                .edits(key, declared, current.map(|user| (&user.roles[..], &user.grants[..])))
+                .edits(
+                    key,
+                    declared,
+                    current.map(|user| (&user.roles[..], &user.grants[..])),
+                    held.map_or(&[], |user| &user.grants),
+                )
                 .await?
             {
                 let action = match current {
@@ -129,11 +160,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the edit that adds what is missing and the edit that removes what the file omits, each if it is needed.
+    /// `held` also has the grants that are carried from a linked cluster.
     async fn edits(
         &self,
         name: &Key,
         declared: &'a Rights,
         current: Option<(&[String], &[Grant])>,
+        held: &[Grant],
     ) -> Result<Vec<(Vec<String>, proto::UpdateUserRequest)>, Failure> {
         if current.is_none() {
             check_user_name(name.get_ref()).map_err(|error| self.file.mistake(name, error))?;
@@ -144,7 +177,7 @@ impl<'a> Planner<'a> {
             .as_ref()
             .map_or_else(|| old_roles.to_vec(), |all| all.iter().map(Key::to_string).collect());
         let grants = if declared.grants.is_some() {
-            self.grants(declared).await?
+            without_carried(self.grants(declared).await?, old_grants, held)
         } else {
             old_grants.to_vec()
         };
@@ -175,17 +208,7 @@ impl<'a> Planner<'a> {
         removed.extend(omitted.iter().map(|right| describe('-', right)));
         removed.extend(implied.into_iter().map(|right| describe('+', right)));
         // The server removes before it adds, so the declared grants survive the removal of a wider one.
-        let remove_grants = Vec::from_iter(
-            omitted
-                .into_iter()
-                .cloned()
-                .map(|(namespace, stream, action, subject)| Grant {
-                    namespace,
-                    stream,
-                    actions: vec![action.into()],
-                    subjects: vec![subject],
-                }),
-        );
+        let remove_grants = Vec::from_iter(omitted.into_iter().cloned().map(to_grant));
 
         let mut edits = Vec::new();
         if current.is_none() || !added.is_empty() {

@@ -108,7 +108,7 @@ impl ExportArgs {
                         grants(&role.grants, &namespace)
                     ));
                 }
-                for user in client.list_users().await? {
+                for user in client.list_users_with_local_grants().await? {
                     if !user.roles.is_empty() || !user.grants.is_empty() {
                         let (name, roles) = (quoted_key(&user.name), Toml::from(user.roles));
                         sections.push(format!(

@@ -34,6 +34,14 @@ class MirrorRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MIRROR_ROLE_FENCED: _ClassVar[MirrorRole]
     MIRROR_ROLE_HANDING_OVER: _ClassVar[MirrorRole]
     MIRROR_ROLE_ASIDE: _ClassVar[MirrorRole]
+
+class CopyCompleteness(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    COPY_COMPLETENESS_UNSPECIFIED: _ClassVar[CopyCompleteness]
+    COPY_COMPLETENESS_COMPLETE: _ClassVar[CopyCompleteness]
+    COPY_COMPLETENESS_UNCHECKED: _ClassVar[CopyCompleteness]
+    COPY_COMPLETENESS_NEVER_COMPLETE: _ClassVar[CopyCompleteness]
+    COPY_COMPLETENESS_MISSING_MESSAGES: _ClassVar[CopyCompleteness]
 REMOTE_RIGHT_UNSPECIFIED: RemoteRight
 REMOTE_RIGHT_READ: RemoteRight
 REMOTE_RIGHT_PUBLISH: RemoteRight
@@ -53,6 +61,11 @@ MIRROR_ROLE_MIRROR: MirrorRole
 MIRROR_ROLE_FENCED: MirrorRole
 MIRROR_ROLE_HANDING_OVER: MirrorRole
 MIRROR_ROLE_ASIDE: MirrorRole
+COPY_COMPLETENESS_UNSPECIFIED: CopyCompleteness
+COPY_COMPLETENESS_COMPLETE: CopyCompleteness
+COPY_COMPLETENESS_UNCHECKED: CopyCompleteness
+COPY_COMPLETENESS_NEVER_COMPLETE: CopyCompleteness
+COPY_COMPLETENESS_MISSING_MESSAGES: CopyCompleteness
 
 class Remote(_message.Message):
     __slots__ = ("name", "addresses", "rights", "paused", "cluster_id")
@@ -268,7 +281,7 @@ class Mirror(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., role: _Optional[_Union[MirrorRole, str]] = ..., cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MirrorShard, _Mapping]]] = ..., promoting: bool = ...) -> None: ...
 
 class MirrorShard(_message.Message):
-    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes", "consumers", "has_acknowledged")
+    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes", "consumers", "has_acknowledged", "completeness")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAIL_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_TAIL_FIELD_NUMBER: _ClassVar[int]
@@ -278,6 +291,7 @@ class MirrorShard(_message.Message):
     BEHIND_BYTES_FIELD_NUMBER: _ClassVar[int]
     CONSUMERS_FIELD_NUMBER: _ClassVar[int]
     HAS_ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    COMPLETENESS_FIELD_NUMBER: _ClassVar[int]
     index: int
     tail: int
     origin_tail: int
@@ -287,7 +301,8 @@ class MirrorShard(_message.Message):
     behind_bytes: int
     consumers: MirrorConsumers
     has_acknowledged: bool
-    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ..., consumers: _Optional[_Union[MirrorConsumers, _Mapping]] = ..., has_acknowledged: bool = ...) -> None: ...
+    completeness: CopyCompleteness
+    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ..., consumers: _Optional[_Union[MirrorConsumers, _Mapping]] = ..., has_acknowledged: bool = ..., completeness: _Optional[_Union[CopyCompleteness, str]] = ...) -> None: ...
 
 class MirrorConsumers(_message.Message):
     __slots__ = ("followed", "behind_us", "conflicts")

@@ -12,9 +12,10 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
+from mainstem.v1 import gateway_pb2 as mainstem_dot_v1_dot_gateway__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mainstem/v1/region.proto\x12\x0bmainstem.v1\"r\n\x0cRegionPolicy\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x12\n\nexclusions\x18\x03 \x03(\t\x12\x10\n\x08replicas\x18\x04 \x01(\r\x12\x19\n\x11mirrored_patterns\x18\x05 \x03(\t\"\xa9\x01\n\x14ProtectRegionRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x12\n\nexclusions\x18\x03 \x03(\t\x12\x15\n\x08replicas\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\x15\n\x08mirrored\x18\x06 \x01(\x08H\x01\x88\x01\x01\x42\x0b\n\t_replicasB\x0b\n\t_mirrored\"B\n\x15ProtectRegionResponse\x12)\n\x06policy\x18\x01 \x01(\x0b\x32\x19.mainstem.v1.RegionPolicy\"\\\n\x16UnprotectRegionRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"D\n\x17UnprotectRegionResponse\x12)\n\x06policy\x18\x01 \x01(\x0b\x32\x19.mainstem.v1.RegionPolicy\"`\n\x16GetRegionStatusRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x12\n\nexclusions\x18\x03 \x03(\t\x12\x0f\n\x07offline\x18\x04 \x01(\x08\"[\n\x17GetRegionStatusResponse\x12*\n\x07regions\x18\x01 \x03(\x0b\x32\x19.mainstem.v1.RegionStatus\x12\x14\n\x0csilent_nodes\x18\x02 \x03(\t\"\xad\x01\n\x0cRegionStatus\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12)\n\x06policy\x18\x02 \x01(\x0b\x32\x19.mainstem.v1.RegionPolicy\x12*\n\x07streams\x18\x03 \x03(\x0b\x32\x19.mainstem.v1.RegionStream\x12\x16\n\tlisted_us\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07problem\x18\x05 \x01(\tB\x0c\n\n_listed_us\"\xef\x02\n\x0cRegionStream\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12-\n\x05state\x18\x03 \x01(\x0e\x32\x1e.mainstem.v1.RegionStreamState\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tin_policy\x18\x05 \x01(\x08\x12\x14\n\x0c\x63reated_here\x18\x06 \x01(\x08\x12\x15\n\rwritten_there\x18\x07 \x01(\x08\x12\x1c\n\x0f\x62\x65hind_messages\x18\x08 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\tbehind_us\x18\t \x01(\x04H\x01\x88\x01\x01\x12\x1c\n\x0flast_contact_us\x18\n \x01(\x04H\x02\x88\x01\x01\x12\x18\n\x10has_acknowledged\x18\x0b \x01(\x08\x12\x1b\n\x13mirrored_durability\x18\x0c \x01(\x08\x42\x12\n\x10_behind_messagesB\x0c\n\n_behind_usB\x12\n\x10_last_contact_us\"]\n\x16LowerDurabilityRequest\x12\x0f\n\x07standby\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x0f\n\x07hold_us\x18\x03 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"\xa1\x01\n\x17LowerDurabilityResponse\x12\x0f\n\x07streams\x18\x01 \x03(\t\x12\x44\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x32.mainstem.v1.LowerDurabilityResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*\xae\x02\n\x11RegionStreamState\x12#\n\x1fREGION_STREAM_STATE_UNSPECIFIED\x10\x00\x12 \n\x1cREGION_STREAM_STATE_MIRRORED\x10\x01\x12\x1f\n\x1bREGION_STREAM_STATE_STALLED\x10\x02\x12\x1f\n\x1bREGION_STREAM_STATE_PENDING\x10\x03\x12#\n\x1fREGION_STREAM_STATE_UNPROTECTED\x10\x04\x12!\n\x1dREGION_STREAM_STATE_SWITCHING\x10\x05\x12$\n REGION_STREAM_STATE_WRITTEN_HERE\x10\x06\x12\"\n\x1eREGION_STREAM_STATE_TAKEN_OVER\x10\x07\x32\x81\x03\n\rRegionService\x12V\n\rProtectRegion\x12!.mainstem.v1.ProtectRegionRequest\x1a\".mainstem.v1.ProtectRegionResponse\x12\\\n\x0fUnprotectRegion\x12#.mainstem.v1.UnprotectRegionRequest\x1a$.mainstem.v1.UnprotectRegionResponse\x12\\\n\x0fGetRegionStatus\x12#.mainstem.v1.GetRegionStatusRequest\x1a$.mainstem.v1.GetRegionStatusResponse\x12\\\n\x0fLowerDurability\x12#.mainstem.v1.LowerDurabilityRequest\x1a$.mainstem.v1.LowerDurabilityResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mainstem/v1/region.proto\x12\x0bmainstem.v1\x1a\x19mainstem/v1/gateway.proto\"r\n\x0cRegionPolicy\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x12\n\nexclusions\x18\x03 \x03(\t\x12\x10\n\x08replicas\x18\x04 \x01(\r\x12\x19\n\x11mirrored_patterns\x18\x05 \x03(\t\"\xa9\x01\n\x14ProtectRegionRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x12\n\nexclusions\x18\x03 \x03(\t\x12\x15\n\x08replicas\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\x15\n\x08mirrored\x18\x06 \x01(\x08H\x01\x88\x01\x01\x42\x0b\n\t_replicasB\x0b\n\t_mirrored\"B\n\x15ProtectRegionResponse\x12)\n\x06policy\x18\x01 \x01(\x0b\x32\x19.mainstem.v1.RegionPolicy\"\\\n\x16UnprotectRegionRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"D\n\x17UnprotectRegionResponse\x12)\n\x06policy\x18\x01 \x01(\x0b\x32\x19.mainstem.v1.RegionPolicy\"`\n\x16GetRegionStatusRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x12\n\nexclusions\x18\x03 \x03(\t\x12\x0f\n\x07offline\x18\x04 \x01(\x08\"[\n\x17GetRegionStatusResponse\x12*\n\x07regions\x18\x01 \x03(\x0b\x32\x19.mainstem.v1.RegionStatus\x12\x14\n\x0csilent_nodes\x18\x02 \x03(\t\"\x82\x02\n\x0cRegionStatus\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12)\n\x06policy\x18\x02 \x01(\x0b\x32\x19.mainstem.v1.RegionPolicy\x12*\n\x07streams\x18\x03 \x03(\x0b\x32\x19.mainstem.v1.RegionStream\x12\x16\n\tlisted_us\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07problem\x18\x05 \x01(\t\x12 \n\x13\x65nforces_durability\x18\x06 \x01(\x08H\x01\x88\x01\x01\x12\x19\n\x11outdated_clusters\x18\x07 \x03(\tB\x0c\n\n_listed_usB\x16\n\x14_enforces_durability\"\xb9\x03\n\x0cRegionStream\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12-\n\x05state\x18\x03 \x01(\x0e\x32\x1e.mainstem.v1.RegionStreamState\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tin_policy\x18\x05 \x01(\x08\x12\x14\n\x0c\x63reated_here\x18\x06 \x01(\x08\x12\x15\n\rwritten_there\x18\x07 \x01(\x08\x12\x1c\n\x0f\x62\x65hind_messages\x18\x08 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\tbehind_us\x18\t \x01(\x04H\x01\x88\x01\x01\x12\x1c\n\x0flast_contact_us\x18\n \x01(\x04H\x02\x88\x01\x01\x12\x18\n\x10has_acknowledged\x18\x0b \x01(\x08\x12\x1b\n\x13mirrored_durability\x18\x0c \x01(\x08\x12\x33\n\x0c\x63ompleteness\x18\r \x01(\x0e\x32\x1d.mainstem.v1.CopyCompleteness\x12\x13\n\x0b\x61waits_tier\x18\x0e \x01(\x08\x42\x12\n\x10_behind_messagesB\x0c\n\n_behind_usB\x12\n\x10_last_contact_us\"]\n\x16LowerDurabilityRequest\x12\x0f\n\x07standby\x18\x01 \x01(\t\x12\x10\n\x08patterns\x18\x02 \x03(\t\x12\x0f\n\x07hold_us\x18\x03 \x01(\x04\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"\xa1\x01\n\x17LowerDurabilityResponse\x12\x0f\n\x07streams\x18\x01 \x03(\t\x12\x44\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x32.mainstem.v1.LowerDurabilityResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*\xae\x02\n\x11RegionStreamState\x12#\n\x1fREGION_STREAM_STATE_UNSPECIFIED\x10\x00\x12 \n\x1cREGION_STREAM_STATE_MIRRORED\x10\x01\x12\x1f\n\x1bREGION_STREAM_STATE_STALLED\x10\x02\x12\x1f\n\x1bREGION_STREAM_STATE_PENDING\x10\x03\x12#\n\x1fREGION_STREAM_STATE_UNPROTECTED\x10\x04\x12!\n\x1dREGION_STREAM_STATE_SWITCHING\x10\x05\x12$\n REGION_STREAM_STATE_WRITTEN_HERE\x10\x06\x12\"\n\x1eREGION_STREAM_STATE_TAKEN_OVER\x10\x07\x32\x81\x03\n\rRegionService\x12V\n\rProtectRegion\x12!.mainstem.v1.ProtectRegionRequest\x1a\".mainstem.v1.ProtectRegionResponse\x12\\\n\x0fUnprotectRegion\x12#.mainstem.v1.UnprotectRegionRequest\x1a$.mainstem.v1.UnprotectRegionResponse\x12\\\n\x0fGetRegionStatus\x12#.mainstem.v1.GetRegionStatusRequest\x1a$.mainstem.v1.GetRegionStatusResponse\x12\\\n\x0fLowerDurability\x12#.mainstem.v1.LowerDurabilityRequest\x1a$.mainstem.v1.LowerDurabilityResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,32 +25,32 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
   _globals['_LOWERDURABILITYRESPONSE_FAILURESENTRY']._options = None
   _globals['_LOWERDURABILITYRESPONSE_FAILURESENTRY']._serialized_options = b'8\001'
-  _globals['_REGIONSTREAMSTATE']._serialized_start=1558
-  _globals['_REGIONSTREAMSTATE']._serialized_end=1860
-  _globals['_REGIONPOLICY']._serialized_start=41
-  _globals['_REGIONPOLICY']._serialized_end=155
-  _globals['_PROTECTREGIONREQUEST']._serialized_start=158
-  _globals['_PROTECTREGIONREQUEST']._serialized_end=327
-  _globals['_PROTECTREGIONRESPONSE']._serialized_start=329
-  _globals['_PROTECTREGIONRESPONSE']._serialized_end=395
-  _globals['_UNPROTECTREGIONREQUEST']._serialized_start=397
-  _globals['_UNPROTECTREGIONREQUEST']._serialized_end=489
-  _globals['_UNPROTECTREGIONRESPONSE']._serialized_start=491
-  _globals['_UNPROTECTREGIONRESPONSE']._serialized_end=559
-  _globals['_GETREGIONSTATUSREQUEST']._serialized_start=561
-  _globals['_GETREGIONSTATUSREQUEST']._serialized_end=657
-  _globals['_GETREGIONSTATUSRESPONSE']._serialized_start=659
-  _globals['_GETREGIONSTATUSRESPONSE']._serialized_end=750
-  _globals['_REGIONSTATUS']._serialized_start=753
-  _globals['_REGIONSTATUS']._serialized_end=926
-  _globals['_REGIONSTREAM']._serialized_start=929
-  _globals['_REGIONSTREAM']._serialized_end=1296
-  _globals['_LOWERDURABILITYREQUEST']._serialized_start=1298
-  _globals['_LOWERDURABILITYREQUEST']._serialized_end=1391
-  _globals['_LOWERDURABILITYRESPONSE']._serialized_start=1394
-  _globals['_LOWERDURABILITYRESPONSE']._serialized_end=1555
-  _globals['_LOWERDURABILITYRESPONSE_FAILURESENTRY']._serialized_start=1508
-  _globals['_LOWERDURABILITYRESPONSE_FAILURESENTRY']._serialized_end=1555
-  _globals['_REGIONSERVICE']._serialized_start=1863
-  _globals['_REGIONSERVICE']._serialized_end=2248
+  _globals['_REGIONSTREAMSTATE']._serialized_start=1744
+  _globals['_REGIONSTREAMSTATE']._serialized_end=2046
+  _globals['_REGIONPOLICY']._serialized_start=68
+  _globals['_REGIONPOLICY']._serialized_end=182
+  _globals['_PROTECTREGIONREQUEST']._serialized_start=185
+  _globals['_PROTECTREGIONREQUEST']._serialized_end=354
+  _globals['_PROTECTREGIONRESPONSE']._serialized_start=356
+  _globals['_PROTECTREGIONRESPONSE']._serialized_end=422
+  _globals['_UNPROTECTREGIONREQUEST']._serialized_start=424
+  _globals['_UNPROTECTREGIONREQUEST']._serialized_end=516
+  _globals['_UNPROTECTREGIONRESPONSE']._serialized_start=518
+  _globals['_UNPROTECTREGIONRESPONSE']._serialized_end=586
+  _globals['_GETREGIONSTATUSREQUEST']._serialized_start=588
+  _globals['_GETREGIONSTATUSREQUEST']._serialized_end=684
+  _globals['_GETREGIONSTATUSRESPONSE']._serialized_start=686
+  _globals['_GETREGIONSTATUSRESPONSE']._serialized_end=777
+  _globals['_REGIONSTATUS']._serialized_start=780
+  _globals['_REGIONSTATUS']._serialized_end=1038
+  _globals['_REGIONSTREAM']._serialized_start=1041
+  _globals['_REGIONSTREAM']._serialized_end=1482
+  _globals['_LOWERDURABILITYREQUEST']._serialized_start=1484
+  _globals['_LOWERDURABILITYREQUEST']._serialized_end=1577
+  _globals['_LOWERDURABILITYRESPONSE']._serialized_start=1580
+  _globals['_LOWERDURABILITYRESPONSE']._serialized_end=1741
+  _globals['_LOWERDURABILITYRESPONSE_FAILURESENTRY']._serialized_start=1694
+  _globals['_LOWERDURABILITYRESPONSE_FAILURESENTRY']._serialized_end=1741
+  _globals['_REGIONSERVICE']._serialized_start=2049
+  _globals['_REGIONSERVICE']._serialized_end=2434
 # @@protoc_insertion_point(module_scope)

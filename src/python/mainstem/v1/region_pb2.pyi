@@ -1,3 +1,4 @@
+from mainstem.v1 import gateway_pb2 as _gateway_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -100,21 +101,25 @@ class GetRegionStatusResponse(_message.Message):
     def __init__(self, regions: _Optional[_Iterable[_Union[RegionStatus, _Mapping]]] = ..., silent_nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RegionStatus(_message.Message):
-    __slots__ = ("cluster", "policy", "streams", "listed_us", "problem")
+    __slots__ = ("cluster", "policy", "streams", "listed_us", "problem", "enforces_durability", "outdated_clusters")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
     LISTED_US_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    ENFORCES_DURABILITY_FIELD_NUMBER: _ClassVar[int]
+    OUTDATED_CLUSTERS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     policy: RegionPolicy
     streams: _containers.RepeatedCompositeFieldContainer[RegionStream]
     listed_us: int
     problem: str
-    def __init__(self, cluster: _Optional[str] = ..., policy: _Optional[_Union[RegionPolicy, _Mapping]] = ..., streams: _Optional[_Iterable[_Union[RegionStream, _Mapping]]] = ..., listed_us: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
+    enforces_durability: bool
+    outdated_clusters: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster: _Optional[str] = ..., policy: _Optional[_Union[RegionPolicy, _Mapping]] = ..., streams: _Optional[_Iterable[_Union[RegionStream, _Mapping]]] = ..., listed_us: _Optional[int] = ..., problem: _Optional[str] = ..., enforces_durability: bool = ..., outdated_clusters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RegionStream(_message.Message):
-    __slots__ = ("namespace", "name", "state", "reason", "in_policy", "created_here", "written_there", "behind_messages", "behind_us", "last_contact_us", "has_acknowledged", "mirrored_durability")
+    __slots__ = ("namespace", "name", "state", "reason", "in_policy", "created_here", "written_there", "behind_messages", "behind_us", "last_contact_us", "has_acknowledged", "mirrored_durability", "completeness", "awaits_tier")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -127,6 +132,8 @@ class RegionStream(_message.Message):
     LAST_CONTACT_US_FIELD_NUMBER: _ClassVar[int]
     HAS_ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     MIRRORED_DURABILITY_FIELD_NUMBER: _ClassVar[int]
+    COMPLETENESS_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_TIER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     state: RegionStreamState
@@ -139,7 +146,9 @@ class RegionStream(_message.Message):
     last_contact_us: int
     has_acknowledged: bool
     mirrored_durability: bool
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[RegionStreamState, str]] = ..., reason: _Optional[str] = ..., in_policy: bool = ..., created_here: bool = ..., written_there: bool = ..., behind_messages: _Optional[int] = ..., behind_us: _Optional[int] = ..., last_contact_us: _Optional[int] = ..., has_acknowledged: bool = ..., mirrored_durability: bool = ...) -> None: ...
+    completeness: _gateway_pb2.CopyCompleteness
+    awaits_tier: bool
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[RegionStreamState, str]] = ..., reason: _Optional[str] = ..., in_policy: bool = ..., created_here: bool = ..., written_there: bool = ..., behind_messages: _Optional[int] = ..., behind_us: _Optional[int] = ..., last_contact_us: _Optional[int] = ..., has_acknowledged: bool = ..., mirrored_durability: bool = ..., completeness: _Optional[_Union[_gateway_pb2.CopyCompleteness, str]] = ..., awaits_tier: bool = ...) -> None: ...
 
 class LowerDurabilityRequest(_message.Message):
     __slots__ = ("standby", "patterns", "hold_us", "dry_run")

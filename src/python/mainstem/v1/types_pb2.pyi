@@ -263,7 +263,7 @@ class Placement(_message.Message):
     def __init__(self, zones: _Optional[_Iterable[str]] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring", "durability_lowered")
+    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring", "durability_lowered", "next_standby")
     SPEC_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -276,6 +276,7 @@ class Stream(_message.Message):
     WRITTEN_IN_FIELD_NUMBER: _ClassVar[int]
     RESTORING_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_LOWERED_FIELD_NUMBER: _ClassVar[int]
+    NEXT_STANDBY_FIELD_NUMBER: _ClassVar[int]
     spec: StreamSpec
     stream_id: str
     epoch: int
@@ -288,7 +289,8 @@ class Stream(_message.Message):
     written_in: str
     restoring: bool
     durability_lowered: bool
-    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ..., durability_lowered: bool = ...) -> None: ...
+    next_standby: str
+    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ..., durability_lowered: bool = ..., next_standby: _Optional[str] = ...) -> None: ...
 
 class ShardMap(_message.Message):
     __slots__ = ("epoch", "ranges")

@@ -26,6 +26,7 @@ pub async fn show(call: &Call) -> Outcome {
         return Err(ServiceError::new(reason::PERMISSION_DENIED, message));
     }
     let users = v1::ListUsersRequest {
+        local_grants_only: false,
         page_size: ROWS_MAX,
         page_token: call.query.get("users").to_owned(),
     };

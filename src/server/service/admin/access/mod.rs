@@ -199,9 +199,15 @@ impl AccessHandler {
         request: v1::ListUsersRequest,
     ) -> Result<v1::ListUsersResponse, ServiceError> {
         let access = self.read(context)?;
-        let users = access
-            .effective_users_after(&request.page_token)
-            .map(|user| redacted(&user));
+        let users = access.effective_users_after(&request.page_token).map(|mut user| {
+            if request.local_grants_only {
+                user.grants = access
+                    .user(&user.name)
+                    .map(|local| local.record.grants.clone())
+                    .unwrap_or_default();
+            }
+            redacted(&user)
+        });
         let page = Page::of(users, request.page_size, |user| &user.name)?;
         Ok(v1::ListUsersResponse {
             users: page.items,
