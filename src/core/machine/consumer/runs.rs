@@ -452,6 +452,20 @@ impl Runs {
     /// Calls `write` with the number and contents of each stored record that has changed. `None` means that the record
     /// must be deleted.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
+        debug_assert!(self.new <= self.pending, "a new message is not pending");
+        debug_assert!(
+            self.redelivered <= self.pending + self.dead,
+            "a redelivered message is not tracked"
+        );
+        debug_assert_eq!(
+            self.by_sequence.is_empty(),
+            self.pending + self.dead == 0,
+            "the counts do not match the ranges"
+        );
+        debug_assert!(
+            self.held.len() + self.waiting.len() <= self.len(),
+            "an index has a removed range"
+        );
         for chunk in std::mem::take(&mut self.changed) {
             let begin = chunk * CHUNK;
             let mut record = pb::ConsumerRuns::default();

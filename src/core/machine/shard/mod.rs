@@ -14,6 +14,7 @@ mod dedup;
 mod epochs;
 mod expire;
 mod ids;
+mod invariants;
 mod lookup;
 mod mirror;
 mod moving;
@@ -352,6 +353,7 @@ impl ShardMachine {
         if !self.config.follows {
             self.retention.shrink_surplus(&self.store, self.mirror.epoch_start());
         }
+        self.debug_check();
         sink.put_shard(self.store.shard(), self.group, &self.record().encode_to_vec());
     }
 

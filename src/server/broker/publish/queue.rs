@@ -216,6 +216,11 @@ impl ShardQueue {
                 .then(|| Member::Queue(self.this.clone()));
             self.rounds.schedule(group, queue, std::mem::take(&mut self.new_bytes));
         }
+        debug_assert!(
+            self.failed.is_empty() || !self.in_flight.is_empty(),
+            "nothing will resend a failed batch"
+        );
+        debug_assert!(self.unconfirmed.is_attended(), "nothing will release a held outcome");
         let reported = std::mem::replace(&mut self.reported_waiting, self.waiting.len());
         self.rounds
             .metrics

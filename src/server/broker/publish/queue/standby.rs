@@ -49,6 +49,10 @@ pub(super) struct Unconfirmed {
 }
 
 impl Unconfirmed {
+    pub fn is_attended(&self) -> bool {
+        self.is_empty() || self.is_awaited
+    }
+
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
