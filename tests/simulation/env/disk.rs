@@ -34,6 +34,8 @@ pub struct Disk {
 /// The state of the disk at one point in time.
 pub struct Checkpoint {
     wal: PathBuf,
+    /// The size of the WAL, and its length without trailing zeros.
+    size: u64,
     len: u64,
     synced: u64,
     witness: Vec<u8>,
@@ -113,7 +115,8 @@ impl Disk {
     pub fn checkpoint(&self) -> Checkpoint {
         let wal = self.wal();
         Checkpoint {
-            len: len(&wal),
+            size: len(&wal),
+            len: written_len(&wal),
             synced: host::synced(&wal).len,
             wal,
             witness: self.witness(),
@@ -123,7 +126,7 @@ impl Disk {
     /// Simulates a crash after the store has been closed. Truncates the write since `checkpoint` at a random point. If
     /// `power` is set, earlier unsynced data may be lost too.
     pub fn crash(&mut self, checkpoint: &Checkpoint, power: bool, rng: &mut Rng) -> String {
-        let now = len(&checkpoint.wal);
+        let now = written_len(&checkpoint.wal);
         let from = if power {
             checkpoint.synced.min(checkpoint.len)
         } else {
@@ -140,6 +143,11 @@ impl Disk {
                 .open(&checkpoint.wal)
                 .expect("the WAL exists");
             file.set_len(keep).expect("the WAL can be truncated");
+            if checkpoint.size > checkpoint.len {
+                // A lost write leaves the zeros that it would have replaced.
+                file.set_len(keep.max(checkpoint.size))
+                    .expect("the WAL can be extended");
+            }
         }
         let mut witness = checkpoint.witness.clone();
         if power {
@@ -160,4 +168,12 @@ impl Disk {
 
 fn len(path: &Path) -> u64 {
     std::fs::metadata(path).map_or(0, |m| m.len())
+}
+
+fn written_len(path: &Path) -> u64 {
+    let content = std::fs::read(path).unwrap_or_default();
+    content
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last as u64 + 1)
 }

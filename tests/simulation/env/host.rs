@@ -331,7 +331,11 @@ fn record_sync(fd: c_int) -> bool {
     if is_wal || is_witness {
         // SAFETY: the descriptor is open during the fsync, and `ManuallyDrop` leaves it open.
         let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd) });
-        let len = file.metadata().map_or(0, |m| m.len());
+        // RocksDB's file offset excludes the zeros that the store appends ahead of it.
+        let offset = std::io::Seek::stream_position(&mut &*file)
+            .ok()
+            .filter(|offset| *offset > 0);
+        let len = offset.unwrap_or_else(|| file.metadata().map_or(0, |m| m.len()));
         let len = UNSTORED.with_borrow(|all| all.get(&*path).map_or(len, |from| len.min(*from)));
         let content = is_witness.then(|| std::fs::read(&path).unwrap_or_default());
         record_synced(&path, Synced { len, content });

@@ -21,8 +21,7 @@ const SMALL_WRITES_MIN: u64 = 16;
 impl LogDb {
     /// Allows zeros in the WAL until the store is closed. Releases before cluster version 5 can report them as damage.
     pub fn enable_zero_fill(&self) {
-        // A simulated disk detects writes by the length of the file.
-        self.0.fills_wal.store(self.0.has_committer_thread, Ordering::Relaxed);
+        self.0.fills_wal.store(true, Ordering::Relaxed);
     }
 }
 
