@@ -1,6 +1,6 @@
 //! Compares the behaviour of a copy with the model. `below` is the sequence up to which the copy must be complete.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::machine::{ItemOutcome, PublishRejection};
 
@@ -105,8 +105,12 @@ impl Model {
     }
 }
 
-/// A hidden earlier value would reappear when the current one expires.
-pub fn check_single_values(contents: &Contents) {
-    let keys = BTreeSet::from_iter(contents.values().map(|content| &content.subject));
-    assert_eq!(keys.len(), contents.len(), "a key has several values");
+/// A promotion keeps exactly the newest value of each key. An earlier one would reappear when that value expires.
+pub fn check_single_values(stored: &Contents, promoted: &Contents) {
+    let newest = BTreeMap::from_iter(stored.iter().map(|(sequence, content)| (&content.subject, sequence)));
+    assert_eq!(
+        BTreeSet::from_iter(promoted.keys()),
+        newest.into_values().collect(),
+        "a key has wrong values"
+    );
 }

@@ -187,6 +187,11 @@ impl Link {
         let Some(entry) = entries.next(&mirror.positions(), &[]) else {
             return self.apply(mirror, stream, entry_bytes);
         };
+        let batches = Vec::from_iter(entry.batches.iter().map(|batch| (batch.base, &batch.deleted)));
+        trace!(
+            "entry {batches:?}, floor {}, complete at {}, deleted {:?}",
+            entry.floor, entry.complete_at, entry.deleted
+        );
         match mirror.mirror(&entry) {
             MirrorOutcome::Stored { more: false, .. } if entries.is_drained() => {}
             MirrorOutcome::Stored { .. } => self.entries = Some(entries),

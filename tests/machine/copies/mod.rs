@@ -4,7 +4,15 @@
 //! A history has three regions with two shards each. It uses the real state machines, and the gateway's rules for frames,
 //! entries, confirmations and rejoins. The schedule stands in for the network, the timers and the catalog.
 //!
-//! `MACHINE_CASES` sets the number of histories of each kind, and `SEED` selects one.
+//! `MACHINE_CASES` sets the number of histories of each kind, and `SEED` selects and traces one.
+
+macro_rules! trace {
+    ($($arguments:tt)*) => {
+        if std::env::var_os("SEED").is_some() {
+            println!($($arguments)*);
+        }
+    };
+}
 
 mod checks;
 mod link;

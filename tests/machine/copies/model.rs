@@ -6,12 +6,15 @@ use std::ops::Range;
 use mainstem_core::wire::internal::v1 as pb;
 
 use super::shard::{Content, Contents};
+use crate::support::copies::Copy;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     Retained,
     /// Deleted in favour of the message with this sequence.
     ReplacedBy(u64),
+    /// Like `ReplacedBy`, but any later message of its subject would have replaced it.
+    OverwrittenBy(u64),
     /// Deleted by an ack, a limit or a TTL, or lost in the failover of an asynchronous mirror.
     Removed,
     /// Removed, and its ID can be used again.
@@ -21,7 +24,8 @@ pub enum Fate {
 /// Why an operation deletes messages.
 #[derive(Clone, Copy)]
 pub enum Cause {
-    Replacement,
+    Overwrite,
+    Rollup,
     Removal,
     Purge,
 }
@@ -31,6 +35,8 @@ pub struct Message {
     pub content: Content,
     pub id: Option<String>,
     pub has_ttl: bool,
+    /// In an interest stream, the consumers for which the message was stored.
+    pub interest: Option<Vec<u64>>,
     pub fate: Fate,
 }
 
@@ -51,6 +57,7 @@ impl Model {
                 content: content.clone(),
                 id: None,
                 has_ttl: false,
+                interest: None,
                 fate: Fate::Retained,
             });
             // The shard writes the payload of a counter.
@@ -76,24 +83,44 @@ impl Model {
         let successor = match cause {
             Cause::Purge => return Fate::Purged,
             _ if old.is_scheduled => later.find(|(_, new)| new.payload == old.payload),
-            Cause::Replacement => later.find(|(at, new)| new.subject == old.subject && contents.contains_key(at)),
+            Cause::Overwrite | Cause::Rollup => {
+                later.find(|(at, new)| new.subject == old.subject && contents.contains_key(at))
+            }
             Cause::Removal => None,
         };
-        successor.map_or(Fate::Removed, |(sequence, _)| Fate::ReplacedBy(sequence))
+        match (successor, cause) {
+            (Some((sequence, _)), Cause::Overwrite) => Fate::OverwrittenBy(sequence),
+            (Some((sequence, _)), _) => Fate::ReplacedBy(sequence),
+            (None, _) => Fate::Removed,
+        }
     }
 
     /// Returns whether a copy has a message or its replacement, or needs neither.
     pub fn is_accounted_for(&self, sequence: u64, contents: &Contents) -> bool {
+        let message = &self.messages[&sequence];
+        let has_later_value = || {
+            contents
+                .range(sequence..)
+                .any(|(_, new)| new.subject == message.content.subject)
+        };
+        let has_acknowledged = |consumer: &u64| self.acks.contains(&(*consumer, sequence));
         contents.contains_key(&sequence)
-            || match self.messages[&sequence].fate {
-                Fate::Retained => false,
+            || match message.fate {
+                // A consumer that was created later can be lost, together with its claim on the message.
+                Fate::Retained => message
+                    .interest
+                    .as_ref()
+                    .is_some_and(|all| all.iter().all(has_acknowledged)),
+                Fate::OverwrittenBy(successor) => has_later_value() || self.is_accounted_for(successor, contents),
                 Fate::ReplacedBy(successor) => self.is_accounted_for(successor, contents),
                 Fate::Removed | Fate::Purged => true,
             }
     }
 
     /// Continues the history from a promoted copy, which had a complete state below `complete_tail`.
-    pub fn fail_over(&mut self, contents: &Contents, complete_tail: u64, tail: u64) {
+    pub fn fail_over(&mut self, promoted: &Copy, complete_tail: u64) {
+        let contents = promoted.contents();
+        let tail = promoted.machine.tail().get();
         self.messages.split_off(&tail);
         self.acks.retain(|(_, sequence)| *sequence < tail);
         self.batches.clear();
@@ -101,9 +128,12 @@ impl Model {
             if message.fate == Fate::Purged || *sequence >= complete_tail {
                 message.id = None;
             }
+            if let Some(interest) = &mut message.interest {
+                interest.retain(|id| promoted.machine.consumer(*id).is_some());
+            }
             message.fate = match message.fate {
                 _ if contents.contains_key(sequence) => Fate::Retained,
-                Fate::ReplacedBy(successor) if successor < tail => message.fate,
+                Fate::ReplacedBy(successor) | Fate::OverwrittenBy(successor) if successor < tail => message.fate,
                 _ => Fate::Removed,
             };
         }

@@ -38,7 +38,7 @@ impl Kind {
             Self::Rollups => spec.allow_rollup = true,
             Self::WorkQueue => spec.set_retention(RetentionPolicy::WorkQueue),
             Self::Interest => spec.set_retention(RetentionPolicy::Interest),
-            Self::Compacted => spec.compact_after_us = Some(100_000),
+            Self::Compacted => spec.compact_after_us = Some(1_000_000),
         }
         spec.counters = self == Self::Counters;
         mainstem_core::wire::spec::normalise(&spec).unwrap()
@@ -47,7 +47,8 @@ impl Kind {
     /// Returns why publishes, edits and expiries delete messages.
     pub fn cause(self) -> Cause {
         match self {
-            Self::Bucket | Self::Rollups | Self::Compacted | Self::Counters => Cause::Replacement,
+            Self::Bucket | Self::Compacted | Self::Counters => Cause::Overwrite,
+            Self::Rollups => Cause::Rollup,
             Self::Stream | Self::WorkQueue | Self::Interest | Self::Timed => Cause::Removal,
         }
     }
@@ -55,7 +56,7 @@ impl Kind {
 
 impl World {
     pub fn use_writer(&mut self, shard: usize) {
-        self.time_us += 50_000;
+        self.time_us += 250_000;
         let mut cause = self.kind.cause();
         match self.rng.random_range(0..24) {
             0 => {
@@ -72,6 +73,11 @@ impl World {
 
     pub fn observe(&mut self, shard: usize, cause: Cause) {
         let contents = self.writer().shards[shard].borrow().contents();
+        trace!(
+            "writer {shard} has {:?} for consumers {:?}",
+            contents.keys(),
+            self.writer().shards[shard].borrow().consumer_ids()
+        );
         self.models[shard].observe(&contents, cause);
     }
 
@@ -88,6 +94,7 @@ impl World {
             },
             id: has_id.then_some(name),
             has_ttl: !is_scheduled && self.writer().stream.spec.allow_ttl && self.rng.random_bool(0.7),
+            interest: (self.kind == Kind::Interest).then(|| self.writer().shards[0].borrow().consumer_ids()),
             fate: Fate::Retained,
         }
     }
@@ -98,8 +105,8 @@ impl World {
         let messages = Vec::from_iter((0..count).map(|position| self.new_message(position, !has_producer)));
         let mut builder = BatchBuilder::new();
         for message in &messages {
-            let schedule = message.content.is_scheduled.then_some((SCHEDULE, &b"in 300ms"[..]));
-            let ttl = message.has_ttl.then_some((TTL, &b"300ms"[..]));
+            let schedule = message.content.is_scheduled.then_some((SCHEDULE, &b"in 1s"[..]));
+            let ttl = message.has_ttl.then_some((TTL, &b"1s"[..]));
             let fields = RecordFields {
                 subject: &message.content.subject,
                 message_id: message.id.as_deref(),
@@ -181,7 +188,7 @@ impl World {
             revision: 1,
             spec: Some(ConsumerSpec {
                 name: format!("c{}", self.time_us),
-                ack_wait_us: Some(200_000),
+                ack_wait_us: Some(1_000_000),
                 ..Default::default()
             }),
             ..Default::default()
@@ -195,7 +202,7 @@ impl World {
         let mut spec = self.writer().stream.spec.clone();
         match self.kind {
             Kind::Stream => {
-                spec.limits.get_or_insert_default().max_age_us = self.rng.random_bool(0.5).then_some(500_000)
+                spec.limits.get_or_insert_default().max_age_us = self.rng.random_bool(0.5).then_some(2_500_000)
             }
             Kind::Bucket => spec.max_per_subject = self.rng.random_range(0..3),
             Kind::Rollups => spec.allow_rollup ^= true,

@@ -42,7 +42,8 @@ fn mirror_config(stream: &StreamView, shard: usize) -> pb::ShardConfig {
     pb::ShardConfig {
         follows: true,
         consumers_follow: true,
-        trim_batches_max: Some(4),
+        // A small work limit splits deletions into several entries, but would reject rollups.
+        trim_batches_max: (!stream.spec.allow_rollup).then_some(4),
         ..shard_config(&stream.spec, &stream.id.to_string(), 1, shard as u32)
     }
 }
@@ -288,17 +289,23 @@ impl World {
             self.confirm(shard);
         }
         let confirmed = if region == STANDBY { self.confirmed[shard] } else { 0 };
-        let region = &self.regions[region];
+        let index = region;
+        let region = &self.regions[index];
         let model = &self.models[shard];
         let complete_tail = region.complete_tail(shard);
         let stored = region.shards[shard].borrow().contents();
-        model.check_reads(&stored, complete_tail);
+        trace!(
+            "copy {index}/{shard} has {:?}, complete below {complete_tail}, confirmed below {confirmed}",
+            stored.keys()
+        );
+        model.check_reads(&stored, complete_tail.max(confirmed));
 
         let mut promoted = region.promoted(shard, self.epoch + 1);
         let contents = promoted.contents();
-        model.check_reads(&contents, confirmed);
         if region.stream.spec.max_per_subject == 1 {
-            check_single_values(&contents);
+            check_single_values(&stored, &contents);
+        } else {
+            model.check_reads(&contents, confirmed);
         }
         model.check_producer(&mut promoted, &stored, complete_tail, self.time_us);
         model.check_ids(&mut promoted, &stored, complete_tail, self.time_us);
@@ -310,12 +317,12 @@ impl World {
 
     /// Promotes the standby by force. The former writer rejoins as the new standby.
     fn fail_over(&mut self) {
+        trace!("failover");
         self.epoch += 1;
         for shard in 0..SHARDS {
             let standby = &self.regions[STANDBY];
             let promoted = standby.promoted(shard, self.epoch);
-            let tail = promoted.machine.tail().get();
-            self.models[shard].fail_over(&promoted.contents(), standby.complete_tail(shard), tail);
+            self.models[shard].fail_over(&promoted, standby.complete_tail(shard));
             standby.shards[shard].replace(promoted);
         }
         self.regions.swap(WRITER, STANDBY);
@@ -354,10 +361,11 @@ impl World {
         self.configure_writer();
         for region in [STANDBY, THIRD] {
             for shard in 0..SHARDS {
-                self.link(region, shard).read(15);
-                while self.apply(region, shard) != Applied::Nothing {
-                    self.link(region, shard).read(15);
-                }
+                let is_idle = (0..200).any(|_| {
+                    self.link(region, shard).read(40);
+                    self.apply(region, shard) == Applied::Nothing
+                });
+                assert!(is_idle, "the feed never becomes idle");
                 let origin = self.writer().shards[shard].borrow();
                 let mirror = self.regions[region].shards[shard].borrow();
                 assert!(mirror.contents() == origin.contents(), "the copies do not converge");
