@@ -7,11 +7,30 @@ use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
 use crate::control::view::StreamView;
 use crate::machine::shard::KEPT_GAP_MAX;
+use crate::model::batch::erased_batch;
 use crate::raft::Positions;
 use crate::wire::internal as pb;
 
 pub(super) fn origin_tail(frame: &pb::FollowFrame) -> u64 {
     frame.tail.max(frame.whole_tail)
+}
+
+/// Makes a batch without messages start at the mirror's tail. An origin that was a mirror has placeholders for its gaps,
+/// whose boundaries differ from those of the original batches.
+fn cut_placeholder(batch: &mut pb::MirroredBatch, tail: u64) {
+    if batch.base >= tail || batch.deleted.len() as u64 != stored_count(batch) {
+        return;
+    }
+    let count = (batch.base + stored_count(batch) - tail) as u32;
+    let Some(erased) = erased_batch(count) else { return };
+    *batch = pb::MirroredBatch {
+        base: tail,
+        append_time_us: batch.append_time_us,
+        record_count: count,
+        deleted: (0..count).collect(),
+        batch: erased,
+        ..Default::default()
+    };
 }
 
 #[derive(PartialEq, Eq)]
@@ -80,7 +99,10 @@ impl Entries {
     pub fn next(&mut self, at: &Positions, sources: &[pb::SourceStamp]) -> Option<pb::Mirror> {
         let tail = at.tail.get();
         self.batches
-            .retain(|batch| batch.base + u64::from(batch.record_count) > tail);
+            .retain(|batch| batch.base + u64::from(batch.record_count) > tail + batch.rejected.len() as u64);
+        if let Some(first) = self.batches.front_mut() {
+            cut_placeholder(first, tail);
+        }
         let batches = self.take_batches();
         if batches.is_empty() && !self.changes_state(at, sources) {
             return None;

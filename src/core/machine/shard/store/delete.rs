@@ -157,6 +157,10 @@ impl MessageStore {
         }
         let start = self.head_base(view, work)?;
         for deleted in deleted {
+            if Feature::CompleteCopies.is_active(work.level()) {
+                self.delete_listed(view, sink, deleted, work)?;
+                continue;
+            }
             let base = Sequence::new(deleted.base);
             let batch = if base < self.tail {
                 self.batch_at_or_before(view, base)?
@@ -174,6 +178,31 @@ impl MessageStore {
         self.forget_head();
         self.settle(view, work)?;
         self.drop_below_floor(view, sink, start)?;
+        Ok(())
+    }
+
+    /// Deletes the messages of one of the origin's batches. A placeholder there can span several local batches.
+    fn delete_listed(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        deleted: &pb::DeletedRecords,
+        work: &mut WorkBudget,
+    ) -> Result<(), ViewError> {
+        let base = Sequence::new(deleted.base);
+        let listed = Vec::from_iter(deleted.offsets.iter().map(|offset| base.plus(u64::from(*offset))));
+        let mut done = self.floor;
+        for &sequence in &listed {
+            if sequence < done || sequence >= self.tail {
+                continue;
+            }
+            let batch = self.batch_at(view, sequence)?;
+            work.add(&batch);
+            done = batch.end();
+            let mut found = self.matching(view, &batch, None, self.floor, self.tail)?;
+            found.retain(|(offset, _)| listed.binary_search(&batch.base.plus(u64::from(*offset))).is_ok());
+            self.mark_deleted(view, sink, &batch, found, &mut Vec::new(), work.level())?;
+        }
         Ok(())
     }
 
