@@ -191,6 +191,9 @@ test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Up
 	@$(WITH_ENV) for binary in $^; do \
 	    LD_LIBRARY_PATH="$${ROCKSDB_LIB_DIR:-$${ROCKSDB_DEV_LIB_DIR:-}}$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}" \
 	    MAINSTEM_RELEASED="$$binary" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture; done
+ifneq ($(filter 373eedb9,$(RELEASED)),)
+	MAINSTEM_RELEASED="$(CARGO_TARGET_DIR)/released-373eedb9/mainstem" $(PYTEST) tests/external/standby/test_released.py
+endif
 
 check: lint tidy ## Check formatting, lints, project rules and API documentation
 	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable
