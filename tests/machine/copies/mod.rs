@@ -14,6 +14,7 @@ macro_rules! trace {
     };
 }
 
+mod backlog;
 mod checks;
 mod link;
 mod model;

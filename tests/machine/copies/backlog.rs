@@ -1,0 +1,57 @@
+//! Backlogs that are too large for the random histories.
+
+use mainstem::gateway::copying::Entries;
+use mainstem::machine::MirrorOutcome;
+use mainstem::machine::shard::KEPT_GAP_MAX;
+use mainstem::model::Sequence;
+use mainstem_core::wire::internal::v1 as pb;
+
+use crate::support::copies::{Copy, item};
+
+/// Returns a mirror of a bucket with the keys `a` and `b`, and a batch that overwrites `a`.
+fn mirrored_bucket() -> (Copy, pb::MirroredBatch) {
+    let config = |follows| pb::ShardConfig {
+        max_per_subject: 1,
+        follows,
+        ..Default::default()
+    };
+    let mut origin = Copy::unchecked(config(false));
+    let mut mirror = Copy::unchecked(config(true));
+    origin.publish(1, vec![item(&[None, None], None)]);
+    mirror.mirror(&origin.part(Sequence::FIRST, 1));
+    origin.publish(2, vec![item(&[None], None)]);
+    (mirror, origin.chunk(Sequence::new(3), 1).batches.remove(0))
+}
+
+/// Stores a batch at `base`, from an origin that has trimmed everything earlier and has one further message.
+fn store_at(mirror: &mut Copy, batch: &pb::MirroredBatch, base: u64) {
+    let frame = pb::FollowFrame {
+        batches: vec![pb::MirroredBatch { base, ..batch.clone() }],
+        floor: base,
+        tail: base + 2,
+        complete_at: base + 2,
+        ..Default::default()
+    };
+    let mut entries = Entries::new(frame, None, usize::MAX);
+    while !entries.is_drained() {
+        let entry = entries.next(&mirror.positions(), &[]).unwrap();
+        assert!(matches!(mirror.mirror(&entry), MirrorOutcome::Stored { .. }));
+    }
+    assert_eq!(mirror.machine.tail().get(), base + 1);
+}
+
+#[test]
+fn keys_survive_a_gap_of_more_than_one_entry() {
+    let (mut mirror, batch) = mirrored_bucket();
+    store_at(&mut mirror, &batch, KEPT_GAP_MAX + 10);
+    assert_eq!(mirror.machine.messages(), 3);
+}
+
+#[test]
+fn mirror_that_never_catches_up_keeps_few_values_of_each_key() {
+    let (mut mirror, batch) = mirrored_bucket();
+    for round in 1..=50 {
+        store_at(&mut mirror, &batch, 10 * round);
+    }
+    assert_eq!(Vec::from_iter(mirror.contents().into_keys()), [2, 490, 500]);
+}
