@@ -53,15 +53,13 @@ impl Model {
     /// Records the writer's contents after an operation.
     pub fn observe(&mut self, contents: &Contents, cause: Cause) {
         for (sequence, content) in contents {
-            let message = self.messages.entry(*sequence).or_insert_with(|| Message {
+            self.messages.entry(*sequence).or_insert_with(|| Message {
                 content: content.clone(),
                 id: None,
                 has_ttl: false,
                 interest: None,
                 fate: Fate::Retained,
             });
-            // The shard writes the payload of a counter.
-            message.content.clone_from(content);
         }
         let retained = self
             .messages

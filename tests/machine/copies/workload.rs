@@ -102,7 +102,7 @@ impl World {
     fn publish(&mut self, shard: usize) {
         let has_producer = self.rng.random_bool(0.4);
         let count = self.rng.random_range(1..3);
-        let messages = Vec::from_iter((0..count).map(|position| self.new_message(position, !has_producer)));
+        let mut messages = Vec::from_iter((0..count).map(|position| self.new_message(position, !has_producer)));
         let mut builder = BatchBuilder::new();
         for message in &messages {
             let schedule = message.content.is_scheduled.then_some((SCHEDULE, &b"in 1s"[..]));
@@ -139,6 +139,9 @@ impl World {
         let [ItemOutcome::Stored(stored)] = &outcomes[..] else {
             panic!("{outcomes:?}")
         };
+        for (message, total) in messages.iter_mut().zip(&stored.totals) {
+            message.content.payload = total.to_string().into_bytes();
+        }
         let sequences = stored.first.get()..stored.last.get() + 1;
         self.models[shard].messages.extend(sequences.clone().zip(messages));
         if has_producer {

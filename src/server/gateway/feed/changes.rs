@@ -29,6 +29,19 @@ struct PendingDeletions {
     tail: Sequence,
 }
 
+impl PendingDeletions {
+    /// Keeps only the deletions that a trim to `floor` does not cover. The mirror may have received those messages
+    /// from its previous feed.
+    fn forget_below(&mut self, floor: Sequence) {
+        for batch in &mut self.deleted {
+            batch
+                .offsets
+                .retain(|offset| batch.base + u64::from(*offset) >= floor.get());
+        }
+        self.deleted.retain(|batch| !batch.offsets.is_empty());
+    }
+}
+
 /// The next frame of a feed.
 pub enum Polled {
     Changed(pb::FollowFrame),
@@ -234,7 +247,9 @@ impl<S: FeedSource> ChangeFeed<S> {
             // immediately.
             self.floor = at.floor;
             self.sent = at.floor;
-            self.removed = None;
+            if let Some(removed) = &mut self.removed {
+                removed.forget_below(at.floor);
+            }
         }
         if let Some(last) = batches.last() {
             self.sent = Sequence::new(last.base).plus(stored_count(last));
