@@ -177,7 +177,7 @@ impl RetentionCheck<'_> {
     }
 
     /// Returns this cluster's consumers of a stream, by name.
-    async fn local_consumers(
+    pub(super) async fn local_consumers(
         &self,
         first_shard: &ShardAccess,
     ) -> Result<HashMap<String, pb::ConsumerRecord>, PromotionError> {

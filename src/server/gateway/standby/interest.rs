@@ -26,15 +26,15 @@ pub fn surviving_consumers(own: &pb::ConsumerSummary, first: &pb::ConsumerSummar
 }
 
 /// Returns whether the standby has a consumer, or a local one with its name that retains the same messages.
-fn is_retained(status: &ConsumerStatus, theirs: &pb::ConsumerSummary) -> bool {
-    let own = &status.consumer;
+pub(super) fn is_retained(own: &pb::ConsumerRecord, theirs: &pb::ConsumerSummary) -> bool {
     if filter_revision(theirs, own.id) == Some(own.filter_revision) {
         return true;
     }
-    match theirs.namesakes.iter().find(|namesake| namesake.name == status.name()) {
-        Some(namesake) => own.spec.as_ref().is_some_and(|spec| retains_as_much(namesake, spec)),
+    let Some(spec) = &own.spec else { return false };
+    match theirs.namesakes.iter().find(|namesake| namesake.name == spec.name) {
+        Some(namesake) => retains_as_much(namesake, spec),
         // An earlier release reports only the name.
-        None => theirs.conflicts.iter().any(|name| name == status.name()),
+        None => theirs.conflicts.contains(&spec.name),
     }
 }
 
@@ -59,7 +59,7 @@ impl MissingInterest {
         let previous = std::mem::take(&mut self.since);
         for status in consumers {
             let own = &status.consumer;
-            if !is_retained(status, theirs) {
+            if !is_retained(own, theirs) {
                 self.since
                     .insert(own.id, *previous.get(&own.id).unwrap_or(&self.compared_at));
             }

@@ -1,12 +1,14 @@
 //! The catalog leader's work for mirrored durability: it raises the streams that a policy selects, restores lowered
 //! streams, changes standbys, and removes former copies that are no longer needed. It never lowers a level.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
+use super::interest::is_retained;
 use super::settings::has_settings;
 use super::{LAG_LIMIT, confirmed_by, reports_request};
 use crate::Gateway;
@@ -148,6 +150,14 @@ impl Gateway {
 
     /// Succeeds if the mirror in `cluster` confirms all acknowledged messages of each shard in time.
     async fn check_caught_up(&self, stream: &StreamView, cluster: &str) -> Result<(), LinkError> {
+        let mut consumers = HashMap::new();
+        if stream.spec.retention() == v1::RetentionPolicy::Interest {
+            consumers = self
+                .retention_check()
+                .local_consumers(&self.local.broker.shard(stream, 0)?)
+                .await?;
+        }
+        let has_consumers = |theirs: &pb::ConsumerSummary| consumers.values().all(|own| is_retained(own, theirs));
         let mut checks = Vec::new();
         for access in self.local.broker.shards_of(stream, &[])? {
             checks.push(async move {
@@ -156,8 +166,9 @@ impl Gateway {
                     .open_feed(cluster, reports_request(stream, access.place.index))
                     .await?;
                 let (epochs, at) = self.local.committed_state(&access).await?;
-                let confirms = |report| {
+                let confirms = |report: pb::FollowFrame| {
                     has_settings(&report, &stream.spec)
+                        && report.interest.as_ref().is_none_or(has_consumers)
                         && confirmed_by(report, stream, &epochs, at.tail) >= at.visible_tail()
                 };
                 let caught_up = async {
