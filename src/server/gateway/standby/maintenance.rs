@@ -18,7 +18,7 @@ use crate::control::operations::LinkError;
 use crate::control::view::StreamView;
 use crate::local::is_shared;
 use crate::machine::meta::{RequiredStandbys, StreamSelector};
-use crate::model::StreamId;
+use crate::model::{Sequence, StreamId};
 use crate::wire::{internal as pb, v1};
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
@@ -237,22 +237,35 @@ impl Gateway {
         Ok(())
     }
 
-    /// Removes the former copy of a stream once the new mirror has copied their common messages from it.
+    /// Removes the former copy of a stream once the new mirror has their common messages.
     async fn discard_aside(&self, stream: &StreamView) -> Result<(), LinkError> {
-        let (mut copy, streams) = (stream.copy.clone().unwrap_or_default(), self.local.control.streams());
+        let streams = self.local.control.streams();
+        let mut copy = stream.copy.clone().unwrap_or_default();
         let tails = std::mem::take(&mut copy.discard_aside_at);
-        // After a forced promotion of the new mirror, only the former copy may have some of those messages.
-        if copy.role() == pb::CopyRole::Mirror || copy.epoch.is_some_and(|epoch| epoch.granted) {
-            for (access, tail) in self.local.broker.shards_of(stream, &[])?.into_iter().zip(tails) {
-                if self.local.committed_state(&access).await?.1.standby.complete_tail.get() < tail {
+        let aside = StreamId::parse(&copy.aside_id).and_then(|id| self.local.control.view().stream_by_id(id));
+        // After a forced promotion, here or in another region, only the former copy may have some of those messages.
+        if (copy.role() == pb::CopyRole::Mirror || copy.epoch.is_some_and(|epoch| epoch.granted))
+            && let Some(aside) = aside.filter(|aside| aside.state == v1::StreamState::Active)
+        {
+            let mut is_redundant = true;
+            for (index, tail) in (0..).zip(tails.into_iter().map(Sequence::new)) {
+                let (epochs, at) = self
+                    .local
+                    .committed_state(&self.local.broker.shard(stream, index)?)
+                    .await?;
+                if at.standby.complete_tail < tail {
                     return Ok(());
                 }
+                let (former, _) = self
+                    .local
+                    .committed_state(&self.local.broker.shard(&aside, index)?)
+                    .await?;
+                is_redundant &= former.is_part_of(tail, &epochs);
             }
-            let aside = StreamId::parse(&copy.aside_id).and_then(|id| self.local.control.view().stream_by_id(id));
-            if let Some(aside) = aside.filter(|aside| aside.state == v1::StreamState::Active) {
-                let ((namespace, name), id) = (aside.key(), aside.id.to_string());
+            if is_redundant {
+                let (namespace, name) = aside.key();
                 streams
-                    .remove_stream(&namespace, &name, None, (id, None), Origin::default())
+                    .remove_stream(&namespace, &name, None, (aside.id.to_string(), None), Origin::default())
                     .await?;
             }
         }
