@@ -77,7 +77,11 @@ impl FeedSource for ClusterShard {
     }
 
     async fn read(&mut self) -> Result<ShardChunk, ReadError> {
-        self.reader.awaits_standby = !self.is_for_standby();
+        // The next standby must be able to catch up while the current one is lost.
+        let is_next = self
+            .stream()
+            .is_some_and(|stream| self.candidate.as_ref() == Some(&stream.standby_change.next));
+        self.reader.awaits_standby = !self.is_for_standby() && !is_next;
         self.reader.next().await
     }
 
