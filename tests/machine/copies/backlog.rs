@@ -55,3 +55,16 @@ fn mirror_that_never_catches_up_keeps_few_values_of_each_key() {
     }
     assert_eq!(Vec::from_iter(mirror.contents().into_keys()), [2, 490, 500]);
 }
+
+#[test]
+fn mirror_that_never_catches_up_stays_near_its_size_limit() {
+    let (mut mirror, batch) = mirrored_bucket();
+    let mut config = mirror.machine.config().clone();
+    config.max_per_subject = 100;
+    config.limits.get_or_insert_default().max_messages = Some(5);
+    mirror.configure(config);
+    for round in 1..=50 {
+        store_at(&mut mirror, &batch, 10 * round);
+    }
+    assert!((15..20).contains(&mirror.machine.messages()));
+}

@@ -18,9 +18,13 @@ use crate::machine::shard::store::trim::{Rule, Trimmed};
 use crate::machine::shard::store::{GAP_MAX, MessageStore, single};
 use crate::model::{OF_SCHEDULE, OF_SOURCE, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
+use crate::wire::v1::DiscardPolicy;
 
 /// Maximum number of sequences that one entry stores as deleted messages in order to keep a mirror's older ones.
 pub const KEPT_GAP_MAX: u64 = 1_000_000;
+/// Multiple of its size limits that a mirror keeps while it awaits replacements. It can have two values of each key, and
+/// those of one more log entry.
+const KEPT_LIMITS_FACTOR: u64 = 3;
 
 thread_local! {
     static SUBJECTS: RefCell<Subjects> = RefCell::default();
@@ -97,6 +101,9 @@ impl MirrorApplier<'_> {
         if mirror.is_empty && floor > self.store.tail() {
             self.skip_to(view, sink, mirror, floor)?;
         }
+        if awaits_replacements {
+            self.trim_beyond_limits(view, sink, mirror)?;
+        }
         let floor = if self.store.tail().get() < mirror.complete_at {
             self.store.floor()
         } else {
@@ -151,6 +158,33 @@ impl MirrorApplier<'_> {
             superseded.extend(older.filter(|range| range.start < floor));
         }
         Ok(superseded)
+    }
+
+    /// Trims towards the origin's floor while the oldest message would not survive the stream's limits anyway.
+    fn trim_beyond_limits(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        mirror: &pb::Mirror,
+    ) -> Result<(), ViewError> {
+        let limits = self.config.limits.unwrap_or_default();
+        let exceeds = |used: u64, max: Option<u64>| max.is_some_and(|max| used / KEPT_LIMITS_FACTOR > max);
+        let is_expired = Rule::Age {
+            now: TimeUs::new(mirror.clock_us),
+            max_age_us: limits.max_age_us,
+        };
+        let mut work = self.store.budget(self.store.level());
+        while self.store.messages() > 0 && self.store.floor().get() < mirror.floor && !work.is_spent() {
+            let is_too_large =
+                exceeds(self.store.bytes(), limits.max_bytes) || exceeds(self.store.messages(), limits.max_messages);
+            let is_displaced = is_too_large && limits.discard() != DiscardPolicy::New;
+            if self.store.is_unsettled() || !(is_displaced || is_expired.wants(self.store)) {
+                break;
+            }
+            self.store
+                .trim(view, sink, Rule::Done(self.store.floor().plus(1)), &mut work)?;
+        }
+        Ok(())
     }
 
     /// Moves the tail past messages that the origin has trimmed. That deletes the older messages, unless the command
