@@ -178,6 +178,17 @@ impl Selection {
         {
             text += &format!(" {}: {}.", display_name(stream), warnings(stream).join("; "));
         }
+        for stream in promoted
+            .iter()
+            .filter(|stream| !stream.former_copy.is_empty())
+            .take(LISTED_NAMES_MAX)
+        {
+            text += &format!(
+                " Messages that {} lacks may be in {}, which is kept.",
+                display_name(stream),
+                stream.former_copy
+            );
+        }
         if unknown > 0 {
             text += &format!(" The lag of {} is unknown.", show_quantity(unknown as u64, "mirror"));
         }

@@ -55,10 +55,12 @@ impl Confirmations {
             .is_some_and(|(check, epoch)| check.last_forced != epoch.last_forced);
         if !Feature::CompleteCopies.is_active(level) {
             CopyCompleteness::Unspecified
-        } else if self
-            .check
-            .is_some_and(|check| check.verdict() == pb::CopyVerdict::MissingMessages)
-        {
+        } else if self.check.is_some_and(|check| {
+            matches!(
+                check.verdict(),
+                pb::CopyVerdict::MissingMessages | pb::CopyVerdict::MissingInStandby
+            )
+        }) {
             CopyCompleteness::MissingMessages
         } else if self.complete_tail < self.initial_tail {
             CopyCompleteness::NeverComplete

@@ -119,7 +119,7 @@ class RegionStatus(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., policy: _Optional[_Union[RegionPolicy, _Mapping]] = ..., streams: _Optional[_Iterable[_Union[RegionStream, _Mapping]]] = ..., listed_us: _Optional[int] = ..., problem: _Optional[str] = ..., enforces_durability: bool = ..., outdated_clusters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RegionStream(_message.Message):
-    __slots__ = ("namespace", "name", "state", "reason", "in_policy", "created_here", "written_there", "behind_messages", "behind_us", "last_contact_us", "has_acknowledged", "mirrored_durability", "completeness", "awaits_tier")
+    __slots__ = ("namespace", "name", "state", "reason", "in_policy", "created_here", "written_there", "behind_messages", "behind_us", "last_contact_us", "has_acknowledged", "mirrored_durability", "completeness", "awaits_tier", "former_copy")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -134,6 +134,7 @@ class RegionStream(_message.Message):
     MIRRORED_DURABILITY_FIELD_NUMBER: _ClassVar[int]
     COMPLETENESS_FIELD_NUMBER: _ClassVar[int]
     AWAITS_TIER_FIELD_NUMBER: _ClassVar[int]
+    FORMER_COPY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     state: RegionStreamState
@@ -148,7 +149,8 @@ class RegionStream(_message.Message):
     mirrored_durability: bool
     completeness: _gateway_pb2.CopyCompleteness
     awaits_tier: bool
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[RegionStreamState, str]] = ..., reason: _Optional[str] = ..., in_policy: bool = ..., created_here: bool = ..., written_there: bool = ..., behind_messages: _Optional[int] = ..., behind_us: _Optional[int] = ..., last_contact_us: _Optional[int] = ..., has_acknowledged: bool = ..., mirrored_durability: bool = ..., completeness: _Optional[_Union[_gateway_pb2.CopyCompleteness, str]] = ..., awaits_tier: bool = ...) -> None: ...
+    former_copy: str
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[RegionStreamState, str]] = ..., reason: _Optional[str] = ..., in_policy: bool = ..., created_here: bool = ..., written_there: bool = ..., behind_messages: _Optional[int] = ..., behind_us: _Optional[int] = ..., last_contact_us: _Optional[int] = ..., has_acknowledged: bool = ..., mirrored_durability: bool = ..., completeness: _Optional[_Union[_gateway_pb2.CopyCompleteness, str]] = ..., awaits_tier: bool = ..., former_copy: _Optional[str] = ...) -> None: ...
 
 class LowerDurabilityRequest(_message.Message):
     __slots__ = ("standby", "patterns", "hold_us", "dry_run")

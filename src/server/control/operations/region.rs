@@ -9,6 +9,7 @@ use mainstem_protocol::feature::Feature;
 use super::{OperationError, Operations};
 use crate::base::boxed;
 use crate::machine::meta::{PolicyError, StreamSelector, changed_policy};
+use crate::model::StreamId;
 use crate::region::{Coverage, MirrorRule, RemoteFailover, RemoteStreams};
 use crate::view::StreamView;
 use crate::wire::internal::meta_command::Op;
@@ -276,6 +277,11 @@ impl Operations {
                     None => (State::Pending, String::new()),
                 },
             };
+            if stream.completeness() != v1::CopyCompleteness::Complete {
+                let aside = local.and_then(|local| view.stream_by_id(StreamId::parse(&local.copy.as_ref()?.aside_id)?));
+                let aside = aside.filter(|aside| aside.state == v1::StreamState::Active);
+                stream.former_copy = aside.map(|aside| aside.spec.name.clone()).unwrap_or_default();
+            }
             v1::RegionStream {
                 namespace,
                 name,

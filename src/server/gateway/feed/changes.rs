@@ -384,6 +384,7 @@ impl<S: FeedSource> ChangeFeed<S> {
                 ids: frame.ids.clone(),
                 complete_at: frame.complete_at,
                 whole_tail: frame.tail,
+                acknowledged_tail: frame.acknowledged_tail,
                 floor,
                 tail,
                 last_time_us: frame.last_time_us,

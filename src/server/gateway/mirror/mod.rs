@@ -235,6 +235,7 @@ impl Mirrors {
         let repair = Repair {
             writer,
             links: &self.links,
+            progress: &task.progress,
         };
         tokio::select! {
             biased;

@@ -7,11 +7,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Origin;
 use super::comparison::first_missing;
 use super::error::MirrorError;
+use super::status::Progress;
 use super::store::ShardWriter;
 use crate::base::Backoff;
 use crate::control::failover;
@@ -30,7 +32,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Longest inactivity timeout of a consumer that its client is expected to recreate. NATS watches use 5 minutes.
 const EPHEMERAL_US_MAX: u64 = 600_000_000;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the names of the durable consumers that were created on the mirror. A new mirror would not have them.
 fn local_consumers(shard: &ShardHandle) -> Vec<String> {
@@ -43,9 +45,14 @@ fn local_consumers(shard: &ShardHandle) -> Vec<String> {
 }
 
 /// Describes a mirror that is missing messages, and what happens next.
-pub(super) fn describe_missing(shard: &ShardHandle, origin: &str) -> String {
+pub(super) fn describe_missing(shard: &ShardHandle, origin: &Origin) -> String {
+    let verdict = shard.positions().standby.verdict(origin.epoch);
+    let origin = &origin.cluster;
     let condition = match local_consumers(shard).first() {
         Some(name) => format!(" once you have removed its local consumers, such as {name:?}"),
+        None if verdict == Some(CopyVerdict::MissingInStandby) => {
+            " once you have run `mainstem region lower-durability` there".to_owned()
+        }
         None => String::new(),
     };
     format!("this copy is missing messages that the copy in {origin:?} has, and will be rebuilt{condition}")
@@ -54,6 +61,7 @@ pub(super) fn describe_missing(shard: &ShardHandle, origin: &str) -> String {
 pub(super) struct Repair<'a> {
     pub writer: ShardWriter<'a>,
     pub links: &'a LinkSet,
+    pub progress: &'a Mutex<Progress>,
 }
 
 impl Repair<'_> {
@@ -71,7 +79,7 @@ impl Repair<'_> {
         while self.recorded() != Some(CopyVerdict::Matches) {
             match Box::pin(self.check(rebuild_at)).await {
                 Ok(CopyVerdict::Matches | CopyVerdict::FloorMatches) => break,
-                Ok(CopyVerdict::MissingMessages) => {}
+                Ok(CopyVerdict::MissingMessages | CopyVerdict::MissingInStandby) => {}
                 Err(error) => {
                     tracing::info!(shard = %self.writer.shard.shard, %error, "cannot check or rebuild a mirror; retrying")
                 }
@@ -86,7 +94,10 @@ impl Repair<'_> {
     }
 
     async fn check(&self, rebuild_at: Instant) -> Result<CopyVerdict, LinkError> {
-        let verdict = self.compare().await?;
+        let mut verdict = self.compare().await?;
+        if verdict == CopyVerdict::MissingMessages && self.progress.lock().acknowledged_tail.is_some() {
+            verdict = CopyVerdict::MissingInStandby;
+        }
         if self.recorded() != Some(verdict) {
             self.record(verdict).await?;
         } else if verdict == CopyVerdict::MissingMessages

@@ -44,7 +44,7 @@ pub(super) fn describe(local: &LocalCluster, shard: ShardId, task: &MirrorTask) 
         status.tail = at.tail.get();
         status.set_completeness(completeness);
         if completeness == CopyCompleteness::MissingMessages {
-            status.problem = describe_missing(&handle, &task.origin.cluster);
+            status.problem = describe_missing(&handle, &task.origin);
         }
         let is_sound = !matches!(
             completeness,

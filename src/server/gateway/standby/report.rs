@@ -117,7 +117,9 @@ impl Reporter {
         // Read the tail first, so that the epochs cover it.
         let state = access.positions().standby;
         let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
-        if state.completeness(epoch, level).defect().is_none() {
+        if state.completeness(epoch, level).defect().is_none()
+            || state.verdict(epoch) == Some(pb::CopyVerdict::MissingInStandby)
+        {
             report.complete_tail = state.complete_tail.get();
         }
         report.epochs = local.broker.mirroring().epochs_of(&access).await?.stored().to_vec();
