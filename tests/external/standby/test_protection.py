@@ -87,3 +87,32 @@ def test_creation_fails_while_an_old_mirror_holds_the_name(regions):
     us.client.delete_stream("orders", grace=0)
     create_stream(eu, us, "orders")
     assert eu.client.publish("orders", "first", id="1").mirrored
+
+
+def test_standby_does_not_change_to_a_mirror_that_would_delete_messages(deployment, regions):
+    eu, us = regions
+    ap = deployment.add("ap")
+    create_stream(eu, us, "orders", retention="interest", subjects=["orders.>"])
+    ap.client.create_mirror("orders", "eu")
+    ap.run("consumer create orders billing --filter orders.ap")
+    eu.client.create_consumer("orders", "billing")
+    assert eu.client.publish("orders.eu", "first", id="first").mirrored
+
+    eu.run("stream edit orders --standby ap", succeeds=False)
+    assert eu.spec("orders").standby == "us"
+    assert eu.client.publish("orders.eu", "second", id="second").mirrored
+
+
+def test_new_mirror_replaces_a_lost_standby(deployment, regions):
+    eu, us = regions
+    ap = deployment.add("ap")
+    create_stream(eu, us, "orders")
+    assert eu.client.publish("orders", "first", id="first").mirrored
+    deployment.cut(eu, us)
+    assert eu.store_without_ack("orders", "/v1/pub/orders", b"unconfirmed")
+    us.kill()
+
+    ap.client.create_mirror("orders", "eu")
+    eu.run("stream edit orders --standby ap", succeeds=None)
+    eventually(lambda: eu.try_publish("orders", "last"), interval=1)
+    assert ap.payloads("orders")[:3] == ["first", "unconfirmed", "last"]

@@ -1,8 +1,10 @@
 """A region that rejoins receives the whole state of a stream."""
 
+import os
+
 import pytest
 
-from deployment import create_stream, eventually
+from deployment import create_stream, eventually, holds_within
 from kafka_producer import KafkaProducer
 from scenarios import JOBS, busy_stream, expire_jobs_in_the_old_region, finish_jobs_in_the_old_region, publish_jobs
 from servers import ANY_PORT
@@ -79,3 +81,32 @@ def test_failback_rebuilds_an_incomplete_copy_without_stalling_publishes(deploym
     assert eu.finish_jobs("orders", "audit", len(JOBS)) == JOBS
     eventually(lambda: eu.is_level_in_force("orders"))
     eventually(lambda: eu.stream_names() == ["orders"])
+
+
+def test_former_copy_is_kept_if_a_third_region_takes_over_during_the_rebuild(deployment, regions):
+    eu, us = regions
+    ap = deployment.add("ap")
+    create_stream(eu, us, "orders", subjects=["orders.>"])
+    ap.client.create_mirror("orders", "eu")
+    eu.client.publish("orders.kept", "first", id="first")
+    eventually(lambda: ap.tail("orders") == 2)
+    deployment.cut(ap, eu)
+    deployment.cut(ap, us)
+    for subject in ("orders.purged", "orders.kept"):
+        assert eu.client.publish(subject, os.urandom(900_000), id=subject).mirrored
+    deployment.cut(eu, us)
+    us.fail_over(eu)
+    eu.run("stream purge orders --subject orders.purged --yes")
+    deployment.heal(eu, us)
+    deployment.feed(us, eu).set(rate=100_000)
+    eventually(lambda: eu.client.rejoin_mirror("orders"))
+    eventually(lambda: "orders-aside-1" in eu.stream_names())
+
+    deployment.lose(us)
+    assert "orders-aside-1" in eu.run("region failover --from us orders --force --dry-run")
+    ap.run("mirror promote orders --force --ignore-standby --yes")
+    deployment.heal(ap, eu)
+    for job in JOBS:
+        ap.client.publish("orders.kept", job, id=job)
+    eventually(lambda: eu.payloads("orders") == ["first", *JOBS], 60, interval=1)
+    assert not holds_within(3, lambda: eu.stream_names() == ["orders"], interval=0.5)

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from deployment import create_bucket, create_stream, eventually
+from deployment import create_bucket, create_stream, eventually, holds_within
 from scenarios import JOBS, busy_stream, finish_jobs_in_the_old_region
 from servers import program
 
@@ -66,6 +66,11 @@ def test_upgrade_repairs_an_incomplete_standby(deployment):
         region.binary = program()
         region.start()
         region.run("cluster upgrade --finish")
+    # The standby keeps its confirmed messages until an operator lowers the level.
+    eventually(lambda: "lower-durability" in eu.run("cluster health", succeeds=None), interval=1)
+    eventually(lambda: us.client.publish("orders", "later").mirrored, interval=1)
+    assert not holds_within(6, lambda: eu.stream_names() != ["orders"], interval=0.5)
+    us.run("region lower-durability --standby eu --hold 10s --yes")
     with busy_stream(us):
         eventually(lambda: eu.payloads("orders")[: len(JOBS)] == JOBS, 75, interval=1)
     eventually(lambda: us.client.publish("orders", "last").mirrored, interval=1)
