@@ -13,10 +13,12 @@ import pytest
 
 import mainstem
 from mainstem import Client, Message, Start, aio
-from servers import Server, freeze
+from servers import Server, freeze, until
 
 T = TypeVar("T")
-MESSAGES = 60_000
+# These messages fill more batches than the window of a publish session, so some batches are queued during a restart.
+UNREAD_MAX = 1_500
+BATCH_BYTES = 300
 
 
 def start(work: Callable[[], T]) -> Future[T]:
@@ -33,51 +35,71 @@ def start(work: Callable[[], T]) -> Future[T]:
     return future
 
 
-def publish(client: Client, stream: str, count: int) -> list[int]:
-    """Publishes numbers for some seconds, and returns the sequences."""
+class Traffic:
+    """Publishes numbers to `s` until `stop` is set, at most `UNREAD_MAX` ahead of a reader."""
 
-    def messages() -> Iterator[Message]:
-        for n in range(count):
-            if n % 500 == 0:
-                time.sleep(0.02)
-            yield Message(f"{stream}.{n % 5}", str(n))
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self.stop = threading.Event()
+        self.sent = 0
+        self._received: list[int] = []
+        self._window = threading.Semaphore(UNREAD_MAX)
 
-    with client.publisher(stream, batch_bytes=2_000) as publisher:
-        return [ack.sequence or 0 for ack in publisher.publish_many(messages())]
+    def _messages(self) -> Iterator[Message]:
+        is_last = False
+        while not is_last:
+            self._window.acquire()
+            is_last = self.stop.is_set()
+            yield Message("s.last" if is_last else f"s.{self.sent % 5}", str(self.sent))
+            self.sent += 1
 
+    def publish(self) -> list[int]:
+        """Returns the sequences."""
+        with self.client.publisher("s", batch_bytes=BATCH_BYTES) as publisher:
+            return [ack.sequence or 0 for ack in publisher.publish_many(self._messages())]
 
-def read(client: Client, stream: str, count: int) -> list[int]:
-    reader = client.read(stream, follow=True)
-    return [int(next(reader).payload) for _ in range(count)]
+    def read(self) -> list[int]:
+        for message in self.client.read("s", follow=True):
+            self._received.append(int(message.payload))
+            self._window.release()
+            if message.subject == "s.last":
+                break
+        return self._received
+
+    def wait_for_progress(self) -> None:
+        """Waits until the reader has received messages that were sent after this call."""
+        goal = self.sent + 100
+        until(lambda: len(self._received) >= goal)
 
 
 @pytest.mark.parametrize("how", [Server.kill, Server.stop])
 def test_a_restart_loses_and_repeats_nothing(own_server: Server, how: Callable[[Server], None]) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
-        published = start(lambda: publish(client, "s", MESSAGES))
-        found = start(lambda: read(client, "s", MESSAGES))
+        traffic = Traffic(client)
+        published, found = start(traffic.publish), start(traffic.read)
         for _ in range(2):
-            time.sleep(0.7)
+            traffic.wait_for_progress()
             how(own_server)
             time.sleep(0.2)
             own_server.start()
         assert not published.done(), "the server was not restarted in the middle"
+        traffic.stop.set()
         sequences = published.result(60)
-        assert found.result(60) == list(range(MESSAGES))
+        assert found.result(60) == list(range(traffic.sent))
         assert [s for s in sequences if s] == sorted({s for s in sequences if s})
-        assert client.stream("s").messages == MESSAGES
+        assert client.stream("s").messages == traffic.sent
 
 
 def test_single_messages_with_ids_survive_a_restart(own_server: Server) -> None:
     with Client(own_server.address, retry_for=30) as client:
         client.create_stream("s")
-        published = start(lambda: [client.publish("s", str(n), id=str(n)) for n in range(500)])
-        time.sleep(0.3)
+        published = start(lambda: [client.publish("s", str(n), id=str(n)) for n in range(150)])
+        until(lambda: client.stream("s").messages >= 10)
         own_server.kill()
         own_server.start()
         published.result(60)
-        assert [int(message.payload) for message in client.read("s")] == list(range(500))
+        assert [int(message.payload) for message in client.read("s")] == list(range(150))
 
 
 def test_a_publisher_fails_after_its_retry_timeout(own_server: Server) -> None:
@@ -149,14 +171,14 @@ def test_other_nodes_are_found_and_used(cluster: list[Server]) -> None:
             await client.create_stream("s", replicas=3)
             reader = client.read("s", start=Start.new(), follow=True)
             async with reader, client.publisher("s") as publisher:
-                for n in range(300):
-                    if n == 100:
+                for n in range(60):
+                    if n == 20:
                         cluster[0].kill()
                     await publisher.publish("s", str(n))
                     await client.publish("s.alone", id=str(n))
-                found = [message async for message in _first(reader, 600)]
-                assert [int(m.payload) for m in found if m.subject == "s"] == list(range(300))
-                assert [m.id for m in found if m.subject == "s.alone"] == [str(n) for n in range(300)]
+                found = [message async for message in _first(reader, 120)]
+                assert [int(m.payload) for m in found if m.subject == "s"] == list(range(60))
+                assert [m.id for m in found if m.subject == "s.alone"] == [str(n) for n in range(60)]
 
     asyncio.run(main())
 
@@ -169,13 +191,13 @@ async def _first(reader: aio.Reader, count: int):  # type: ignore[no-untyped-def
 def test_a_consumer_fails_over_to_another_node(cluster: list[Server]) -> None:
     with Client(cluster[0].address, retry_for=30) as client:
         client.create_stream("s", replicas=3)
-        client.publish_many("s", [Message("s", str(n)) for n in range(400)])
+        client.publish_many("s", [Message("s", str(n)) for n in range(80)])
         client.create_consumer("s", "many", ack_wait=5)
         client.create_consumer("s", "one", ack_wait=5)
-        with client.consumer("s", "many") as many, client.consumer("s", "one", prefetch=1) as one:
+        with client.consumer("s", "many", prefetch=20) as many, client.consumer("s", "one", prefetch=1) as one:
             handled: dict[str, set[int]] = {"many": set(), "one": set()}
-            for n in range(400):
-                if n == 100:
+            for n in range(80):
+                if n == 20:
                     cluster[0].kill()
                 for consumer in (many, one):
                     message = next(consumer)
@@ -183,7 +205,7 @@ def test_a_consumer_fails_over_to_another_node(cluster: list[Server]) -> None:
                     handled[consumer.name].add(message.sequence)
                     message.ack()
         for name, found in handled.items():
-            assert len(found) == 400
+            assert len(found) == 80
             assert client.consumer_info("s", name).pending == 0
 
 

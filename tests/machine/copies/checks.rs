@@ -1,6 +1,6 @@
 //! Compares the behaviour of a copy with the model. `below` is the sequence up to which the copy must be complete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use mainstem::machine::{ItemOutcome, PublishRejection};
 
@@ -105,12 +105,17 @@ impl Model {
     }
 }
 
-/// A promotion keeps exactly the newest value of each key. An earlier one would reappear when that value expires.
-pub fn check_single_values(stored: &Contents, promoted: &Contents) {
-    let newest = BTreeMap::from_iter(stored.iter().map(|(sequence, content)| (&content.subject, sequence)));
-    assert_eq!(
-        BTreeSet::from_iter(promoted.keys()),
-        newest.into_values().collect(),
-        "a key has wrong values"
-    );
+/// A promotion keeps the newest `history` values of each key. Without a history, it keeps no earlier value, which would
+/// reappear when the current one expires.
+pub fn check_values(stored: &Contents, promoted: &Contents, history: usize) {
+    for (sequence, content) in stored {
+        let newer = stored
+            .range(sequence + 1..)
+            .filter(|(_, other)| other.subject == content.subject);
+        if newer.count() < history {
+            assert!(promoted.contains_key(sequence), "a value is lost: {sequence}");
+        } else if history == 1 {
+            assert!(!promoted.contains_key(sequence), "a key has several values");
+        }
+    }
 }

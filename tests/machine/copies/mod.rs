@@ -73,3 +73,8 @@ fn schedules_and_ttls() {
 fn counters() {
     check_histories(Kind::Counters);
 }
+
+#[test]
+fn ids_of_a_placeholder_span_several_pages() {
+    World::new(Kind::Bucket, 641).run();
+}

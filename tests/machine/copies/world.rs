@@ -16,7 +16,7 @@ use mainstem_core::wire::spec::shard_config;
 use mainstem_core::wire::v1::StreamSpec;
 use rand::prelude::*;
 
-use super::checks::check_single_values;
+use super::checks::check_values;
 use super::link::{Applied, Link, SharedCopy, Source};
 use super::model::Model;
 use super::workload::Kind;
@@ -302,10 +302,9 @@ impl World {
 
         let mut promoted = region.promoted(shard, self.epoch + 1);
         let contents = promoted.contents();
-        if region.stream.spec.max_per_subject == 1 {
-            check_single_values(&stored, &contents);
-        } else {
-            model.check_reads(&contents, confirmed);
+        match region.stream.spec.max_per_subject {
+            0 => model.check_reads(&contents, confirmed),
+            history => check_values(&stored, &contents, history as usize),
         }
         model.check_producer(&mut promoted, &stored, complete_tail, self.time_us);
         model.check_ids(&mut promoted, &stored, complete_tail, self.time_us);

@@ -370,7 +370,22 @@ impl<S: FeedSource> ChangeFeed<S> {
         {
             return Ok(frame);
         }
-        let page = self.source.dedup_page(range).await?;
+        let mut page = self.source.dedup_page(range).await?;
+        // A frame can be split only between batches, and a placeholder can have the IDs of several pages.
+        while let Some(batch) = frame
+            .batches
+            .iter()
+            .find(|batch| batch.base < page.upto && page.upto < end_of(batch))
+        {
+            let rest = pb::DedupRange {
+                from: page.upto,
+                upto: end_of(batch),
+                ..range
+            };
+            let rest = self.source.dedup_page(rest).await?;
+            page.upto = rest.upto;
+            page.ids.extend(rest.ids);
+        }
         if page.upto < range.upto {
             let covered = frame.batches.partition_point(|batch| batch.base < page.upto);
             let (floor, tail) = match covered {
