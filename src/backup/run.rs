@@ -305,6 +305,10 @@ fn usable_base<'a>(
     index: u32,
 ) -> Option<&'a ShardBackup> {
     let backup = previous.streams.iter().find(|s| s.stream_id == stream.stream_id)?;
+    if backup.created_us != stream.created_us {
+        // A rebuilt mirror keeps the stream's ID, but can have messages that the previous run found deleted.
+        return None;
+    }
     let base = backup.shards.get(index as usize)?;
     if let Err(damage) = base.segments.iter().try_for_each(|s| inventory.check(&s.object)) {
         let name = name_of(stream);

@@ -110,3 +110,23 @@ def test_former_copy_is_kept_if_a_third_region_takes_over_during_the_rebuild(dep
         ap.client.publish("orders.kept", job, id=job)
     eventually(lambda: eu.payloads("orders") == ["first", *JOBS], 60, interval=1)
     assert not holds_within(3, lambda: eu.stream_names() == ["orders"], interval=0.5)
+
+
+def test_backup_has_the_messages_that_a_rebuild_restores(deployment, regions, tmp_path):
+    eu, us = regions
+    create_stream(eu, us, "orders", subjects=["orders.>"])
+    subjects = ["purged", "kept", "purged", "kept"]
+    for index, subject in enumerate(subjects):
+        assert eu.client.publish(f"orders.{subject}", subject, id=str(index)).mirrored
+    deployment.cut(eu, us)
+    us.fail_over(eu)
+    eu.run("stream purge orders --subject orders.purged --yes")
+    eu.run(f"backup run nightly --to {tmp_path}/backups")
+    deployment.heal(eu, us)
+    eu.wait_for_takeover("orders")
+    eu.fail_back(us)
+    eventually(lambda: eu.stream_names() == ["orders"])
+
+    eu.run(f"backup run nightly --to {tmp_path}/backups")
+    eu.run(f"backup restore orders --from {tmp_path}/backups --as restored")
+    assert eu.payloads("restored") == subjects
