@@ -76,3 +76,25 @@ def test_upgrade_repairs_an_incomplete_standby(deployment):
     eventually(lambda: us.client.publish("orders", "last").mirrored, interval=1)
     assert eu.payloads("orders") == us.payloads("orders")
     eventually(lambda: eu.stream_names() == ["orders"])
+
+
+def test_upgraded_standby_confirms_the_oldest_message_of_an_older_writer(deployment):
+    eu, us = (deployment.add(name, binary=RELEASED) for name in ("eu", "us"))
+    us.protect(eu)
+    create_stream(eu, us, "orders", max_messages=1)
+    assert eu.client.publish("orders", "first", id="first").mirrored
+    deployment.cut(eu, us)
+    us.fail_over(eu)
+    deployment.heal(eu, us)
+    eu.wait_for_takeover("orders")
+    eventually(lambda: eu.client.rejoin_mirror("orders"))
+    eventually(lambda: us.client.publish("orders", "second").mirrored)
+
+    deployment.cut(eu, us)
+    assert us.store_without_ack("orders", "/v1/pub/orders", b"unconfirmed")
+    eu.kill()
+    eu.binary = program()
+    eu.start()
+    eu.run("cluster upgrade --finish")
+    deployment.heal(eu, us)
+    eventually(lambda: us.try_publish("orders", "last"), interval=1)

@@ -135,15 +135,17 @@ impl Repair<'_> {
             // An earlier release lists no deletions.
             Err(MirrorError::Call(CallError::Feed(FeedError::Closed))) => {
                 let floor = shard.positions().floor.get();
-                // The frames of a source are never split, so the first one has the origin's real floor.
-                let request = pb::FollowRequest {
-                    gathers: true,
-                    ..request
-                };
-                if self.links.first_frame(&origin.cluster, request).await?.floor < floor {
-                    return Ok(CopyVerdict::MissingMessages);
+                let mut feed = self.links.open_feed(&origin.cluster, request).await?;
+                loop {
+                    let frame = feed.next().await?;
+                    if frame.floor >= floor {
+                        return Ok(CopyVerdict::FloorMatches);
+                    }
+                    // The leading parts of a split frame have no count, and a lower floor than the origin.
+                    if frame.messages > 0 {
+                        return Ok(CopyVerdict::MissingMessages);
+                    }
                 }
-                Ok(CopyVerdict::FloorMatches)
             }
             Err(error) => Err(error.into()),
         }
