@@ -116,3 +116,17 @@ def test_new_mirror_replaces_a_lost_standby(deployment, regions):
     eu.run("stream edit orders --standby ap", succeeds=None)
     eventually(lambda: eu.try_publish("orders", "last"), interval=1)
     assert ap.payloads("orders")[:3] == ["first", "unconfirmed", "last"]
+
+
+def test_third_region_that_follows_the_standby_refuses_a_failover(deployment, regions):
+    eu, us = regions
+    ap = deployment.add("ap")
+    create_stream(eu, us, "orders")
+    ap.client.create_mirror("orders", "eu")
+    ap.wait_for_mirror("orders")
+    deployment.cut(ap, us)
+    us.run("mirror promote orders --yes")
+    eventually(lambda: ap.spec("orders").standby == "eu")
+    deployment.lose(us)
+
+    assert "--ignore-standby" in ap.run("mirror promote orders --force --yes", succeeds=False)
