@@ -11,6 +11,7 @@ use super::router::Router;
 use super::{ShardAccess, ShardSource};
 use crate::base::blocking::run_blocking;
 use crate::base::boxed;
+use crate::control::view::ShardPlace;
 use crate::machine::shard::{dedup_page, known_ids};
 use crate::machine::{Epochs, GroupOutcome, MirrorOutcome};
 use crate::model::Sequence;
@@ -79,6 +80,11 @@ impl ChunkReader {
     /// Returns the shard's first retained sequence, tail and counters, as of the last applied log entry.
     pub fn positions(&self) -> Positions {
         self.reader.positions()
+    }
+
+    /// See [`ShardReader::access`].
+    pub fn access(&self, place: ShardPlace) -> Result<ShardAccess, ReadError> {
+        self.reader.access(place)
     }
 
     /// Reads the next chunk. It starts with the batch that contains the first retained message at or after the reader's

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::broker::error::ReadError;
 use crate::broker::mirror::{ChunkReader, ShardChunk};
-use crate::broker::{Broker, ShardAccess};
+use crate::broker::{Broker, Consistency, ShardAccess, ShardSource};
 use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::raft::Positions;
@@ -95,7 +95,18 @@ impl FeedSource for ClusterShard {
     }
 
     async fn deleted(&mut self, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
-        self.broker.mirroring().deleted(&self.access, from).await
+        // `settled_positions` must cover the replacements, so both must come from the reader's current replica.
+        let access = self.reader.access(self.access.place)?;
+        let deleted = self.broker.mirroring().deleted(&access, from).await?;
+        if !deleted.is_empty() && matches!(access.source, ShardSource::Remote(_)) {
+            // Another node's response has no tail.
+            let ready = self.broker.replicas().ready(&access, Consistency::Linearizable).await?;
+            self.broker
+                .mirroring()
+                .wait_for_tail(&access, ready.positions().tail)
+                .await;
+        }
+        Ok(deleted)
     }
 
     async fn known_ids(&mut self) -> Result<pb::KnownIds, ReadError> {
