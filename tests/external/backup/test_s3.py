@@ -262,10 +262,12 @@ def test_stalled_upload_is_retried(site: Site) -> None:
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+    """Polls with a growing interval, because most conditions run a command."""
+    deadline, interval = time.monotonic() + TIMEOUT_SECONDS, 0.2
     while not condition():
         assert time.monotonic() < deadline
-        time.sleep(0.2)
+        time.sleep(interval)
+        interval = min(1.5 * interval, 2)
 
 
 @contextlib.contextmanager

@@ -116,11 +116,11 @@ def program() -> str:
     return os.path.abspath(found)
 
 
-def wait_until(condition: Callable[[], object], description: str) -> None:
+def wait_until(condition: Callable[[], object], description: str, interval: float = 0.02) -> None:
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(0.02)
+        time.sleep(interval)
 
 
 def to_script(text: str) -> str:
@@ -343,7 +343,7 @@ class Hosts:
             report = json.loads(self.terminal.shell("mainstem cluster report --format json"))
             return not report["problems"] and report["summary"]["changes"] == 0 and report["meta"]["voters"] == 3
 
-        wait_until(settled, "a healthy cluster")
+        wait_until(settled, "a healthy cluster", interval=0.5)
 
     def run(self, page: str, heading: str, part: slice = slice(None)) -> None:
         """Runs the `hosts` blocks under a heading, or a part of them."""

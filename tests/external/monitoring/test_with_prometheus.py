@@ -34,12 +34,12 @@ TIMEOUT_SECONDS = 90
 FREE_PORTS = "--listen 127.0.0.1:0 --monitor-listen 127.0.0.1:0"
 
 
-def wait_until(problem: Callable[[], object]) -> None:
+def wait_until(problem: Callable[[], object], interval: float = 0.25) -> None:
     """Polls until `problem` returns a false value."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while found := problem():
         assert time.monotonic() < deadline, found
-        time.sleep(0.25)
+        time.sleep(interval)
 
 
 def get(url: str, key: str = "", ca: Path | None = None) -> tuple[int, str]:
@@ -160,7 +160,8 @@ class Site:
 
     def start_prometheus(self) -> None:
         config = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())
-        config["global"] = {"scrape_interval": "2s", "evaluation_interval": "1s"}
+        # A node's page has about 500 kB, so more frequent scrapes would slow the nodes down.
+        config["global"] = {"scrape_interval": "5s", "evaluation_interval": "2s"}
         for job in config["scrape_configs"]:
             job["static_configs"] = [{"targets": [self.ports("closed")["client"]], "labels": {"cluster": "closed"}}]
             for region in ["eu", "us"]:
@@ -239,7 +240,7 @@ def test_every_dashboard_query_returns_data(site: Site) -> None:
         waiting = [(title, query) for title, query in waiting if not site.values(expand(query))]
         return waiting
 
-    wait_until(without_data)
+    wait_until(without_data, interval=2)
 
     found = {}
     for variable in DASHBOARD["templating"]["list"]:

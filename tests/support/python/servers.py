@@ -37,11 +37,19 @@ def cli(address: str, *arguments: str) -> str:
 
 
 def until(condition: Callable[[], object]) -> None:
-    """Polls until the condition holds."""
+    """Polls until the condition holds. A condition that runs commands is polled less often, to leave the CPU free."""
     end = time.monotonic() + 30
-    while not condition():
+    while True:
+        before = _child_cpu_seconds()
+        if condition():
+            return
         assert time.monotonic() < end, "the condition did not hold within 30 s"
-        time.sleep(0.02)
+        time.sleep(min(0.02 + 5 * (_child_cpu_seconds() - before), 0.5))
+
+
+def _child_cpu_seconds() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
 
 
 def freeze(process: subprocess.Popen[bytes]) -> None:
