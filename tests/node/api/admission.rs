@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mainstem::wire::v1;
 use tonic::Code;
+use tonic::transport::Endpoint;
 
 use crate::harness::api::{Api, Event};
 use crate::harness::batch::{Codec, Record, encode};
@@ -234,7 +235,9 @@ async fn idle_clients_cannot_exhaust_server_memory() {
     for _ in 0..4 {
         let (address, sent) = (node.client_addr(), sent.clone());
         publishers.spawn(async move {
-            let api = Api::connect(&address).await.unwrap();
+            // A small receive window fills with acks sooner.
+            let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+            let api = Api::from(endpoint.initial_stream_window_size(16 << 10).connect().await.unwrap());
             let session = api.session_on("other").await.unwrap();
             let map_epoch = session.map_epoch();
             let batch = encode(&[Record::new("other", vec![1; 100])], Codec::None);

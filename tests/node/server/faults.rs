@@ -94,7 +94,8 @@ async fn full_disk_rejects_publishes_serves_reads_and_recovers() {
     api.create_simple("s", 1).await;
     let mut n = 0;
     for round in 0..2 {
-        node.faults("space 100000000");
+        // The space above `--storage-min-free` holds two write buffers of the log.
+        node.faults("space 70000000");
         // Retry a few times, because purging the log frees some space first.
         let mut rejected = 0;
         let error = loop {
