@@ -266,8 +266,21 @@ impl TestCluster {
 
     /// Bootstraps a group on the first `voters` nodes and creates a shard in it.
     pub async fn bootstrap(&mut self, group: GroupId, voters: u64) {
-        self.groups.insert(group);
+        self.bootstrap_all(&[group], voters).await;
+    }
+
+    /// Bootstraps several groups concurrently.
+    pub async fn bootstrap_all(&mut self, groups: &[GroupId], voters: u64) {
+        self.groups.extend(groups.iter().copied());
         self.introduce();
+        let starts: Vec<_> = groups
+            .iter()
+            .map(|group| self.start_new_group(*group, voters))
+            .collect();
+        futures_util::future::join_all(starts).await;
+    }
+
+    async fn start_new_group(&self, group: GroupId, voters: u64) {
         let members: BTreeSet<_> = (1..=voters).map(|n| replica(group, n)).collect();
         for n in 1..=voters {
             let node = self.node(n as usize - 1);
