@@ -78,3 +78,8 @@ fn counters() {
 fn ids_of_a_placeholder_span_several_pages() {
     World::new(Kind::Bucket, 641).run();
 }
+
+#[test]
+fn schedule_outlives_its_deleted_delivery() {
+    World::new(Kind::Timed, 233).run();
+}

@@ -9,6 +9,7 @@ pub(super) mod timing;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::budget::WorkBudget;
@@ -107,7 +108,7 @@ impl Schedules {
 
     /// Records which schedules a mirror's origin has delivered in `batches`. Returns the sequences of the one-time
     /// scheduled messages that the mirror must now delete.
-    pub fn follow<'a>(&mut self, batches: impl Iterator<Item = &'a pb::MirroredBatch>) -> Vec<Range<u64>> {
+    pub fn follow(&mut self, batches: &[pb::MirroredBatch], level: u32) -> Vec<Range<u64>> {
         let mut originals = Vec::new();
         for batch in batches {
             let Some(number) = batch.producer.filter(|number| number.epoch == OF_SCHEDULE) else {
@@ -115,6 +116,13 @@ impl Schedules {
             };
             match number.sequence {
                 0 => self.repeated_until = self.repeated_until.max(TimeUs::new(batch.append_time_us)),
+                // A delivery that was deleted again replaces nothing, so the feed decides when its original is deleted.
+                count if Feature::CompleteCopies.is_active(level) => {
+                    let offsets = (0..batch.record_count).take_while(|offset| u64::from(*offset) < count);
+                    for offset in offsets.filter(|offset| batch.deleted.binary_search(offset).is_err()) {
+                        push_sequence(&mut originals, number.producer_id + u64::from(offset));
+                    }
+                }
                 count => originals.push(number.producer_id..number.producer_id.saturating_add(count)),
             }
         }
