@@ -45,7 +45,7 @@ impl ShardChunk {
         })
     }
 
-    /// Returns whether the chunk, read at `from`, lacks messages because they were deleted.
+    /// Returns whether the chunk, read at `from`, omits messages because they were deleted.
     pub fn has_omissions(&self, from: Sequence) -> bool {
         self.at.floor > from || self.batches.iter().any(|batch| !batch.deleted.is_empty())
     }

@@ -13,7 +13,7 @@ use mainstem_core::wire::internal::v1 as pb;
 use crate::support::SHARD;
 use crate::support::copies::{Copy, mirrored};
 
-/// What a reader sees of a message.
+/// The parts of a message that a reader sees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Content {
     pub subject: String,

@@ -1,4 +1,4 @@
-//! What clients and operators do at the writer.
+//! The operations of clients and operators at the writer.
 
 use mainstem::broker::publish::instructions::for_accepted_batch;
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome};

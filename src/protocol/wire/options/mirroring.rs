@@ -1,4 +1,4 @@
-//! What a mirror needs of each stream option.
+//! Declares how each stream option reaches a mirror.
 
 use super::{STREAM, SpecOption};
 use crate::feature::Feature;
@@ -17,7 +17,7 @@ pub enum Mirroring {
     /// A mirror follows its writer, and mirrored acks wait until the standby has the current value.
     Confirmed,
     /// Like `Confirmed`, and an older mirror would lose messages. A cluster that does not know the option cannot mirror
-    /// a stream that sets it, and an edit is rejected while a mirror's cluster lacks this feature.
+    /// a stream that sets it, and an edit is rejected while a mirror's cluster does not have this feature.
     Required(Feature),
 }
 

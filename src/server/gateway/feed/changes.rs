@@ -207,7 +207,7 @@ impl<S: FeedSource> ChangeFeed<S> {
         Ok(part)
     }
 
-    /// Raises `complete_at` if a chunk, read at `from`, lacks messages that later ones may have replaced. Until the
+    /// Raises `complete_at` if a chunk, read at `from`, omits messages that later ones may have replaced. Until the
     /// mirror reaches that tail, its older messages may be the only values of their keys.
     async fn track_replacements(&mut self, part: &ShardChunk, from: Sequence) {
         if !self.awaits_replacements || !part.has_omissions(from) {

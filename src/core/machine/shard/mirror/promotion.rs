@@ -1,4 +1,4 @@
-//! Prepares a mirror that lacks some replacements for a forced promotion.
+//! Prepares a mirror that is missing some replacements for a forced promotion.
 
 use std::ops::Range;
 
