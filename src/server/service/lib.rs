@@ -100,6 +100,13 @@ pub use self::topology::NodeInfo;
 pub use self::truncate::{VALUE_BYTES, truncate_message};
 pub use crate::control::view::{RemoteStream, StreamView};
 
+/// The rules by which a shard is backed up and restored. They perform no I/O themselves, so tests can run them against the
+/// state machines.
+pub mod copying {
+    pub use crate::admin::backup::export::{Export, ExportSource};
+    pub use crate::admin::backup::piece::{PieceError, Planner, Step};
+}
+
 /// Time that a client has to send the first frame of a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -61,5 +61,5 @@ pub use state::lookups::{Lookups, StoredRecord};
 pub use state::next_match::NextMatch;
 pub use state::read::BatchScan;
 pub use state::select::Selected;
-pub use state::shard_snapshot::ShardSnapshot;
+pub use state::shard_snapshot::{ShardSnapshot, StoredShard};
 pub use store::{FIRST_NODE, Store};

@@ -12,7 +12,7 @@ use crate::machine::shard::{dedup_page, known_ids, select_ids};
 use crate::mirror::stored_count;
 use crate::model::Sequence;
 use crate::read::reader::{FILL_BYTES, damaged, storage};
-use crate::storage::ShardSnapshot;
+use crate::storage::StoredShard;
 use crate::wire::internal as pb;
 use crate::wire::outline;
 use crate::{Broker, Consistency, ShardAccess};
@@ -24,7 +24,8 @@ const DELETED_RECORDS_MAX: usize = 100_000;
 const ID_PAGE_BYTES: u64 = 256 << 10;
 const ID_PAGE_BYTES_MAX: usize = 1 << 20;
 
-pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
+/// Returns a shard's positions, and one part of its data.
+pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
     let record = snapshot
         .record()
         .map_err(storage)?
@@ -86,13 +87,13 @@ pub(super) fn read(snapshot: &ShardSnapshot<'_>, part: Option<Part>) -> Result<p
 
 /// Reads a page of the message IDs in `from..upto`. The page also ends after a block for which `is_last` is true.
 fn id_page(
-    snapshot: &ShardSnapshot<'_>,
+    snapshot: &dyn StoredShard,
     from: u64,
     upto: u64,
     is_last: impl Fn(&[u8]) -> bool,
 ) -> Result<pb::DedupPage, ReadError> {
     let (mut blocks, mut bytes, mut is_full, mut end) = (Vec::new(), 0, false, Sequence::new(upto));
-    let scanned = snapshot.id_blocks_from(Sequence::new(from), |at, block| {
+    let scanned = snapshot.id_blocks_from(Sequence::new(from), &mut |at, block| {
         if is_full || at >= end {
             end = end.min(at);
             return false;
@@ -113,7 +114,7 @@ fn id_page(
 
 /// Returns the IDs of the deleted messages in `batches`. Drops the batches whose IDs do not fit in one page.
 fn deleted_ids(
-    snapshot: &ShardSnapshot<'_>,
+    snapshot: &dyn StoredShard,
     floor: u64,
     batches: &mut Vec<pb::MirroredBatch>,
 ) -> Result<Option<pb::DedupPage>, ReadError> {
@@ -134,7 +135,7 @@ fn deleted_ids(
 }
 
 /// Returns the next page of the IDs before the shard's first batch, or `None` after the last page.
-fn trimmed_ids(snapshot: &ShardSnapshot<'_>, from: u64, floor: u64) -> Result<Option<pb::DedupPage>, ReadError> {
+fn trimmed_ids(snapshot: &dyn StoredShard, from: u64, floor: u64) -> Result<Option<pb::DedupPage>, ReadError> {
     // Content-defined boundaries give consecutive runs mostly identical pages, which a backup stores only once.
     let is_last = |block: &[u8]| xxhash_rust::xxh3::xxh3_64(block) % ID_PAGE_BYTES < block.len() as u64;
     let mut page = id_page(snapshot, from, floor, is_last)?;
@@ -142,7 +143,7 @@ fn trimmed_ids(snapshot: &ShardSnapshot<'_>, from: u64, floor: u64) -> Result<Op
         if page.ids.is_empty() {
             return Ok(None);
         }
-        let first = read(
+        let first = read_excerpt(
             snapshot,
             Some(Part::Batches(pb::ExportBatches {
                 from: floor,
@@ -155,7 +156,7 @@ fn trimmed_ids(snapshot: &ShardSnapshot<'_>, from: u64, floor: u64) -> Result<Op
     Ok((page.upto > from).then_some(page))
 }
 
-fn consumers(snapshot: &ShardSnapshot<'_>, after: u64) -> Result<pb::ConsumerExport, ReadError> {
+fn consumers(snapshot: &dyn StoredShard, after: u64) -> Result<pb::ConsumerExport, ReadError> {
     let mut page = pb::ConsumerExport {
         last_id: after,
         ..pb::ConsumerExport::default()

@@ -27,6 +27,7 @@ use crate::router::{READ_TIMEOUT, Reply, Router, Target};
 use crate::wire::internal as pb;
 use crate::{Consistency, Replicas, ShardAccess, ShardSource};
 
+pub use excerpt::read_excerpt;
 pub use pb::relay_export::Part;
 
 const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -114,7 +115,7 @@ impl Exports {
         let serve = move |mut jobs: mpsc::Receiver<Job>| {
             let snapshot = state.shard_snapshot(shard);
             while let Some((part, reply)) = jobs.blocking_recv() {
-                let _ = reply.send(excerpt::read(&snapshot, part));
+                let _ = reply.send(read_excerpt(&snapshot, part));
             }
         };
         let id = rand::random_range(1..=u64::MAX);

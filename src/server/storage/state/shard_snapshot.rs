@@ -20,6 +20,37 @@ use crate::wire::outline;
 const BATCH_OVERHEAD_BYTES: usize = 32;
 const OFFSET_BYTES: usize = 3;
 
+/// The reads of a backup from a shard that does not change.
+pub trait StoredShard {
+    /// Returns the shard's record, or `None` if the node does not have the shard.
+    fn record(&self) -> Result<Option<Bytes>, StorageError>;
+
+    /// Returns the lowest consumer ID above `after`.
+    fn consumer_after(&self, after: u64) -> Result<Option<u64>, StorageError>;
+
+    /// Like [`StateDb::consumer`].
+    fn consumer(&self, id: u64) -> Result<Vec<(u64, Bytes)>, StorageError>;
+
+    /// Like [`StateDb::id_blocks`].
+    fn id_blocks(&self) -> Result<Vec<(Sequence, Bytes)>, StorageError>;
+
+    /// Like [`StateDb::id_blocks_from`].
+    fn id_blocks_from(&self, from: Sequence, each: &mut dyn FnMut(Sequence, &[u8]) -> bool)
+    -> Result<(), StorageError>;
+
+    /// Like [`StateDb::deletions`], but also stops after `batches_max` batches.
+    fn deletions(
+        &self,
+        from: Sequence,
+        batches_max: usize,
+        records_max: usize,
+    ) -> Result<Vec<(Sequence, Vec<u32>)>, StorageError>;
+
+    /// Reads batches with the offsets of their deleted records, starting with the batch that contains `from`. Returns up
+    /// to `bytes_max` bytes, but at least one batch if there is any.
+    fn batches(&self, from: Sequence, bytes_max: usize) -> Result<Vec<(StoredBatch, Vec<u32>)>, StorageError>;
+}
+
 /// An immutable view of a shard. The node reclaims no space of deleted messages while such a view exists.
 pub struct ShardSnapshot<'a> {
     db: &'a StateDb,
@@ -54,16 +85,14 @@ impl StateDb {
     }
 }
 
-impl ShardSnapshot<'_> {
-    /// Returns the shard's record, or `None` if the node does not have the shard.
-    pub fn record(&self) -> Result<Option<Bytes>, StorageError> {
+impl StoredShard for ShardSnapshot<'_> {
+    fn record(&self) -> Result<Option<Bytes>, StorageError> {
         let stored = self.get(&Key::Shard(self.shard))?;
         // The ID of the owning group precedes the record.
         Ok(stored.and_then(|value| value.get(size_of::<u64>()..).map(Bytes::copy_from_slice)))
     }
 
-    /// Returns the lowest consumer ID above `after`.
-    pub fn consumer_after(&self, after: u64) -> Result<Option<u64>, StorageError> {
+    fn consumer_after(&self, after: u64) -> Result<Option<u64>, StorageError> {
         let range = (
             keys::parts_of_consumer(self.shard, after).1,
             keys::consumers_of(self.shard).1,
@@ -78,8 +107,7 @@ impl ShardSnapshot<'_> {
         Ok(found)
     }
 
-    /// Like [`StateDb::consumer`].
-    pub fn consumer(&self, id: u64) -> Result<Vec<(u64, Bytes)>, StorageError> {
+    fn consumer(&self, id: u64) -> Result<Vec<(u64, Bytes)>, StorageError> {
         let mut parts = Vec::new();
         self.scan(keys::parts_of_consumer(self.shard, id), |key, payload| {
             if let Some(Key::Consumer(_, _, part)) = Key::decode(key) {
@@ -90,8 +118,7 @@ impl ShardSnapshot<'_> {
         Ok(parts)
     }
 
-    /// Like [`StateDb::id_blocks`].
-    pub fn id_blocks(&self) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
+    fn id_blocks(&self) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
         let from = Key::Ids(self.shard, self.floor(&Key::IdFloor(self.shard))?).encode();
         let mut blocks = Vec::new();
         self.scan((from, keys::ids_of(self.shard).1), |key, payload| {
@@ -103,11 +130,10 @@ impl ShardSnapshot<'_> {
         Ok(blocks)
     }
 
-    /// Like [`StateDb::id_blocks_from`].
-    pub fn id_blocks_from(
+    fn id_blocks_from(
         &self,
         from: Sequence,
-        mut each: impl FnMut(Sequence, &[u8]) -> bool,
+        each: &mut dyn FnMut(Sequence, &[u8]) -> bool,
     ) -> Result<(), StorageError> {
         let floor = self.floor(&Key::IdFloor(self.shard))?;
         let mut options = self.options();
@@ -127,8 +153,7 @@ impl ShardSnapshot<'_> {
         })
     }
 
-    /// Like [`StateDb::deletions`], but also stops after `batches_max` batches.
-    pub fn deletions(
+    fn deletions(
         &self,
         from: Sequence,
         batches_max: usize,
@@ -147,9 +172,7 @@ impl ShardSnapshot<'_> {
         Ok(found)
     }
 
-    /// Reads batches with the offsets of their deleted records, starting with the batch that contains `from`. Returns up
-    /// to `bytes_max` bytes, but at least one batch if there is any.
-    pub fn batches(&self, from: Sequence, bytes_max: usize) -> Result<Vec<(StoredBatch, Vec<u32>)>, StorageError> {
+    fn batches(&self, from: Sequence, bytes_max: usize) -> Result<Vec<(StoredBatch, Vec<u32>)>, StorageError> {
         let (inner, shard) = (&*self.db.0, self.shard);
         let mut options = self.options();
         options.set_iterate_lower_bound(envelope::key(shard, self.floor(&Key::BatchFloor(shard))?));
@@ -199,7 +222,9 @@ impl ShardSnapshot<'_> {
         }
         Ok(found)
     }
+}
 
+impl ShardSnapshot<'_> {
     fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);

@@ -10,6 +10,8 @@
 //!    message that has replaced a deleted one, and after every consumer's position.
 //! 4. Messages.
 
+use std::sync::Arc;
+
 use prost::Message;
 
 use super::piece::encode_piece;
@@ -24,7 +26,7 @@ use crate::broker::mirror::stored_count;
 use crate::broker::read::reader::FILL_BYTES;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
-use crate::model::Sequence;
+use crate::model::{Sequence, ShardId};
 use crate::resolver::check_not_restoring;
 use crate::wire::internal::ExportPhase;
 use crate::wire::internal::shard_piece::Content;
@@ -46,11 +48,51 @@ fn replaces_messages(spec: &v1::StreamSpec) -> bool {
     spec.replaces_messages() || spec.delete_marker_ttl_us.is_some()
 }
 
-/// One call of an export.
-struct Export<'a> {
-    broker: &'a Broker,
-    stream: &'a StreamView,
+/// The shard that an export reads.
+pub trait ExportSource {
+    fn shard(&self) -> ShardId;
+
+    /// Takes a snapshot, if the cluster supports that.
+    fn pin(&self) -> impl Future<Output = Result<Option<pb::ExportSnapshot>, ReadError>>;
+
+    /// Reads from a snapshot, or from the live shard.
+    fn read(
+        &self,
+        snapshot: Option<pb::ExportSnapshot>,
+        part: Option<Part>,
+    ) -> impl Future<Output = Result<pb::ShardExcerpt, ReadError>>;
+}
+
+struct ClusterShard {
+    broker: Arc<Broker>,
     access: ShardAccess,
+}
+
+impl ExportSource for ClusterShard {
+    fn shard(&self) -> ShardId {
+        self.access.place.shard
+    }
+
+    async fn pin(&self) -> Result<Option<pb::ExportSnapshot>, ReadError> {
+        self.broker.exports().pin(&self.access).await
+    }
+
+    async fn read(
+        &self,
+        snapshot: Option<pb::ExportSnapshot>,
+        part: Option<Part>,
+    ) -> Result<pb::ShardExcerpt, ReadError> {
+        match snapshot {
+            Some(snapshot) => self.broker.exports().read(self.shard(), snapshot, part).await,
+            None => self.broker.live_excerpt(&self.access, part).await,
+        }
+    }
+}
+
+/// One call of an export.
+pub struct Export<'a, S> {
+    source: &'a S,
+    stream: &'a StreamView,
     cursor: pb::ExportCursor,
     /// The end of the exported messages. It is part of the cursor between calls.
     position: pb::ExportContinuation,
@@ -76,19 +118,11 @@ impl BackupHandler {
             bytes => bytes.clamp(PIECE_BYTES_MIN, FILL_BYTES),
         };
         let mut memory = self.admission.reserve_memory(piece_bytes)?;
-        let mut export = Export {
-            broker: &self.broker,
-            stream: &stream,
+        let source = ClusterShard {
+            broker: self.broker.clone(),
             access: self.broker.shard(&stream, request.shard)?,
-            cursor: pb::ExportCursor::default(),
-            position: pb::ExportContinuation {
-                stream_id: request.stream_id.clone(),
-                shard: request.shard,
-                ..pb::ExportContinuation::default()
-            },
-            piece_bytes,
         };
-        let response = export.run(&request).await?;
+        let response = Export::new(&source, &stream, piece_bytes).run(&request).await?;
         let bytes = response.encoded_len();
         self.admission.resize_permit(&mut memory, bytes)?;
         context.charge(Rate::Read, bytes as u64);
@@ -96,9 +130,21 @@ impl BackupHandler {
     }
 }
 
-impl Export<'_> {
+impl<'a, S: ExportSource> Export<'a, S> {
+    pub fn new(source: &'a S, stream: &'a StreamView, piece_bytes: usize) -> Self {
+        Self {
+            source,
+            stream,
+            cursor: pb::ExportCursor::default(),
+            position: pb::ExportContinuation::default(),
+            piece_bytes,
+        }
+    }
+
     /// Advances until there is a piece to return or the export is done.
-    async fn run(&mut self, request: &v1::ExportShardRequest) -> Result<v1::ExportShardResponse, ServiceError> {
+    pub async fn run(mut self, request: &v1::ExportShardRequest) -> Result<v1::ExportShardResponse, ServiceError> {
+        self.position.stream_id.clone_from(&request.stream_id);
+        self.position.shard = request.shard;
         let mut response = v1::ExportShardResponse::default();
         if request.cursor.is_empty() {
             response.start = Some(self.start(&request.continuation).await?);
@@ -125,15 +171,7 @@ impl Export<'_> {
     }
 
     async fn read(&self, part: Option<Part>) -> Result<pb::ShardExcerpt, ServiceError> {
-        let Some(snapshot) = self.cursor.snapshot else {
-            return Ok(self.broker.live_excerpt(&self.access, part).await?);
-        };
-        match self
-            .broker
-            .exports()
-            .read(self.access.place.shard, snapshot, part)
-            .await
-        {
+        match self.source.read(self.cursor.snapshot, part).await {
             Err(ReadError::BadCursor(why)) => Err(interrupted(&why)),
             result => Ok(result?),
         }
@@ -171,13 +209,13 @@ impl Export<'_> {
     async fn start(&mut self, continuation: &[u8]) -> Result<v1::ExportStart, ServiceError> {
         let previous = pb::ExportContinuation::decode(continuation)
             .map_err(|_| ServiceError::new(reason::BAD_BACKUP, "the previous run's continuation is damaged"))?;
-        self.cursor.snapshot = self.broker.exports().pin(&self.access).await?;
+        self.cursor.snapshot = self.source.pin().await?;
         let at = self.read(None).await?;
         let incremental = self.is_of_this_shard(&previous) && self.is_prefix(&previous, &at).await?;
         if incremental {
             (self.position.end, self.position.last_time_us) = (previous.end, previous.last_time_us);
         }
-        self.cursor.shard_id = self.access.place.shard.get();
+        self.cursor.shard_id = self.source.shard().get();
         self.cursor.removed = at.tail.saturating_sub(Sequence::FIRST.get() + at.messages);
         self.cursor.deleted_from = Sequence::FIRST.get();
         self.cursor.set_phase(ExportPhase::Consumers);
@@ -196,7 +234,7 @@ impl Export<'_> {
         self.position = position.filter(|at| self.is_of_this_shard(at)).ok_or_else(invalid)?;
         self.cursor = self.position.cursor.take().ok_or_else(invalid)?;
         // A rejoin after a forced promotion replaces a stream's shards and keeps its ID.
-        if self.cursor.shard_id != self.access.place.shard.get() {
+        if self.cursor.shard_id != self.source.shard().get() {
             return Err(interrupted("the shard's messages were replaced"));
         }
         Ok(())

@@ -2,9 +2,9 @@
 //! runs. See `docs/internals/backup.md`.
 
 mod consumers;
-mod export;
+pub(crate) mod export;
 pub(crate) mod import;
-mod piece;
+pub(crate) mod piece;
 mod proposed_tails;
 mod restore;
 

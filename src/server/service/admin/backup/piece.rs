@@ -37,7 +37,7 @@ const SOURCE_POSITIONS_MAX: usize = 1 << 16;
 
 /// The reason why a piece cannot be restored.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PieceError {
+pub enum PieceError {
     #[error("a piece is damaged: its checksum does not match")]
     Checksum,
     #[error("a piece cannot be decoded: {0}")]
@@ -143,13 +143,13 @@ fn check_ids(page: &pb::DedupPage) -> Result<(), PieceError> {
 }
 
 /// One step of a restore.
-pub(super) enum Step {
+pub enum Step {
     Entry(Box<pb::Mirror>),
     Consumers(pb::ConsumerChanges),
 }
 
 /// Converts the pieces of one request to steps.
-pub(super) struct Planner<'a> {
+pub struct Planner<'a> {
     stream: &'a StreamView,
     shard: u32,
     until_us: u64,
