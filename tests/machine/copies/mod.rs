@@ -1,8 +1,8 @@
 //! A copy, promoted after any entry that it has applied, behaves like a state that the original really had. With
 //! mirrored durability, that state includes everything acknowledged.
 //!
-//! A history has three regions with two shards each. It uses the real state machines, and the gateway's rules for frames,
-//! entries, confirmations and rejoins. The schedule stands in for the network, the timers and the catalog.
+//! A history has three regions with two shards each. It uses the real state machines, and the server's rules for frames,
+//! entries, confirmations, rejoins and backups. The schedule stands in for the network, the timers and the catalog.
 //!
 //! `MACHINE_CASES` sets the number of histories of each kind, and `SEED` selects and traces one.
 
@@ -15,6 +15,7 @@ macro_rules! trace {
 }
 
 mod backlog;
+mod backup;
 mod checks;
 mod link;
 mod model;

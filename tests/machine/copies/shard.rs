@@ -146,6 +146,10 @@ impl Copy {
                 .flat_map(|(_, state)| state.checkpoint())
                 .collect(),
         };
+        self.import_consumers(changes);
+    }
+
+    pub fn import_consumers(&mut self, changes: pb::ConsumerChanges) {
         let import = pb::ImportConsumers {
             changes: Some(changes),
             ..Default::default()

@@ -16,6 +16,7 @@ use mainstem_core::wire::spec::shard_config;
 use mainstem_core::wire::v1::StreamSpec;
 use rand::prelude::*;
 
+use super::backup::Backup;
 use super::checks::check_values;
 use super::link::{Applied, Link, SharedCopy, Source};
 use super::model::Model;
@@ -27,6 +28,7 @@ const WRITER: usize = 0;
 const STANDBY: usize = 1;
 const THIRD: usize = 2;
 const STEPS_PER_EPOCH: usize = 45;
+const STEPS_PER_BACKUP: usize = 15;
 
 fn view_of(spec: StreamSpec) -> Arc<StreamView> {
     let record = pb::StreamRecord {
@@ -84,6 +86,7 @@ pub struct Region {
     links: [Option<Link>; SHARDS],
     /// The copies that a rejoin has set aside, with the end of the messages that the writer also has.
     former: [Option<(SharedCopy, Sequence)>; SHARDS],
+    backups: [Backup; SHARDS],
 }
 
 impl Region {
@@ -93,6 +96,7 @@ impl Region {
             stream,
             links: Default::default(),
             former: Default::default(),
+            backups: Default::default(),
         }
     }
 
@@ -158,7 +162,13 @@ impl World {
     pub fn run(mut self) {
         self.configure_writer();
         for _ in 0..2 {
-            (0..STEPS_PER_EPOCH).for_each(|_| self.step());
+            for step in 1..=STEPS_PER_EPOCH {
+                self.step();
+                if step.is_multiple_of(STEPS_PER_BACKUP) {
+                    self.check_backup(WRITER, 1);
+                    self.check_backup(STANDBY, 1);
+                }
+            }
             self.fail_over();
         }
         self.converge();
@@ -314,6 +324,39 @@ impl World {
         }
     }
 
+    /// A restore behaves like the copy that was backed up. Backups do not include producers.
+    fn check_backup(&mut self, index: usize, shard: usize) {
+        let region = &mut self.regions[index];
+        let copy = region.shards[shard].borrow();
+        let stored = copy.contents();
+        let complete_tail = region.complete_tail(shard);
+        trace!(
+            "backup {index}/{shard} of {:?}, complete below {complete_tail}",
+            stored.keys()
+        );
+        region.backups[shard].run(&copy, &region.stream);
+        let mut restored = Copy::unchecked(mirror_config(&region.stream, shard));
+        region.backups[shard].restore(&mut restored, &region.stream);
+        assert!(restored.contents() == stored, "the restore has other messages");
+        assert_eq!(restored.machine.tail(), copy.machine.tail());
+        assert_eq!(restored.consumer_ids(), copy.consumer_ids());
+
+        restored.configure(writer_config(&region.stream, shard, 0));
+        restored.expire(0);
+        let contents = restored.contents();
+        let model = &self.models[shard];
+        let acknowledged = if index == WRITER { complete_tail } else { 0 };
+        match region.stream.spec.max_per_subject {
+            0 => model.check_reads(&contents, acknowledged),
+            history => check_values(&stored, &contents, history as usize),
+        }
+        model.check_ids(&mut restored, &stored, complete_tail, self.time_us);
+        model.check_deliveries(&mut restored, &contents, self.time_us);
+        if self.kind == Kind::Timed && self.epoch == 0 {
+            model.check_timers(&mut restored, acknowledged, self.time_us);
+        }
+    }
+
     /// Promotes the standby by force. The former writer rejoins as the new standby.
     fn fail_over(&mut self) {
         trace!("failover");
@@ -350,6 +393,7 @@ impl World {
         if is_usable {
             rebuilt.shards.clone_from(&self.regions[region].shards);
             rebuilt.former = Default::default();
+            rebuilt.backups = std::mem::take(&mut self.regions[region].backups);
             rebuilt.follow_settings(rebuilt.stream.clone());
         }
         self.regions[region] = rebuilt;
