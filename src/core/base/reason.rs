@@ -67,7 +67,7 @@ macro_rules! reasons {
 
 reasons! {
     ALREADY_OPEN: InvalidArgument, CannotWork, "The session received a second `open` frame. Send `open` only once.";
-    ANSWER_FORGOTTEN: FailedPrecondition, MayHaveHappened, "This producer sequence was used too long ago, and the server no longer remembers its result.";
+    ANSWER_FORGOTTEN: FailedPrecondition, MayHaveHappened, "The result of an earlier attempt is unknown. Its producer sequence is too old, or a mirror was promoted or backed up during a backlog.";
     ANSWER_TOO_LARGE: OutOfRange, CannotWork, "The response would exceed 16 MiB. Request less data at a time.";
     AUDIT_BACKLOG: ResourceExhausted, DidNotHappen, "Too many audit events are waiting to be written to the audit stream. \
         Restore the quorum of that stream, and retry. Nodes can still be drained and removed, and access can be revoked.";

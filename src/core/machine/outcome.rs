@@ -130,6 +130,12 @@ pub enum PublishRejection {
          for {oldest})"
     )]
     ResponseEvicted { oldest: u64 },
+    /// A message ID belongs to a message that an incomplete mirror may have lost.
+    #[error(
+        "it is unknown whether an earlier publish with one of these message IDs has survived a forced failover or a \
+         restore; nothing was stored now, so check the current value and use a new ID"
+    )]
+    UncertainId,
     /// The producer sequence was already used for a different batch. Either an earlier session of the producer still
     /// had batches in flight, or the client encoded the batch differently when it retried.
     #[error(
@@ -227,6 +233,7 @@ impl PublishRejection {
             | Self::IdsFull { .. }
             | Self::SourceAt { .. }
             | Self::Sealed
+            | Self::UncertainId
             | Self::StreamChanged { .. } => false,
         }
     }
@@ -243,6 +250,11 @@ impl PublishRejection {
         } else {
             self.reason().retry
         }
+    }
+
+    /// Returns whether a retry of the batch would get the same rejection.
+    pub fn is_permanent(self) -> bool {
+        self.retry() == RetryClass::CannotWork || self == Self::UncertainId
     }
 
     /// Returns the position of the offending record, if the rejection concerns a single record.
@@ -285,7 +297,7 @@ impl PublishRejection {
             PublishRejection::Fenced { .. } => reason::PRODUCER_FENCED,
             PublishRejection::OutOfOrder { .. } | PublishRejection::SourceAt { .. } => reason::OUT_OF_ORDER,
             PublishRejection::UnknownProducer => reason::UNKNOWN_PRODUCER,
-            PublishRejection::ResponseEvicted { .. } => reason::ANSWER_FORGOTTEN,
+            PublishRejection::ResponseEvicted { .. } | PublishRejection::UncertainId => reason::ANSWER_FORGOTTEN,
             PublishRejection::ProducerSequenceReused => reason::PRODUCER_SEQUENCE_REUSED,
             PublishRejection::TooManyProducers { .. } => reason::TOO_MANY_PRODUCERS,
             PublishRejection::StreamFull => reason::STREAM_FULL,
@@ -337,6 +349,7 @@ impl PublishRejection {
                 position,
                 divisible: false,
             } => Some((40, u64::from(position))),
+            PublishRejection::UncertainId => Some((41, 0)),
             PublishRejection::OneOfSubjects { index, actual } => {
                 Some((ONE_OF_SUBJECTS + u64::from(index), actual.get()))
             }
@@ -371,6 +384,7 @@ impl PublishRejection {
             6 => Some(PublishRejection::LastSequence { actual }),
             7 => Some(PublishRejection::SubjectLastSequence { actual }),
             20 => Some(PublishRejection::Sealed),
+            41 => Some(PublishRejection::UncertainId),
             21 => Some(PublishRejection::SubjectFull {
                 position: u32::try_from(value).ok()?,
                 divisible: false,

@@ -1,8 +1,7 @@
 //! Compares the behaviour of a copy with the model. `below` is the sequence up to which the copy must be complete.
 
-use std::collections::BTreeSet;
-
 use mainstem::machine::{ItemOutcome, PublishRejection};
+use mainstem_core::wire::internal::v1 as pb;
 
 use super::model::{Fate, Model};
 use super::shard::Contents;
@@ -32,31 +31,29 @@ impl Model {
         if messages.is_empty() {
             return;
         }
-        let mut retry = item(
-            &Vec::from_iter(messages.iter().map(|(_, message)| message.id.clone())),
-            None,
-        );
-        if promoted.machine.config().counters {
-            retry.increments = vec![1; messages.len()];
-        }
-        let duplicates = match promoted.publish(time_us, vec![retry]).remove(0) {
-            ItemOutcome::Stored(stored) => stored.duplicates,
-            ItemOutcome::AllDuplicates(all) => all.duplicates,
-            ItemOutcome::Rejected(rejection) => panic!("{rejection}"),
-        };
-        let duplicates = BTreeSet::from_iter(duplicates.iter().map(|duplicate| duplicate.position));
-        for (position, (sequence, message)) in (0..).zip(messages) {
-            if duplicates.contains(&position) {
-                assert!(
+        let is_counter = promoted.machine.config().counters;
+        let retries = messages.iter().map(|(_, message)| pb::PublishItem {
+            increments: Vec::from_iter(is_counter.then_some(1)),
+            ..item(std::slice::from_ref(&message.id), None)
+        });
+        let outcomes = promoted.publish(time_us, retries.collect());
+        for ((sequence, message), outcome) in messages.into_iter().zip(outcomes) {
+            match outcome {
+                ItemOutcome::AllDuplicates(_) => assert!(
                     self.is_accounted_for(*sequence, contents),
                     "a lost message is a duplicate: {sequence}"
-                );
-            } else {
-                let is_known = *sequence < below || contents.contains_key(sequence);
-                assert!(
-                    !is_known || message.fate == Fate::Purged,
-                    "an ID is forgotten: {sequence}"
-                );
+                ),
+                ItemOutcome::Stored(_) if message.fate == Fate::Purged => {}
+                ItemOutcome::Stored(_) => {
+                    let is_known = *sequence < below || contents.contains_key(sequence);
+                    assert!(!is_known, "an ID is forgotten: {sequence}");
+                    let has_total = contents
+                        .range(sequence..)
+                        .any(|(_, new)| new.subject == message.content.subject);
+                    assert!(!(is_counter && has_total), "an increment counts twice: {sequence}");
+                }
+                ItemOutcome::Rejected(PublishRejection::UncertainId) if *sequence >= below => {}
+                ItemOutcome::Rejected(rejection) => panic!("{sequence}: {rejection}"),
             }
         }
     }

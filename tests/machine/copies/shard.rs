@@ -1,6 +1,6 @@
 //! One region's copy of a shard, with the commands that clients and leaders send to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mainstem::broker::mirror::ShardChunk;
@@ -9,6 +9,7 @@ use mainstem::model::schedule::waits;
 use mainstem::model::{GroupId, Sequence, Term};
 use mainstem::raft::Positions;
 use mainstem_core::wire::internal::v1 as pb;
+use prost::Message as _;
 
 use crate::support::SHARD;
 use crate::support::copies::{Copy, mirrored};
@@ -38,6 +39,18 @@ impl Copy {
             };
             (sequence, content)
         }))
+    }
+
+    /// Returns the IDs whose retries fail with an unknown outcome.
+    pub fn uncertain_ids(&self) -> BTreeSet<Vec<u8>> {
+        let mut ids = BTreeSet::new();
+        for block in self.store.0.borrow().ids.values() {
+            let block = pb::IdBlock::decode(&block[..]).unwrap();
+            if block.uncertain {
+                ids.extend(block.fingerprints.chunks(16).map(<[u8]>::to_vec));
+            }
+        }
+        ids
     }
 
     /// Returns a replica that has installed a snapshot of this one.

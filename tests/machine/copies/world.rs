@@ -340,6 +340,7 @@ impl World {
         assert!(restored.contents() == stored, "the restore has other messages");
         assert_eq!(restored.machine.tail(), copy.machine.tail());
         assert_eq!(restored.consumer_ids(), copy.consumer_ids());
+        assert!(restored.uncertain_ids().is_superset(&copy.uncertain_ids()));
 
         restored.configure(writer_config(&region.stream, shard, 0));
         restored.expire(0);
@@ -412,6 +413,7 @@ impl World {
                 let origin = self.writer().shards[shard].borrow();
                 let mirror = self.regions[region].shards[shard].borrow();
                 assert!(mirror.contents() == origin.contents(), "the copies do not converge");
+                assert!(mirror.uncertain_ids().is_superset(&origin.uncertain_ids()));
                 let complete_tail = self.regions[region].complete_tail(shard);
                 assert_eq!(complete_tail, origin.machine.tail().get(), "the copy stays incomplete");
             }

@@ -6,7 +6,7 @@ use mainstem_protocol::feature::Feature;
 
 use super::ids::deleted::DeletedIds;
 use super::ids::mirrored::OriginIds;
-use super::ids::{IdWindow, sequences_of};
+use super::ids::{IdWindow, decode_runs, sequences_of};
 use super::publish::producers::{BatchResponse, Check, Digest, ProducerLimits, Producers};
 use crate::machine::LoadError;
 use crate::machine::port::ShardSink;
@@ -35,7 +35,8 @@ pub(super) struct Deduplication {
     /// clock turns out to have been ahead.
     stamped: TimeUs,
     ids: IdWindow,
-    /// The number of message IDs that purges have removed from the deduplication window.
+    /// The number of message IDs that purges have removed from the deduplication window. A block that becomes uncertain also
+    /// counts, because mirrors learn of both changes in the same way.
     ids_purged: u64,
     producers: Producers,
 }
@@ -250,10 +251,30 @@ impl Deduplication {
         self.ids_purged += (before - self.ids.len()) as u64;
     }
 
-    /// Forgets the IDs of the messages in the ascending ranges `lost`, and the responses to their batches.
-    pub fn forget_messages(&mut self, sink: &mut dyn ShardSink, lost: &[Range<u64>]) {
-        self.purge_ids(sink, |window, rewrite| window.purge_ranges(lost, rewrite));
+    /// Ensures that no retry of the messages in the ascending ranges `lost` is acknowledged as a duplicate.
+    pub fn forget_messages(&mut self, sink: &mut dyn ShardSink, config: &pb::ShardConfig, lost: &[Range<u64>]) {
+        if config.counters {
+            lost.iter().for_each(|range| self.mark_uncertain(sink, range.clone()));
+        } else {
+            self.purge_ids(sink, |window, rewrite| window.purge_ranges(lost, rewrite));
+        }
         self.producers.forget_responses_in(lost);
+    }
+
+    fn mark_uncertain(&mut self, sink: &mut dyn ShardSink, range: Range<u64>) {
+        self.ids.mark_uncertain(range, |at, block| {
+            sink.put_ids(self.shard, at, block);
+            self.ids_purged += 1;
+        });
+    }
+
+    /// Marks the IDs that are uncertain at a mirror's origin. The command's IDs must have been stored.
+    pub fn follow_uncertain(&mut self, sink: &mut dyn ShardSink, mirror: &pb::Mirror) {
+        let listed = mirror.ids.iter().flat_map(|ids| decode_runs(&ids.uncertain));
+        let blocks = mirror.dedup.iter().flat_map(|page| page.ids.values());
+        for range in listed.chain(blocks.filter(|block| block.uncertain).flat_map(sequences_of)) {
+            self.mark_uncertain(sink, range);
+        }
     }
 
     /// Advances the two times that govern deduplication. New message IDs and producers get the timestamp `time`. Their

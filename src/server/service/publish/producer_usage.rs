@@ -50,7 +50,7 @@ impl ProducerUsage {
 pub(crate) fn consumes_sequence(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => true,
-        Ok(ItemOutcome::Rejected(error)) => error.retry() == RetryClass::CannotWork,
+        Ok(ItemOutcome::Rejected(error)) => error.is_permanent(),
         Err(_) => false,
     }
 }

@@ -112,6 +112,8 @@ pub(super) struct Block {
     /// start of the next block.
     pub at: Sequence,
     pub time: TimeUs,
+    /// It is unknown whether the messages have taken effect in this copy.
+    pub is_uncertain: bool,
     /// The insertion number of the block's first message ID. The hash index refers to IDs by their insertion numbers. A
     /// purged ID keeps its slot, so that the numbers of later IDs stay valid.
     pub first_ordinal: u64,
@@ -146,6 +148,7 @@ impl Block {
         Self {
             at,
             time,
+            is_uncertain: false,
             first_ordinal,
             ids: ids.iter().map(|(id, _)| *id).collect(),
             offsets: if is_dense { Box::default() } else { offsets.collect() },
@@ -180,6 +183,7 @@ impl Block {
         });
         Ok(Self {
             checksum: xxh3_64(encoded),
+            is_uncertain: record.uncertain,
             ..Self::new(at, TimeUs::new(record.time_us), first_ordinal, &ids, texts)
         })
     }
@@ -247,6 +251,7 @@ impl Block {
     pub fn encode(&mut self) -> Vec<u8> {
         let mut record = pb::IdBlock {
             time_us: self.time.get(),
+            uncertain: self.is_uncertain,
             ..pb::IdBlock::default()
         };
         if let Some(texts) = &self.texts {

@@ -24,10 +24,17 @@ const RUNS_BYTES_MAX: usize = 8 << 20;
 /// which can admit a duplicate after a failover, but never drops a message.
 pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> Result<pb::KnownIds, DecodeError> {
     let mut ranges = Vec::new();
+    let mut uncertain = Vec::new();
     for (_, block) in blocks {
         let block = pb::IdBlock::decode(block.clone())?;
         let below = sequences_of(&block).map(|range| range.start..range.end.min(upto.get()));
+        let first = ranges.len();
         ranges.extend(below.filter(|range| !range.is_empty()));
+        if block.uncertain
+            && let Some((first, last)) = ranges.get(first).zip(ranges.last())
+        {
+            uncertain.push(first.start..last.end);
+        }
     }
     let mut runs = encode_runs(ranges);
     let mut bytes = 0;
@@ -42,6 +49,7 @@ pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> R
         upto: upto.get(),
         runs,
         purged,
+        uncertain: encode_runs(uncertain),
     })
 }
 

@@ -12,6 +12,7 @@ mod block;
 pub(crate) mod deleted;
 mod index;
 pub(crate) mod mirrored;
+pub(crate) mod uncertain;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -81,6 +81,9 @@ impl MirrorApplier<'_> {
             stored
         });
         self.dedup.write_superseded_ids(sink);
+        if Feature::CompleteCopies.is_active(level) {
+            self.dedup.follow_uncertain(sink, mirror);
+        }
         if let Some(rejection) = stored? {
             return Err(ViewError(format!(
                 "shard {}: a mirrored entry {rejection}",

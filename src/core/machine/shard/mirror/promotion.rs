@@ -22,7 +22,7 @@ impl ShardMachine {
         let oldest = Sequence::new(self.tail().get().saturating_sub(RETRIED_SEQUENCES_MAX));
         let deleted = self.deleted_from(view, self.confirmations().complete_tail.max(oldest))?;
         if !deleted.is_empty() {
-            self.dedup.forget_messages(sink, &deleted);
+            self.dedup.forget_messages(sink, &self.config, &deleted);
             self.dedup.write_producers(sink, level, self.store.tail(), Term::new(0));
         }
         Ok(())

@@ -16,7 +16,6 @@ use mainstem_protocol::feature::Feature;
 
 use super::ShardMachine;
 use super::schedules::{delivery_number, replaces_existing};
-use crate::base::RetryClass;
 use crate::machine::outcome::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::batch::BatchView;
@@ -284,10 +283,7 @@ impl ShardMachine {
                 time: self.clock,
                 term: entry.term,
             }),
-            ItemOutcome::Rejected(rejection) => match rejection.retry() {
-                RetryClass::CannotWork => Some(BatchResponse::Rejected(*rejection)),
-                RetryClass::DidNotHappen | RetryClass::MayHaveHappened => None,
-            },
+            ItemOutcome::Rejected(rejection) => rejection.is_permanent().then_some(BatchResponse::Rejected(*rejection)),
         };
         if let Some(response) = response {
             self.dedup.record_response(entry.level, stamp, item, response, digest);
@@ -413,6 +409,9 @@ impl ShardMachine {
             if with_ids && let Some(id) = brief.message_id {
                 let id = std::str::from_utf8(id).map_err(|_| PublishRejection::BadBatch)?;
                 if let Err(original) = self.dedup.insert_id(self.store.level(), id, next) {
+                    if self.dedup.ids().is_uncertain(original) {
+                        return Err(PublishRejection::UncertainId);
+                    }
                     duplicates.push(Duplicate {
                         position: brief.position,
                         original: (original >= self.store.floor()).then_some(original),

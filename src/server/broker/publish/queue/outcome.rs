@@ -179,7 +179,8 @@ fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
         | PublishRejection::OneOfSubjects { .. }
         | PublishRejection::SubjectFull { divisible: false, .. }
         | PublishRejection::RollupTooLarge { divisible: false, .. }
-        // This rejection already tells the client that the outcome is unknown.
+        // These rejections already tell the client that the outcome is unknown.
+        | PublishRejection::UncertainId
         | PublishRejection::ResponseEvicted { .. } => Finality::Final,
         // A shard that is closed or written by another cluster does not check for duplicates, so this rejection is not
         // final.
