@@ -8,7 +8,7 @@ use crate::base::boxed;
 use crate::consume::checkpoints::{EXPORT_BYTES, pack};
 use crate::error::ReadError;
 use crate::machine::consumer::ConsumerState;
-use crate::machine::shard::{dedup_page, known_ids, select_ids};
+use crate::machine::shard::{dedup_page, known_ids, mark_uncertain_from, select_ids};
 use crate::mirror::stored_count;
 use crate::model::Sequence;
 use crate::read::reader::{FILL_BYTES, damaged, storage};
@@ -52,9 +52,15 @@ pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb
         }
         Some(Part::State(_)) => {
             let state = excerpt.state.insert(pb::PieceState::default());
-            if record.ids_purged > 0 {
+            let backlog = record.confirmation.filter(|mirror| record.tail < mirror.complete_at);
+            if record.ids_purged > 0 || backlog.is_some() {
                 let blocks = snapshot.id_blocks().map_err(storage)?;
-                state.ids = Some(known_ids(&blocks, Sequence::new(record.tail), record.ids_purged).map_err(damaged)?);
+                let mut ids = known_ids(&blocks, Sequence::new(record.tail), record.ids_purged).map_err(damaged)?;
+                if let Some(backlog) = backlog {
+                    // The restored stream will never receive the replacements that this mirror awaits.
+                    mark_uncertain_from(&mut ids, backlog.last_complete);
+                }
+                state.ids = Some(ids);
             }
             state.expired_marker = record.expired_marker;
             let epoch = record.epochs.iter().rfind(|epoch| epoch.start < record.tail);
