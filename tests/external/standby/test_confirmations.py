@@ -1,5 +1,7 @@
 """No response depends on state that the standby is missing."""
 
+import json
+
 import pytest
 
 from deployment import create_bucket, create_stream, eventually, holds_within, wait_for_settings
@@ -120,3 +122,20 @@ def test_limit_does_not_reveal_an_unconfirmed_message(deployment, regions, reaso
     deployment.heal(eu, us)
     eventually(lambda: reason in eu.http("POST", "/v1/pub/orders.2", "retry")[1])
     assert us.payloads("orders") == ["confirmed", "unconfirmed"]
+
+
+def test_list_of_subjects_does_not_reveal_an_unconfirmed_message(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders")
+    assert eu.client.publish("orders.1", "confirmed", id="1").mirrored
+    deployment.cut(eu, us)
+    assert eu.store_without_ack("orders", "/v1/pub/orders.2", b"unconfirmed")
+
+    def subjects(pattern):
+        request = json.dumps({"stream": "orders", "filters": [pattern]})
+        return eu.http("POST", "/mainstem.v1.ReadService/ListSubjects", request)[1]
+
+    assert '"orders.1"' in subjects("orders.1")
+    assert "STANDBY_UNAVAILABLE" in subjects(">")
+    deployment.heal(eu, us)
+    eventually(lambda: '"orders.2"' in subjects(">"))

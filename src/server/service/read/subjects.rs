@@ -129,10 +129,19 @@ impl ReadHandler {
         };
         let count = u32::try_from(shards.len().max(1)).unwrap_or(u32::MAX);
         let per_shard = (2 * max / count).max(PER_SHARD_MIN).min(max);
-        let pages = shards.iter().map(|access| {
-            self.broker
+        let pages = shards.iter().map(|access| async {
+            let page = self
+                .broker
                 .lookups()
                 .subjects(access, &filters, &request.after, per_shard)
+                .await?;
+            if let Some(last) = page.subjects.iter().map(|found| found.last).max() {
+                self.broker
+                    .replicas()
+                    .confirmed(access, Sequence::new(last + 1))
+                    .await?;
+            }
+            Ok::<_, ServiceError>(page)
         });
         let pages = try_join_all(pages).await?;
         // The merged list is complete only up to the earliest end of any shard's page.
