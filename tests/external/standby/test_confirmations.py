@@ -5,6 +5,7 @@ import json
 import pytest
 
 from deployment import create_bucket, create_stream, eventually, holds_within, wait_for_settings
+from servers import ANY_PORT
 
 # The shards of a stream reconcile their consumers every 30 seconds.
 RECONCILIATION_SECONDS = 36
@@ -139,3 +140,23 @@ def test_list_of_subjects_does_not_reveal_an_unconfirmed_message(deployment, reg
     assert "STANDBY_UNAVAILABLE" in subjects(">")
     deployment.heal(eu, us)
     eventually(lambda: '"orders.2"' in subjects(">"))
+
+
+def test_message_is_republished_once_it_is_confirmed(deployment):
+    eu, us = deployment.add("eu", "--nats-listen", ANY_PORT), deployment.add("us")
+    us.protect(eu)
+    eu.client.create_stream("copies")
+    republish = {"nats.config": json.dumps({"republish": [{"dest": "copies.>"}, 0]})}
+    create_stream(eu, us, "orders", metadata=republish)
+    eu.client.create_stream("logs", metadata=republish)
+    assert eu.client.publish("orders", "first", id="1").mirrored
+    eventually(lambda: eu.payloads("copies") == ["first"])
+    deployment.cut(eu, us)
+    for payload in (b"second", b"third"):
+        assert eu.store_without_ack("orders", "/v1/pub/orders", payload)
+    eu.client.publish("logs", "line")
+
+    eventually(lambda: "line" in eu.payloads("copies"))
+    assert eu.payloads("copies") == ["first", "line"]
+    deployment.heal(eu, us)
+    eventually(lambda: eu.payloads("copies") == ["first", "line", "second", "third"])

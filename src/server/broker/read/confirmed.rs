@@ -32,7 +32,7 @@ impl Replicas {
     }
 
     /// Returns the first state of a shard that satisfies `is_met`.
-    pub(crate) fn state_when(
+    pub fn state_when(
         &self,
         shard: ShardId,
         deadline: Instant,

@@ -9,6 +9,7 @@ use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::republish::{RepublishCache, Republished};
+use super::unconfirmed::{Revealed, UnconfirmedEvents};
 use crate::base::metric_names::NATS_DROPPED_EVENTS_TOTAL;
 use crate::broker::Broker;
 use crate::machine::advisories::ADVISORY_QUEUE_ID;
@@ -48,12 +49,13 @@ pub enum Event {
         stream: Arc<StreamView>,
         headers_only: bool,
         messages: Vec<Republished>,
+        revealed: Revealed,
     },
 }
 
 impl Event {
     /// Returns the stream, the number of advisories or messages, and the size of their content.
-    fn size(&self) -> (&StreamView, usize, usize) {
+    pub(super) fn size(&self) -> (&StreamView, usize, usize) {
         match self {
             Self::Changed { stream, .. } => (stream, 1, 0),
             Self::Advised { stream, advisories, .. } => (stream, advisories.len(), 0),
@@ -77,18 +79,28 @@ pub fn record_dropped(stream: &StreamView, count: u64, cause: impl Display) {
     }
 }
 
-type Queued = (Event, OwnedSemaphorePermit);
+pub(super) type Queued = (Event, OwnedSemaphorePermit);
 
-/// A node's events, in log order for each Raft group.
+/// A node's events, in log order for each Raft group. Republished messages first wait for the stream's standby.
 pub struct EventFeed {
     events: mpsc::Receiver<Queued>,
+    unconfirmed: UnconfirmedEvents,
     /// The shard directory has only a weak reference, because the observer refers to the directory.
     _observer: Arc<dyn EntryObserver>,
 }
 
 impl EventFeed {
     pub async fn next(&mut self) -> Option<Event> {
-        Some(self.events.recv().await?.0)
+        loop {
+            let queued = tokio::select! {
+                biased;
+                Some(event) = self.unconfirmed.next() => return Some(event),
+                queued = self.events.recv() => queued?,
+            };
+            if let Some(event) = self.unconfirmed.admit(queued) {
+                return Some(event);
+            }
+        }
     }
 }
 
@@ -106,6 +118,7 @@ impl Service {
         self.broker.groups().directory().set_observer(Arc::downgrade(&observer));
         EventFeed {
             events,
+            unconfirmed: UnconfirmedEvents::new(self.broker.clone()),
             _observer: observer,
         }
     }
@@ -154,6 +167,11 @@ impl Observer {
             stream,
             headers_only: republish.headers_only,
             messages,
+            revealed: Revealed {
+                shard: change.before.shard,
+                end: change.after.tail(),
+                is_confirmed: !change.after.config().mirrored,
+            },
         })
     }
 

@@ -74,6 +74,7 @@ async fn send_events(nats: &Nats, mut feed: EventFeed, store: &BestEffort) {
                 stream,
                 headers_only,
                 messages,
+                ..
             } => {
                 for message in messages {
                     republish::send(nats, store, &stream, &message, headers_only, &mut publisher);
