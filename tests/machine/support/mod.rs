@@ -18,7 +18,8 @@ use mainstem::machine::port::{
 };
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView};
 use mainstem::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
-use mainstem_core::wire::internal::v1::DeliveryAdvisory;
+use mainstem_core::wire::internal::v1::{DeliveryAdvisory, IdBlock};
+use prost::Message as _;
 
 pub const SHARD: ShardId = ShardId::new(7);
 pub const GROUP: GroupId = GroupId::new(3);
@@ -288,10 +289,14 @@ impl ShardSink for Store {
     fn put_ids(&mut self, _: ShardId, at: Sequence, block: &[u8]) {
         self.log(format_args!("ids {at} {block:02x?}"));
         let old = self.0.borrow_mut().ids.insert(at, block.to_vec());
-        assert!(
-            old.is_none_or(|old| block.len() <= old.len()),
-            "an id block is only rewritten by a purge or by backdating, and never grows"
-        );
+        if let Some(old) = old {
+            let mut old = IdBlock::decode(old.as_slice()).unwrap();
+            old.uncertain |= IdBlock::decode(block).unwrap().uncertain;
+            assert!(
+                block.len() <= old.encoded_len(),
+                "an ID block grows only when it is marked as uncertain"
+            );
+        }
     }
 
     fn drop_ids(&mut self, _: ShardId, below: Sequence) {
