@@ -86,8 +86,7 @@ impl Model {
         for consumer in promoted.consumer_ids() {
             let delivered = promoted.fetch(consumer, 1_000, time_us + LATER_US);
             for sequence in contents.keys().filter(|sequence| !delivered.contains(sequence)) {
-                let is_done =
-                    self.acks.contains(&(consumer, *sequence)) || self.messages[sequence].fate != Fate::Retained;
+                let is_done = self.may_skip(consumer, *sequence);
                 assert!(is_done, "a message is not delivered: {sequence} to consumer {consumer}");
             }
         }

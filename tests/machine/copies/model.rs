@@ -47,6 +47,8 @@ pub struct Model {
     pub batches: Vec<(pb::PublishItem, Range<u64>)>,
     /// Pairs of a consumer and a sequence that it has acknowledged.
     pub acks: BTreeSet<(u64, u64)>,
+    /// The messages that a former writer had deleted. A third region can have a checkpoint that has passed them.
+    deleted_earlier: BTreeSet<u64>,
 }
 
 impl Model {
@@ -115,14 +117,25 @@ impl Model {
             }
     }
 
+    /// Returns whether a writer has ever relieved a consumer of a message.
+    pub fn may_skip(&self, consumer: u64, sequence: u64) -> bool {
+        self.acks.contains(&(consumer, sequence))
+            || self.messages[&sequence].fate != Fate::Retained
+            || self.deleted_earlier.contains(&sequence)
+    }
+
     /// Continues the history from a promoted copy, which had a complete state below `complete_tail`.
     pub fn fail_over(&mut self, promoted: &Copy, complete_tail: u64) {
         let contents = promoted.contents();
         let tail = promoted.machine.tail().get();
         self.messages.split_off(&tail);
         self.acks.retain(|(_, sequence)| *sequence < tail);
+        self.deleted_earlier.split_off(&tail);
         self.batches.clear();
         for (sequence, message) in &mut self.messages {
+            if message.fate != Fate::Retained {
+                self.deleted_earlier.insert(*sequence);
+            }
             if message.fate == Fate::Purged || *sequence >= complete_tail {
                 message.id = None;
             }
