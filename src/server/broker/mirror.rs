@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::error::ReadError;
 use super::read::Replicas;
 use super::read::lookup::Lookups;
@@ -230,6 +232,57 @@ impl Mirroring {
             offsets,
         });
         Ok(deleted.collect())
+    }
+
+    /// Returns the batches that have changed in `range`, as far as a replica remembers them.
+    #[boxed]
+    pub async fn recent_deletions(
+        &self,
+        access: &ShardAccess,
+        range: pb::DeletionRange,
+    ) -> Result<pb::RecentDeletions, ReadError> {
+        match &access.source {
+            ShardSource::Local { shared, .. } => self.recent_deletions_local(shared, range).await,
+            ShardSource::Remote(remote) if Feature::CompleteCopies.is_active(self.router.view.feature_level()) => {
+                let found = remote.find(pb::relay_lookup::What::RecentDeletions(range)).await?;
+                Ok(found.recent_deletions.unwrap_or_default())
+            }
+            ShardSource::Remote(_) => Ok(pb::RecentDeletions::default()),
+        }
+    }
+
+    /// Like [`recent_deletions`](Self::recent_deletions), but reads the local replica.
+    pub(super) async fn recent_deletions_local(
+        &self,
+        shared: &ShardHandle,
+        range: pb::DeletionRange,
+    ) -> Result<pb::RecentDeletions, ReadError> {
+        let (state, shard) = (self.router.groups.state().clone(), shared.shard);
+        let (batches, mut is_complete) = shared.deletions.lock().changed(range);
+        let found = run_blocking(move || {
+            let mut deleted = Vec::new();
+            let mut records = 0;
+            for base in batches {
+                if records >= DELETED_MAX {
+                    is_complete = false;
+                    break;
+                }
+                let offsets = state
+                    .deleted_offsets(shard, base)
+                    .map_err(|e| ReadError::Storage(e.to_string()))?;
+                if let Some(offsets) = offsets {
+                    records += offsets.len();
+                    deleted.push(pb::DeletedRecords {
+                        base: base.get(),
+                        offsets,
+                    });
+                }
+            }
+            Ok::<_, ReadError>(pb::RecentDeletions { deleted, is_complete })
+        });
+        let recent = found.await.map_err(|e| ReadError::Storage(e.to_string()))??;
+        self.lookups.ensure_still_local(shared)?;
+        Ok(recent)
     }
 
     /// Returns the sequences of the messages whose IDs the shard keeps for deduplication.

@@ -36,6 +36,7 @@ pub use registry::disk_stall::watch_disk_stall;
 pub use registry::watcher::GroupEvent;
 pub use registry::{Groups, GroupsOptions};
 pub use rescue::OfflineReplica;
+pub use shard::deletion_log::DeletionLog;
 pub use shard::in_flight::InFlightGuard;
 pub use shard::subscriptions::{Subscription, Subscriptions};
 pub use shard::{Positions, ShardDirectory, ShardHandle};

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from deployment import create_bucket, eventually, holds_within
+from deployment import create_bucket, create_stream, eventually, holds_within
 
 KEYS = [f"k{index}" for index in range(20)]
 VALUE_BYTES = 300_000
@@ -119,3 +119,28 @@ def test_unfinished_first_copy_is_reported(deployment):
     eu.start()
     us.wait_for_mirror("KV_state")
     eventually(lambda: all("never been complete" not in us.run(line, succeeds=None) for line in reports), interval=1)
+
+
+def test_recent_deletion_precedes_a_confirmation_after_a_reconnection(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", "quorum", max_per_subject=2, max_messages=1000)
+    eu.client.publish("orders.first", "keeps the later batches")
+    for _ in range(300):
+        eu.client.publish("orders.busy")
+    eu.client.update_stream("orders", durability="mirrored")
+    eu.client.publish("orders.key", "kept")
+    mistake = eu.client.publish("orders.key", "mistake")
+    deployment.cut(eu, us)
+    eu.call("StreamService/PurgeStream", name="orders", shards=[0], onlySequence=mistake.sequence)
+    assert eu.store_without_ack("orders", "/v1/pub/orders.key", b"last")
+    feed = deployment.feed(eu, us)
+    feed.disconnect()
+    # Pass a little at a time, to stop at the first frame that has the new message.
+    for _ in range(200):
+        feed.set(allowance=300)
+        if holds_within(0.2, lambda: us.tail("orders") == mistake.sequence + 2):
+            break
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    assert us.payloads("orders")[-2:] == ["kept", "last"]

@@ -90,6 +90,14 @@ impl FeedSource for Source {
         Ok(self.shard.borrow().deleted_page(from, 3 * self.page_size))
     }
 
+    async fn recent_deletions(&mut self, range: pb::DeletionRange) -> Result<pb::RecentDeletions, ReadError> {
+        let (changed, is_complete) = self.shard.borrow().deletions.changed(range);
+        yield_now().await;
+        let mut deleted = self.shard.borrow().deleted();
+        deleted.retain(|batch| changed.contains(&Sequence::new(batch.base)));
+        Ok(pb::RecentDeletions { deleted, is_complete })
+    }
+
     async fn known_ids(&mut self) -> Result<pb::KnownIds, ReadError> {
         let at = self.positions();
         yield_now().await;

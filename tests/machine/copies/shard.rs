@@ -27,7 +27,10 @@ pub type Contents = BTreeMap<u64, Content>;
 
 impl Copy {
     pub fn positions(&self) -> Positions {
-        Positions::of(&self.machine, Term::new(1))
+        Positions {
+            last_deletion: self.last_deletion,
+            ..Positions::of(&self.machine, Term::new(1))
+        }
     }
 
     pub fn contents(&self) -> Contents {
@@ -60,6 +63,8 @@ impl Copy {
             machine: store.load(),
             store,
             is_checked: false,
+            deletions: Default::default(),
+            last_deletion: self.positions().removed_messages(),
         }
     }
 

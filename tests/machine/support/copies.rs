@@ -6,6 +6,7 @@ use mainstem::machine::port::{ShardSink, ShardView as _};
 use mainstem::machine::shard::{PurgesSent, known_ids};
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, ShardMachine};
 use mainstem::model::{Revision, Sequence, StoredBatch, Term, TimeUs};
+use mainstem::raft::{DeletionLog, Positions};
 use mainstem_core::wire::internal::v1 as pb;
 use prost::Message as _;
 
@@ -17,6 +18,8 @@ pub struct Copy {
     pub store: Store,
     /// Whether each step is checked against a restarted replica.
     pub is_checked: bool,
+    pub deletions: DeletionLog,
+    pub last_deletion: u64,
 }
 
 impl Copy {
@@ -26,6 +29,8 @@ impl Copy {
             machine: ShardMachine::create(&mut store.clone(), SHARD, GROUP, config),
             store,
             is_checked: true,
+            deletions: DeletionLog::default(),
+            last_deletion: 0,
         }
     }
 
@@ -36,6 +41,8 @@ impl Copy {
             machine: ShardMachine::create(&mut store.clone(), SHARD, GROUP, config),
             store,
             is_checked: false,
+            deletions: DeletionLog::default(),
+            last_deletion: 0,
         }
     }
 
@@ -43,6 +50,11 @@ impl Copy {
     pub fn apply<T>(&mut self, apply: impl FnOnce(&mut ShardMachine, &Store, &mut dyn ShardSink) -> T) -> T {
         let mut sink = Deferred::default();
         let outcome = apply(&mut self.machine, &self.store, &mut sink);
+        if !sink.changed_holes.is_empty() {
+            let version = Positions::of(&self.machine, Term::new(1)).last_deletion;
+            self.deletions.record(self.last_deletion, version, &sink.changed_holes);
+            self.last_deletion = version;
+        }
         sink.commit(&self.store);
         if self.is_checked {
             assert_eq!(self.store.load().digest(), self.machine.digest());

@@ -431,20 +431,23 @@ pub fn encode(records: &[Record], codec: Codec) -> Bytes {
 
 /// A sink that hides its writes until they are committed, like a write batch.
 #[derive(Default)]
-pub struct Deferred(Vec<Write>);
+pub struct Deferred {
+    writes: Vec<Write>,
+    pub changed_holes: Vec<Sequence>,
+}
 
 type Write = Box<dyn FnOnce(&mut Store)>;
 
 impl Deferred {
     pub fn commit(self, store: &Store) {
         let mut store = store.clone();
-        for write in self.0 {
+        for write in self.writes {
             write(&mut store);
         }
     }
 
     fn push(&mut self, write: impl FnOnce(&mut Store) + 'static) {
-        self.0.push(Box::new(write));
+        self.writes.push(Box::new(write));
     }
 }
 
@@ -479,6 +482,7 @@ impl ShardSink for Deferred {
     }
     fn put_holes(&mut self, shard: ShardId, base: Sequence, offsets: &[u32]) {
         let offsets = offsets.to_vec();
+        self.changed_holes.push(base);
         self.push(move |store| store.put_holes(shard, base, &offsets));
     }
     fn put_ids(&mut self, shard: ShardId, at: Sequence, block: &[u8]) {

@@ -432,6 +432,13 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             ..pb::RelayFound::default()
         }));
     }
+    if let pb::relay_lookup::What::RecentDeletions(range) = what {
+        let recent = broker.mirroring.recent_deletions_local(shared, range).await;
+        return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
+            recent_deletions: Some(recent.map_err(|e| read_failure(&e))?),
+            ..pb::RelayFound::default()
+        }));
+    }
     if let pb::relay_lookup::What::KnownIds(_) = what {
         let ids = broker
             .mirroring
@@ -481,6 +488,7 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
                 .producer_sequence_local(shared, producer.producer_id, producer.epoch)
         }
         pb::relay_lookup::What::DeletedFrom(_)
+        | pb::relay_lookup::What::RecentDeletions(_)
         | pb::relay_lookup::What::Dedup(_)
         | pb::relay_lookup::What::Subjects(_)
         | pb::relay_lookup::What::KnownIds(_) => Ok(None),

@@ -2,6 +2,7 @@
 
 use mainstem_protocol::feature::Feature;
 
+use super::deletions::DeletionQueue;
 use super::source::FeedSource;
 use crate::broker::error::ReadError;
 use crate::broker::mirror::{ShardChunk, stored_count};
@@ -11,8 +12,6 @@ use crate::model::Sequence;
 use crate::raft::Positions;
 use crate::wire::internal as pb;
 
-/// Maximum number of batches whose deleted messages are listed in one response.
-const MAX_DELETED_BATCHES: usize = 64;
 /// Size up to which a frame is extended by further reads, so that it ends in a complete state.
 const EXTENDED_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of such reads.
@@ -65,17 +64,7 @@ pub struct ChangeFeed<S> {
     /// The shard's first retained sequence, as last sent to the receiving cluster.
     floor: Sequence,
     removed: Option<PendingDeletions>,
-    /// The shard's `Positions::last_deletion` when it was last checked. A higher value means that more messages were
-    /// deleted.
-    seen_deletion: u64,
-    /// The sequence at which the running scan for deleted messages continues, or `None` if no scan is running.
-    deleted_from: Option<Sequence>,
-    /// True if more messages were deleted after the running scan started, so that another scan is needed.
-    deleted_more: bool,
-    /// The value of `seen_deletion` when the running scan started.
-    scan_covers: u64,
-    /// The value of `scan_covers` of the last scan whose pages have all been sent.
-    sent_deletion: u64,
+    deletions: DeletionQueue,
     /// The last report of sent deletions.
     reported: pb::DeletionsSent,
     /// The next report, with the first retained sequence and the `last_deletion` that must be sent before it.
@@ -102,14 +91,10 @@ impl<S: FeedSource> ChangeFeed<S> {
             sent: from,
             floor: Sequence::FIRST,
             removed: None,
-            seen_deletion: at.last_deletion,
-            deleted_more: false,
-            scan_covers: at.last_deletion,
-            sent_deletion: 0,
             reported: pb::DeletionsSent::default(),
             unreported: None,
             // Messages that the receiving cluster holds may have been deleted while it was disconnected.
-            deleted_from: (may_have_some && at.last_deletion > 0).then_some(Sequence::FIRST),
+            deletions: DeletionQueue::after(if may_have_some { 0 } else { at.last_deletion }),
             purges: (!request.gathers).then(PurgesSent::default),
             queued: None,
             dedup_sent: from.get(),
@@ -286,30 +271,10 @@ impl<S: FeedSource> ChangeFeed<S> {
     /// Returns the next page of deleted messages to report. Call this before reading the batches that are sent with the
     /// page, so that those batches include any message that superseded a deleted message.
     async fn deleted(&mut self) -> Result<Vec<pb::DeletedRecords>, ReadError> {
-        let at = self.source.positions();
-        if at.last_deletion > self.seen_deletion {
-            self.seen_deletion = at.last_deletion;
-            self.deleted_more = true;
-        }
         if self.removed.is_some() {
             return Ok(Vec::new());
         }
-        if self.deleted_from.is_none() && std::mem::take(&mut self.deleted_more) {
-            // Scan from the first sequence, because the first retained message may be in the middle of a batch.
-            self.deleted_from = Some(Sequence::FIRST);
-            self.scan_covers = self.seen_deletion;
-        }
-        let Some(from) = self.deleted_from.take() else {
-            return Ok(Vec::new());
-        };
-        let mut deleted = self.source.deleted(from).await?;
-        deleted.truncate(MAX_DELETED_BATCHES);
-        // An empty page ends the scan.
-        self.deleted_from = deleted.last().map(|last| Sequence::new(last.base + 1));
-        if deleted.is_empty() {
-            self.sent_deletion = self.scan_covers;
-        }
-        Ok(deleted)
+        self.deletions.next_page(&mut self.source).await
     }
 
     /// Reports purges and expired delete markers to a mirror once it has the resulting deletions. A watch that reloaded
@@ -331,7 +296,7 @@ impl<S: FeedSource> ChangeFeed<S> {
         }
         let sent = self
             .unreported
-            .take_if(|(_, floor, deletion)| *floor <= self.floor && *deletion <= self.sent_deletion);
+            .take_if(|(_, floor, deletion)| *floor <= self.floor && *deletion <= self.deletions.sent());
         self.reported = sent?.0;
         Some(self.reported)
     }

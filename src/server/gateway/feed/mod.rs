@@ -4,6 +4,7 @@
 
 pub(crate) mod changes;
 mod consumers;
+mod deletions;
 pub(crate) mod source;
 
 use std::time::Duration;

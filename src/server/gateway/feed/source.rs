@@ -34,6 +34,12 @@ pub trait FeedSource {
     /// Returns one page of deleted records, for the batches that start at or after `from`.
     fn deleted(&mut self, from: Sequence) -> impl Future<Output = Result<Vec<pb::DeletedRecords>, ReadError>>;
 
+    /// Returns the batches that have changed in `range`, as far as the shard remembers them.
+    fn recent_deletions(
+        &mut self,
+        range: pb::DeletionRange,
+    ) -> impl Future<Output = Result<pb::RecentDeletions, ReadError>>;
+
     fn known_ids(&mut self) -> impl Future<Output = Result<pb::KnownIds, ReadError>>;
 
     fn dedup_page(&mut self, range: pb::DedupRange) -> impl Future<Output = Result<pb::DedupPage, ReadError>>;
@@ -51,6 +57,24 @@ pub(super) struct ClusterShard {
 impl ClusterShard {
     pub fn stream(&self) -> Option<Arc<StreamView>> {
         self.broker.view().stream_of(self.access.place.shard)
+    }
+
+    /// Waits until `settled_positions` covers the replacements of deleted messages. They must have been read through
+    /// `access`, the reader's current replica.
+    async fn await_replacements(
+        &mut self,
+        access: &ShardAccess,
+        deleted: &[pb::DeletedRecords],
+    ) -> Result<(), ReadError> {
+        if !deleted.is_empty() && matches!(access.source, ShardSource::Remote(_)) {
+            // Another node's response has no tail.
+            let ready = self.broker.replicas().ready(access, Consistency::Linearizable).await?;
+            self.broker
+                .mirroring()
+                .wait_for_tail(access, ready.positions().tail)
+                .await;
+        }
+        Ok(())
     }
 }
 
@@ -95,18 +119,17 @@ impl FeedSource for ClusterShard {
     }
 
     async fn deleted(&mut self, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
-        // `settled_positions` must cover the replacements, so both must come from the reader's current replica.
         let access = self.reader.access(self.access.place)?;
         let deleted = self.broker.mirroring().deleted(&access, from).await?;
-        if !deleted.is_empty() && matches!(access.source, ShardSource::Remote(_)) {
-            // Another node's response has no tail.
-            let ready = self.broker.replicas().ready(&access, Consistency::Linearizable).await?;
-            self.broker
-                .mirroring()
-                .wait_for_tail(&access, ready.positions().tail)
-                .await;
-        }
+        self.await_replacements(&access, &deleted).await?;
         Ok(deleted)
+    }
+
+    async fn recent_deletions(&mut self, range: pb::DeletionRange) -> Result<pb::RecentDeletions, ReadError> {
+        let access = self.reader.access(self.access.place)?;
+        let recent = self.broker.mirroring().recent_deletions(&access, range).await?;
+        self.await_replacements(&access, &recent.deleted).await?;
+        Ok(recent)
     }
 
     async fn known_ids(&mut self) -> Result<pb::KnownIds, ReadError> {

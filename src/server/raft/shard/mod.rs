@@ -3,6 +3,7 @@
 //! Only the state machine writes to this view.
 
 mod consumer_statuses;
+pub(super) mod deletion_log;
 mod id_budget;
 pub(super) mod in_flight;
 mod index;
@@ -23,6 +24,7 @@ use crate::machine::{Confirmations, ConsumerStatus, Epochs, ExpiryDeadlines, Sha
 use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::{Offloaded, SourceStamp};
 use consumer_statuses::ConsumerStatuses;
+use deletion_log::DeletionLog;
 use id_budget::IdBudget;
 use in_flight::InFlightPublishes;
 use index::{IndexEntry, ShardIndex};
@@ -230,6 +232,7 @@ pub struct ShardHandle {
     id_budget: Arc<IdBudget>,
     index_entry: Mutex<Option<IndexEntry>>,
     tail_history: Mutex<TailHistory>,
+    pub deletions: Mutex<DeletionLog>,
     /// Publishes that this node has proposed as the leader and not yet applied.
     pub in_flight: Arc<InFlightPublishes>,
     pub subscriptions: Arc<Subscriptions>,
@@ -257,6 +260,7 @@ impl ShardHandle {
             id_budget,
             index_entry: Mutex::default(),
             tail_history: Mutex::default(),
+            deletions: Mutex::default(),
             in_flight: Arc::default(),
             subscriptions: Arc::default(),
             sessions: sessions::LiveSessions::default(),

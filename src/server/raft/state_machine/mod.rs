@@ -401,7 +401,7 @@ impl GroupStateMachine {
         let outcome = self.machine.apply(&view, &mut sink, term, command);
         self.unreadable = view.unreadable();
         let outcome = outcome.map_err(|e| machine_error(self.group, id, e))?;
-        if entry_changes.holes && !self.is_only_replica() {
+        if !entry_changes.holes.is_empty() && !self.is_only_replica() {
             view.keep_previous_versions();
         }
         entry_changes.is_adopted = matches!(outcome, GroupOutcome::Adopted { .. });
@@ -431,8 +431,14 @@ impl GroupStateMachine {
                     let mut at = Positions::of(machine, entry_changes.term);
                     let handle = self.handle(shard, machine, at);
                     // Deletions do not invalidate cached batches, because readers look up deletions separately.
-                    if !entry_changes.holes {
-                        at.last_deletion = handle.positions().last_deletion;
+                    let previous = handle.positions().last_deletion;
+                    if entry_changes.holes.is_empty() {
+                        at.last_deletion = previous;
+                    } else {
+                        handle
+                            .deletions
+                            .lock()
+                            .record(previous, at.last_deletion, &entry_changes.holes);
                     }
                     for batch in entry_changes.batches {
                         handle.push_recent(batch);

@@ -37,7 +37,8 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
 pub(crate) struct EntryChanges {
     pub term: Term,
     pub shard: Option<ShardId>,
-    pub holes: bool,
+    /// The first sequences of the batches from which messages were deleted.
+    pub holes: Vec<Sequence>,
     pub batches: Vec<StoredBatch>,
     /// IDs of the consumers that were changed or removed.
     pub consumers: Vec<u64>,
@@ -54,7 +55,7 @@ impl EntryChanges {
         let Some(earlier) = all.iter_mut().find(|earlier| earlier.shard == self.shard) else {
             return all.push(self);
         };
-        earlier.holes |= self.holes;
+        earlier.holes.extend(self.holes);
         earlier.batches.extend(self.batches);
         earlier.consumers.extend(self.consumers);
         earlier.consumers.dedup();
@@ -66,7 +67,7 @@ impl EntryChanges {
 pub(crate) struct RecordingSink<'a> {
     pub inner: &'a mut StateBatch,
     pub batches: &'a mut Vec<StoredBatch>,
-    pub holes: &'a mut bool,
+    pub holes: &'a mut Vec<Sequence>,
     pub consumers: &'a mut Vec<u64>,
     pub overflow: &'a mut Vec<pb::DeliveryAdvisory>,
 }
@@ -95,7 +96,7 @@ impl ShardSink for RecordingSink<'_> {
         self.inner.drop_posting(shard, subject, base);
     }
     fn put_holes(&mut self, shard: ShardId, base: Sequence, offsets: &[u32]) {
-        *self.holes = true;
+        self.holes.push(base);
         self.inner.put_holes(shard, base, offsets);
     }
     fn put_ids(&mut self, shard: ShardId, at: Sequence, block: &[u8]) {
