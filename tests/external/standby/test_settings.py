@@ -1,4 +1,4 @@
-"""A standby follows its writer's local limits and grants."""
+"""A standby follows its writer's settings and grants."""
 
 import os
 import shutil
@@ -106,3 +106,16 @@ def test_revocation_reaches_the_standby_after_export_and_apply(deployment, tmp_p
     eu.run("revoke app read payments")
     eventually(lambda: read_status("payments") == 403, 15)
     assert read_status("reports") == 200
+
+
+def test_mirror_keeps_a_suspended_ttl(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.client.create_stream("orders", allow_ttl=True)
+    eu.client.publish("orders", "offer", ttl=4)
+    eu.client.update_stream("orders", allow_ttl=False)
+    us.client.create_mirror("orders", "eu")
+    eventually(lambda: us.payloads("orders") == ["offer"])
+    us.client.promote_mirror("orders")
+
+    us.client.update_stream("orders", allow_ttl=True)
+    eventually(lambda: us.client.stream("orders").messages == 0, 15)

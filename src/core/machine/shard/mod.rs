@@ -260,6 +260,11 @@ impl ShardMachine {
         self.config.allow_schedules || self.schedules.has_timers()
     }
 
+    /// Returns whether the shard may contain messages with a TTL, even if their expiry is suspended.
+    pub fn has_ttls(&self) -> bool {
+        self.config.allow_ttl || self.retention.has_ttl_timers()
+    }
+
     /// Returns whether the shard may retain several messages of one subject.
     pub fn has_history(&self) -> bool {
         self.config.max_per_subject != 1 || self.store.has_excess()

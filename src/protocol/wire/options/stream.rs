@@ -112,7 +112,7 @@ pub const STREAM: &[Row] = &[
         .lines(&[line(InfoFeatures, 2, "subject transform", "{}")]),
     option!(allow_ttl).mirror(Confirmed)
         .since(ExtendedStreamOptions).editable().flag("allow-ttl").alias("allow-msg-ttl")
-        .help("Allow per-message TTLs (`mainstem pub --ttl`). `false` does not affect stored messages")
+        .help("Allow per-message TTLs (`mainstem pub --ttl`). `false` also suspends their expiry")
         .form(11, "Allow message TTLs", "")
         .lines(&[
             line(InfoFeatures, 8, "per-message TTL", "allowed"),

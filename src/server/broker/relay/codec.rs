@@ -353,6 +353,7 @@ pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
         ids_purged: at.ids_purged,
         watch_version: at.watch_version,
         has_schedules: at.has_schedules,
+        has_ttls: at.has_ttls,
         has_history: at.has_history,
     }
 }
@@ -390,6 +391,7 @@ pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         ids_purged: at.ids_purged,
         watch_version: at.watch_version,
         has_schedules: at.has_schedules,
+        has_ttls: at.has_ttls,
         has_history: at.has_history,
     };
     Positions {

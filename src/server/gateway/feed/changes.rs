@@ -261,7 +261,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             last_time_us: at.last_time.map_or(0, |time| time.get()),
             // The settings may have changed since `at` was sampled.
             has_schedules: at.has_schedules || self.source.positions().has_schedules,
-            has_ttls: self.source.allows_ttls(),
+            has_ttls: self.source.allows_ttls() || at.has_ttls || self.source.positions().has_ttls,
             expired_marker,
             deletions_sent: self.deletions_sent(expired_marker),
             ..pb::FollowFrame::default()

@@ -75,6 +75,8 @@ pub struct Positions {
     pub watch_version: u64,
     /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
+    /// Whether the shard may hold messages with a TTL.
+    pub has_ttls: bool,
     /// Whether a subject may have several messages. This stays set for a while after the limit was lowered to one.
     pub has_history: bool,
     pub standby: Confirmations,
@@ -104,6 +106,7 @@ impl Positions {
             ids_purged: 0,
             watch_version: 0,
             has_schedules: false,
+            has_ttls: false,
             has_history: false,
             standby: Confirmations::NONE,
             offloaded: Offloaded {
@@ -137,6 +140,7 @@ impl Positions {
             ids_purged: machine.ids_purged(),
             watch_version: machine.watch_version(),
             has_schedules: machine.has_schedules(),
+            has_ttls: machine.has_ttls(),
             has_history: machine.has_history(),
             standby: machine.confirmations(),
             offloaded: machine.offloaded(),

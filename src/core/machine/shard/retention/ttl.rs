@@ -49,6 +49,10 @@ impl Retention {
         self.pending_ttls.clear();
     }
 
+    pub fn has_ttl_timers(&self) -> bool {
+        self.next_ttl.is_some()
+    }
+
     /// Returns the next TTL deadline. Returns `None` if there is none, or if the stream is sealed or does not allow
     /// TTLs.
     pub fn due_by_ttl(&self) -> Option<TimeUs> {
