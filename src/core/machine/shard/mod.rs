@@ -303,6 +303,10 @@ impl ShardMachine {
         self.mirror.begin_epoch(&self.store, &self.config, revision, did_follow);
         let (epoch, epoch_start) = (self.mirror.epochs().newest(), self.mirror.epoch_start());
         let new_epoch = (Feature::PromotionCleanup.is_active(level) && epoch != old_epoch).then_some(epoch);
+        let is_promoted = did_follow && !self.config.follows;
+        if is_promoted && Feature::CompleteCopies.is_active(level) {
+            self.drop_overlapping(sink);
+        }
         self.switch_consumers(sink, level, did_follow, new_epoch);
         self.suspend_interest(
             did_await,
@@ -311,7 +315,7 @@ impl ShardMachine {
         if new_epoch.is_some() {
             self.retention.inherit_surplus(&self.store, epoch_start);
         }
-        if did_follow && !self.config.follows {
+        if is_promoted {
             self.schedules.take_over(self.clock);
         }
         // Drop expired message IDs from disk now. If the deduplication window has become longer, a reload would
@@ -319,7 +323,6 @@ impl ShardMachine {
         self.dedup.forget_ids(sink, &self.config);
         self.retention.trim_history(view, sink, &mut self.store, level)?;
         let mut work = self.store.budget(level);
-        let is_promoted = did_follow && !self.config.follows;
         let is_scheduled = is_promoted
             && self
                 .retention

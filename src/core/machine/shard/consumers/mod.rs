@@ -2,6 +2,7 @@
 //!
 //! The first shard of a stream holds the authoritative list of the stream's consumers.
 
+mod conflicts;
 mod finished;
 mod standby;
 pub(crate) mod table;

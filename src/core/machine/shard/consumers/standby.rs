@@ -143,7 +143,7 @@ impl ShardMachine {
     }
 
     /// Deletes a consumer without remembering its removal, because a later import may bring it back.
-    fn drop_standby(&mut self, sink: &mut dyn ShardSink, id: u64) {
+    pub(super) fn drop_standby(&mut self, sink: &mut dyn ShardSink, id: u64) {
         if self.consumers.remove(id) {
             sink.drop_consumer(self.store.shard(), id);
         }

@@ -123,7 +123,7 @@ impl ConsumerTable {
 
     /// Returns another consumer that can receive some of the same messages as `consumer`. If there are several, returns
     /// the one with the lowest ID.
-    fn first_overlap(&self, consumer: &pb::ConsumerRecord) -> Option<&ConsumerState> {
+    pub fn first_overlap(&self, consumer: &pb::ConsumerRecord) -> Option<&ConsumerState> {
         let mut filters = filters_of(consumer);
         if filters.is_empty() {
             filters.extend(Filter::parse(">"));
