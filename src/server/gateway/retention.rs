@@ -19,8 +19,8 @@ use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::model::subject::FilterSet;
+use crate::wire::consumer_spec::may_start_late;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
-use crate::wire::v1::start_position::At;
 use crate::wire::v1::{AckPolicy, RetentionPolicy};
 use crate::wire::{internal as pb, v1};
 use pb::relay_consumer::What;
@@ -130,8 +130,7 @@ impl RetentionCheck<'_> {
         if let Some(mismatch) = spec_mismatch(our_spec, their_spec) {
             return Ok(Some(mismatch));
         }
-        let start = our_spec.start.as_ref().and_then(|start| start.at.as_ref());
-        if matches!(start, None | Some(At::Beginning(_))) && !our_spec.last_per_subject && ours.reset_revision == 0 {
+        if !may_start_late(ours) {
             return Ok(None);
         }
         // Look the consumer up by name, because a consumer listing omits the start sequences.
