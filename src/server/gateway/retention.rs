@@ -225,7 +225,7 @@ pub(super) fn retains_as_much(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec
 fn spec_mismatch(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> Option<Mismatch> {
     if !covers(&ours.filters, &theirs.filters) {
         Some(Mismatch::Filters)
-    } else if ours.inactive_us.is_some() && theirs.inactive_us.is_none() {
+    } else if ours.inactive_us.unwrap_or(u64::MAX) < theirs.inactive_us.unwrap_or(u64::MAX) {
         Some(Mismatch::Ephemeral)
     } else if ours.ack() == AckPolicy::None && theirs.ack() != AckPolicy::None {
         Some(Mismatch::NoAcks)

@@ -1,5 +1,7 @@
 """A promotion keeps the writer's consumers, and the messages that they need."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from deployment import create_stream, eventually
@@ -36,3 +38,21 @@ def test_local_namesake_receives_the_messages_that_it_skipped(deployment, region
     us.fail_over(eu)
 
     assert sorted(us.finish_jobs("orders", "billing", 2 * len(JOBS))) == sorted(2 * JOBS)
+
+
+def test_ack_waits_for_an_edit_of_the_inactivity_timeout(regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", retention="interest")
+    eu.client.create_consumer("orders", "billing", inactive=60)
+
+    def timeout(region):
+        return region.client.consumer_info("orders", "billing").proto.spec.inactive_us // 1_000_000
+
+    with ThreadPoolExecutor(1) as pool:
+        # One round could coincide with an export of the consumers.
+        for seconds in (100, 200, 300):
+            edit = pool.submit(eu.client.update_consumer, "orders", "billing", inactive=seconds)
+            eventually(lambda seconds=seconds: timeout(eu) == seconds, interval=0.01)
+            assert eu.client.publish("orders", id=str(seconds)).mirrored
+            assert timeout(us) == seconds
+            edit.result()

@@ -139,6 +139,7 @@ impl Copy {
     pub fn consumer_summary(&self) -> pb::ConsumerSummary {
         pb::ConsumerSummary {
             ids: self.consumer_ids(),
+            revisions: Vec::from_iter(self.statuses().iter().map(|status| status.consumer.revision)),
             filter_revisions: Vec::from_iter(self.statuses().iter().map(|status| status.consumer.filter_revision)),
             ..Default::default()
         }

@@ -1,6 +1,7 @@
 //! Withholds the confirmations of an interest stream while a promotion of the standby would delete the messages, because
 //! their consumers have not arrived.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,25 +10,39 @@ use crate::model::Sequence;
 use crate::retention::retains_as_much;
 use crate::wire::internal as pb;
 
-fn filter_revision(summary: &pb::ConsumerSummary, id: u64) -> Option<u64> {
-    summary
-        .filter_revisions
-        .get(summary.ids.binary_search(&id).ok()?)
-        .copied()
+/// Compares a consumer in `summary` with the given revisions. An earlier release reports only the revision of the filters.
+pub(super) fn compare(
+    summary: &pb::ConsumerSummary,
+    id: u64,
+    revision: Option<u64>,
+    filter_revision: u64,
+) -> Option<Ordering> {
+    let index = summary.ids.binary_search(&id).ok()?;
+    let filters = summary.filter_revisions.get(index)?.cmp(&filter_revision);
+    let both = summary.revisions.get(index).zip(revision);
+    Some(both.map_or(filters, |(theirs, own)| theirs.cmp(&own).then(filters)))
 }
 
 /// Returns the consumers of a mirrored shard that would survive a promotion, after which the first shard decides.
 pub fn surviving_consumers(own: &pb::ConsumerSummary, first: &pb::ConsumerSummary) -> pb::ConsumerSummary {
     let mut surviving = own.clone();
-    let followed = own.ids.iter().copied().zip(own.filter_revisions.iter().copied());
-    let shared = followed.filter(|(id, revision)| filter_revision(first, *id) >= Some(*revision));
-    (surviving.ids, surviving.filter_revisions) = shared.unzip();
+    surviving.ids.clear();
+    surviving.revisions.clear();
+    surviving.filter_revisions.clear();
+    for (index, (&id, &filter_revision)) in own.ids.iter().zip(&own.filter_revisions).enumerate() {
+        let revision = own.revisions.get(index).copied();
+        if compare(first, id, revision, filter_revision).is_some_and(Ordering::is_ge) {
+            surviving.ids.push(id);
+            surviving.revisions.extend(revision);
+            surviving.filter_revisions.push(filter_revision);
+        }
+    }
     surviving
 }
 
 /// Returns whether the standby has a consumer, or a local one with its name that retains the same messages.
 pub(super) fn is_retained(own: &pb::ConsumerRecord, theirs: &pb::ConsumerSummary) -> bool {
-    if filter_revision(theirs, own.id) == Some(own.filter_revision) {
+    if compare(theirs, own.id, Some(own.revision), own.filter_revision) == Some(Ordering::Equal) {
         return true;
     }
     let Some(spec) = &own.spec else { return false };
@@ -38,7 +53,7 @@ pub(super) fn is_retained(own: &pb::ConsumerRecord, theirs: &pb::ConsumerSummary
     }
 }
 
-/// The consumers of an interest stream whose current filters the standby is missing.
+/// The consumers of an interest stream whose current settings the standby is missing.
 #[derive(Default)]
 pub struct MissingInterest {
     /// The first sequence that can have been stored for each of them, by consumer ID.

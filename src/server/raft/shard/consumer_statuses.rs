@@ -284,6 +284,7 @@ impl ShardHandle {
                 summary.consumers += 1;
                 followed.push(*id);
                 summary.ids.push(*id);
+                summary.revisions.push(status.consumer.revision);
                 summary.filter_revisions.push(status.consumer.filter_revision);
             } else if let Some(shadowed) = status.shadowed {
                 summary.conflicts.push(status.name().to_owned());
