@@ -67,7 +67,7 @@ use crate::base::Tasks;
 use crate::base::clock::Clock;
 use crate::broker::Broker;
 use crate::control::Control;
-use crate::control::operations::{LinkError, Links};
+use crate::control::operations::{LinkError, Links, StandbyNeed};
 use crate::control::region::RemoteStreams;
 use crate::control::view::StreamView;
 use crate::model::Sequence;
@@ -215,8 +215,12 @@ impl Links for Gateway {
         self.links.get(cluster).is_some_and(|link| link.is_up())
     }
 
-    fn standby_report<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, Result<pb::FollowFrame, LinkError>> {
-        Box::pin(async move { Ok(self.fresh_report(stream).await?) })
+    fn check_standby<'a>(
+        &'a self,
+        stream: &'a StreamView,
+        need: StandbyNeed<'a>,
+    ) -> BoxFuture<'a, Result<(), LinkError>> {
+        Box::pin(self.check_report(stream, need))
     }
 
     fn taken_over_by(&self, stream: &StreamView) -> Option<String> {

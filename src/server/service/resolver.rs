@@ -14,7 +14,7 @@ use crate::broker::Consistency;
 use crate::broker::error::{ReadError, StreamError};
 use crate::broker::{Broker, namespace_or_default};
 use crate::control::Control;
-use crate::control::operations::Operations;
+use crate::control::operations::{Operations, StandbyNeed};
 use crate::control::view::{ListedStream, StreamView};
 use crate::wire::internal::CopyRole;
 use crate::wire::v1;
@@ -182,7 +182,7 @@ impl StreamResolver {
             v1::Consistency::Writer => {
                 self.check_writes(&stream)?;
                 if stream.awaits_standby()
-                    && let Err(cause) = self.operations.confirm_standby(&stream).await
+                    && let Err(cause) = self.operations.confirm_standby(&stream, StandbyNeed::Role).await
                 {
                     // This cluster may have learned of a failover in the meantime.
                     self.check_writes(&*self.stream(namespace, name).await?)?;
@@ -194,6 +194,19 @@ impl StreamResolver {
             v1::Consistency::Local => {}
         }
         Ok(stream)
+    }
+
+    /// Waits until a failover would keep a committed change, if the stream's acks wait for a standby.
+    pub async fn await_standby(&self, stream: &StreamView, need: StandbyNeed<'_>) -> Result<(), ServiceError> {
+        if !stream.awaits_standby() {
+            return Ok(());
+        }
+        self.operations.confirm_standby(stream, need).await.map_err(|cause| {
+            let standby = &stream.spec.standby;
+            let message =
+                format!("the change is committed, but a failover to the standby {standby:?} would undo it: {cause}");
+            ServiceError::new(reason::NOT_SETTLED, message)
+        })
     }
 
     /// Waits until another cluster takes over the stream, and returns the error from

@@ -1,6 +1,7 @@
 """No response depends on state that the standby is missing."""
 
 import json
+from functools import partial
 
 import pytest
 
@@ -26,8 +27,8 @@ def test_acknowledged_message_survives_if_the_first_shard_misses_a_consumer_chan
     leader = next(node for node in us.nodes if node.folder.name == first)
     deployment.route(leader, eu.nodes[0]).set(held=True)
 
-    declare = eu.client.create_consumer if change == "new-consumer" else eu.client.update_consumer
-    declare("orders", "billing", filters=["orders.>"])
+    verb = "create" if change == "new-consumer" else "edit"
+    eu.run(f"consumer {verb} orders billing --filter orders.>", succeeds=verb == "create")
     was_acknowledged = eu.try_publish(subject, "kept")
     if not was_acknowledged:
         deployment.heal(eu, us)
@@ -160,3 +161,21 @@ def test_message_is_republished_once_it_is_confirmed(deployment):
     assert eu.payloads("copies") == ["first", "line"]
     deployment.heal(eu, us)
     eventually(lambda: eu.payloads("copies") == ["first", "line", "second", "third"])
+
+
+def test_changes_succeed_only_when_the_standby_has_them(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", max_age=60)
+    wait_for_settings(eu, us, "orders")
+    eu.client.update_stream("orders", max_age=120)
+    assert us.spec("orders").limits == eu.spec("orders").limits
+    for change in (eu.client.create_consumer, partial(eu.client.update_consumer, ack_wait=5), eu.client.reset_consumer):
+        revision = change("orders", "billing").proto.revision
+        assert us.client.consumer_info("orders", "billing").proto.revision == revision
+
+    deployment.lose(us)
+    for _ in range(2):
+        assert "NOT_SETTLED" in eu.run("stream edit orders --max-age none", succeeds=False)
+    assert "NOT_SETTLED" in eu.run("consumer edit orders billing --ack-wait 9s", succeeds=False)
+    eu.client.update_stream("orders", description="needs no standby")
+    eu.client.create_consumer("orders", "audit")

@@ -14,13 +14,25 @@ use crate::error::AdminError;
 use crate::machine::meta::StreamSelector;
 use crate::region::held_streams;
 use crate::view::StreamView;
-use crate::wire::v1;
+use crate::wire::{internal as pb, v1};
 
 const CONCURRENT_UPDATES_MAX: usize = 64;
 /// Time that a request waits for a response from the standby.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that an edit waits for the standby, which polls the settings every second.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-const RETRY_DELAY_MAX: Duration = Duration::from_millis(400);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
+
+/// What a request needs from a stream's standby before it can succeed.
+#[derive(Debug, Clone, Copy)]
+pub enum StandbyNeed<'a> {
+    /// The cluster knows that it is the standby, and so has not taken over. The other needs include this one.
+    Role,
+    /// The mirror has the options for which acks wait.
+    Settings,
+    Consumer(&'a pb::ConsumerRecord),
+}
 
 impl Operations {
     /// Returns the first linked cluster that can be a stream's standby. If `wanted` is not empty, considers only that one.
@@ -99,18 +111,20 @@ impl Operations {
         )))
     }
 
-    /// Waits until the stream's standby states that it is the standby, and so has not taken over. Returns the cause if it
-    /// does not.
+    /// Waits until the stream's standby meets `need`. Returns the cause if it does not.
     #[boxed]
-    pub async fn confirm_standby(&self, stream: &StreamView) -> Result<(), String> {
+    pub async fn confirm_standby(&self, stream: &StreamView, need: StandbyNeed<'_>) -> Result<(), String> {
         let links = self.links().map_err(|error| error.to_string())?;
-        let deadline = Instant::now() + STANDBY_TIMEOUT;
+        let timeout = match need {
+            StandbyNeed::Role | StandbyNeed::Consumer(_) => STANDBY_TIMEOUT,
+            StandbyNeed::Settings => SETTINGS_TIMEOUT,
+        };
+        let deadline = Instant::now() + timeout;
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut cause = "it is unreachable".to_owned();
         while links.is_up(&stream.spec.standby) && Instant::now() < deadline {
-            match timeout_at(deadline, links.standby_report(stream)).await {
-                Ok(Ok(report)) if report.names_other_standby => cause = "it names another standby".to_owned(),
-                Ok(Ok(_)) => return Ok(()),
+            match timeout_at(deadline, links.check_standby(stream, need)).await {
+                Ok(Ok(())) => return Ok(()),
                 // The mirror of a new stream may not exist yet.
                 Ok(Err(error)) => cause = error.to_string(),
                 Err(_) => break,

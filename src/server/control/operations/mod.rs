@@ -31,6 +31,7 @@ use crate::wire::{internal as pb, v1};
 
 pub use commands::Target;
 pub(super) use commands::outcome_error;
+pub use durability::StandbyNeed;
 pub use error::OperationError;
 pub use remotes::{LinkError, Links, ReplicationStatus};
 pub use report::ReportQuery;

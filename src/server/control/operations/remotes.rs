@@ -30,8 +30,12 @@ pub trait Links: Send + Sync + 'static {
     /// Returns whether this node's link to `cluster` is up.
     fn is_up(&self, cluster: &str) -> bool;
 
-    /// Returns a report that the stream's standby has built after this call began. Fails if the standby has taken over.
-    fn standby_report<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, Result<pb::FollowFrame, LinkError>>;
+    /// Succeeds if a report that the stream's standby has built after this call began meets `need`.
+    fn check_standby<'a>(
+        &'a self,
+        stream: &'a StreamView,
+        need: super::StandbyNeed<'a>,
+    ) -> BoxFuture<'a, Result<(), LinkError>>;
 
     /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;

@@ -1,6 +1,7 @@
 //! Mirrored durability. The leader of each shard follows the tail of the standby's mirror, and commits it to the shard's
 //! log, which releases the waiting acks and readers. See `docs/internals/regions.md`.
 
+mod changes;
 pub(super) mod interest;
 mod maintenance;
 pub(super) mod report;
@@ -17,7 +18,6 @@ use crate::Gateway;
 use crate::base::Tasks;
 use crate::control::operations::LinkError;
 use crate::control::view::{ShardPlace, StreamView};
-use crate::error::CallError;
 use crate::leadership::Leadership;
 use crate::machine::Epochs;
 use crate::model::{Sequence, ShardId};
@@ -163,15 +163,6 @@ impl Gateway {
             }
         }
         Err("the shard has moved".into())
-    }
-
-    /// Returns a report that the standby has built after this call began. Fails if its copy is no longer a mirror.
-    pub(super) async fn fresh_report(&self, stream: &StreamView) -> Result<pb::FollowFrame, CallError> {
-        let request = pb::FollowRequest {
-            catalog_barrier: true,
-            ..reports_request(stream, 0)
-        };
-        self.links.first_frame(&stream.spec.standby, request).await
     }
 
     /// Returns the streams for which this node rejects publishes because of their standby.

@@ -28,6 +28,7 @@ struct Reporter {
     gateway: Arc<Gateway>,
     writer: String,
     place: ShardPlace,
+    wants_consumers: bool,
     reader: ShardReader,
     reported: pb::FollowFrame,
     /// The shard's state before the last report was built.
@@ -55,6 +56,7 @@ pub(crate) async fn follow(
     let reporter = Reporter {
         reader: replicas.reader(&access, Sequence::FIRST, None),
         place: access.place,
+        wants_consumers: request.consumers,
         reported: pb::FollowFrame::default(),
         examined: Confirmations::NONE,
         polls_until: Instant::now(),
@@ -123,7 +125,7 @@ impl Reporter {
             report.complete_tail = state.complete_tail.get();
         }
         report.epochs = local.broker.mirroring().epochs_of(&access).await?.stored().to_vec();
-        if stream.spec.retention() == v1::RetentionPolicy::Interest {
+        if self.wants_consumers || stream.spec.retention() == v1::RetentionPolicy::Interest {
             report.interest = Some(self.interest(&stream, &access).await?);
         }
         Ok(report)

@@ -9,12 +9,28 @@ use super::streams::StreamHandler;
 use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
+use crate::control::operations::StandbyNeed;
 use crate::control::view::StreamView;
 use crate::machine::meta::RequiredStandbys;
+use crate::wire::options::{self, STREAM};
+use crate::wire::spec::UPDATABLE;
 use crate::wire::v1::{Durability, StreamSpec};
 
 /// Time that an edit waits for the standby to catch up.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns whether an update of `paths` must reach the standby before it succeeds. That includes one without effect, which
+/// may be a retry. But NATS programs repeat their whole declaration at startup, and must start during an outage.
+pub(super) fn needs_standby(old: Option<&StreamSpec>, new: &StreamSpec, paths: &[String]) -> bool {
+    let confirmed = |spec: &StreamSpec| StreamSpec::default().with_options_of(spec, |option| option.is_confirmed());
+    if old.is_none_or(|old| confirmed(old) != confirmed(new)) {
+        return true;
+    }
+    let is_declaration = UPDATABLE.iter().all(|name| paths.iter().any(|path| path == name));
+    let is_confirmed =
+        |path: &String| path == "limits" || options::find(STREAM, path).is_some_and(|option| option.is_confirmed());
+    !is_declaration && paths.iter().any(is_confirmed)
+}
 
 impl StreamHandler {
     /// Completes the spec of a new stream. A region policy overrides the requested level.
@@ -122,7 +138,7 @@ impl StreamHandler {
             .stream_when(stream.id, RAISE_TIMEOUT, is_raised)
             .await;
         if let Some(now) = now.filter(|now| is_raised(now))
-            && self.operations.confirm_standby(&now).await.is_ok()
+            && self.operations.confirm_standby(&now, StandbyNeed::Role).await.is_ok()
         {
             return Ok(now);
         }

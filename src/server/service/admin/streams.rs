@@ -8,6 +8,7 @@ use mainstem_protocol::feature::Feature;
 use prost::{Message, length_delimiter_len};
 
 use super::declare::Declaration;
+use super::durability::needs_standby;
 use super::stream_access::{is_visible, redact};
 use crate::admission::Admission;
 use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
@@ -19,7 +20,7 @@ use crate::broker::publish::buckets::{has_client_id_limit, inherit_defaults, nee
 use crate::broker::{ShardAccess, namespace_or_default};
 use crate::control::Control;
 use crate::control::PurgeUpto;
-use crate::control::operations::Operations;
+use crate::control::operations::{Operations, StandbyNeed};
 use crate::control::reports::ClusterState;
 use crate::control::view::StreamView;
 use crate::model::access::SYSTEM_NAMESPACE;
@@ -172,11 +173,8 @@ impl StreamHandler {
         self.require_update(context, &spec, &paths).await?;
         self.check_older_mirrors(&spec, &paths).await?;
         let has_new_standby = self.update_standby(&mut spec, &mut paths).await?;
-        if self
-            .broker
-            .stream(&spec.namespace, &spec.name)
-            .is_ok_and(|stream| stream.is_restoring())
-        {
+        let old = self.broker.stream(&spec.namespace, &spec.name).ok();
+        if old.as_ref().is_some_and(|stream| stream.is_restoring()) {
             // This fails unless the restore has just finished.
             self.resolver.stream(&spec.namespace, &spec.name).await?;
         }
@@ -198,6 +196,9 @@ impl StreamHandler {
         } else {
             stream
         };
+        if needs_standby(old.as_ref().map(|old| &old.spec), &stream.spec, &paths) {
+            self.resolver.await_standby(&stream, StandbyNeed::Settings).await?;
+        }
         Ok(v1::UpdateStreamResponse {
             stream: Some(self.describe(&stream).await),
         })

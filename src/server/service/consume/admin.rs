@@ -12,6 +12,7 @@ use crate::base::{abbreviate_list, boxed, reason};
 use crate::broker::Broker;
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
+use crate::control::operations::StandbyNeed;
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::resolver::StreamResolver;
@@ -127,6 +128,10 @@ impl ConsumerHandler {
             record: consumer,
             is_standby,
         };
+        if !existed && spec.inactive_us.is_none() && spec.kafka_group.is_empty() {
+            // A worker must be able to start while the standby is unavailable, so a failure only ends the wait.
+            let _ = self.await_standby(&resolved).await;
+        }
         Ok(v1::CreateConsumerResponse {
             consumer: Some(self.directory.describe_consumer(&resolved).await),
             existed,
@@ -338,12 +343,23 @@ impl ConsumerHandler {
         let (target, detail) = (resolved.audit_target(), request.paths.join(", "));
         self.audit.record(context, "consumer.update", target, detail).await?;
         resolved.record.revision += 1;
+        Ok(v1::UpdateConsumerResponse {
+            consumer: Some(self.commit_change(&resolved).await?),
+        })
+    }
+
+    /// Stores an edit or a reset in every shard, and describes the consumer once the standby has it too.
+    async fn commit_change(&self, resolved: &ResolvedConsumer) -> Result<v1::Consumer, ServiceError> {
         if let Some(conflict) = self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
             return Err(conflict_error(conflict));
         }
-        Ok(v1::UpdateConsumerResponse {
-            consumer: Some(self.directory.describe_consumer(&resolved).await),
-        })
+        self.await_standby(resolved).await?;
+        Ok(self.directory.describe_consumer(resolved).await)
+    }
+
+    async fn await_standby(&self, resolved: &ResolvedConsumer) -> Result<(), ServiceError> {
+        let need = StandbyNeed::Consumer(&resolved.record);
+        self.resolver.await_standby(&resolved.stream, need).await
     }
 
     /// Checks that the cluster can change the filters of a consumer. In a work queue, a consumer that gains subjects
@@ -414,12 +430,9 @@ impl ConsumerHandler {
                 return Err(conflict_error(Conflict::Revision(now)));
             }
             // This is a retry, and the first attempt may not have reached every shard.
-            return match self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
-                Some(conflict) => Err(conflict_error(conflict)),
-                None => Ok(v1::ResetConsumerResponse {
-                    consumer: Some(self.directory.describe_consumer(&resolved).await),
-                }),
-            };
+            return Ok(v1::ResetConsumerResponse {
+                consumer: Some(self.commit_change(&resolved).await?),
+            });
         }
         let spec = resolved.spec();
         check_start(&resolved.stream, &spec, request.start.as_ref())?;
@@ -447,11 +460,8 @@ impl ConsumerHandler {
             .await?;
         resolved.record.revision += 1;
         resolved.record.reset_revision = resolved.record.revision;
-        if let Some(conflict) = self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
-            return Err(conflict_error(conflict));
-        }
         Ok(v1::ResetConsumerResponse {
-            consumer: Some(self.directory.describe_consumer(&resolved).await),
+            consumer: Some(self.commit_change(&resolved).await?),
         })
     }
 
