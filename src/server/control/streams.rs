@@ -468,6 +468,7 @@ impl StreamAdmin {
                 requested
             },
             former: current.standby_change.former.clone(),
+            replaces_lost: false,
         })
     }
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from deployment import create_stream, eventually, wait_for_settings
+from deployment import create_stream, eventually, holds_within, wait_for_settings
 from mainstem.v1.types_pb2 import DURABILITY_MIRRORED
 
 BACKLOG = 20
@@ -47,6 +47,17 @@ def test_standby_changes_once_the_new_one_has_caught_up(deployment, lagging_stan
     deployment.lose(eu)
     ap.client.promote_mirror("orders", force=True)
     assert ap.client.stream("orders").messages == BACKLOG + 2
+
+
+def test_pending_change_stops_while_the_old_standby_may_have_taken_over(deployment, lagging_standby):
+    eu, us, ap = lagging_standby
+    deployment.lose(us)
+    deployment.feed(eu, ap).set()
+    eventually(lambda: ap.tail("orders") == BACKLOG + 1)
+    assert not holds_within(3, lambda: eu.spec("orders").standby == "ap", interval=0.5)
+
+    eu.run("stream edit orders --standby ap", succeeds=None)
+    eventually(lambda: eu.try_publish("orders", "last"), interval=1)
 
 
 def test_policy_applies_to_a_stream_that_is_created_immediately(deployment):

@@ -27,7 +27,8 @@ pub(super) fn change_after(
     update: &pb::UpdateStream,
 ) -> Option<pb::StandbyChange> {
     let change = update.standby_change.as_ref().or(stream.standby_change.as_ref())?;
-    (new.is_mirrored() && *change != pb::StandbyChange::default()).then(|| change.clone())
+    let is_pending = !change.next.is_empty() || !change.former.is_empty();
+    (new.is_mirrored() && is_pending).then(|| change.clone())
 }
 
 /// Makes the previous writer the standby if `stream` has just become writable. Only after a planned promotion does that

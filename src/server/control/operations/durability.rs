@@ -122,7 +122,7 @@ impl Operations {
         let deadline = Instant::now() + timeout;
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut cause = "it is unreachable".to_owned();
-        while links.is_up(&stream.spec.standby) && Instant::now() < deadline {
+        while links.is_up(stream.announced_standby()) && Instant::now() < deadline {
             match timeout_at(deadline, links.check_standby(stream, need)).await {
                 Ok(Ok(())) => return Ok(()),
                 // The mirror of a new stream may not exist yet.

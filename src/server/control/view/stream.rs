@@ -253,6 +253,14 @@ impl StreamView {
         spec
     }
 
+    /// Returns the standby that the mirrors know. Only that cluster can be promoted without `--ignore-standby`.
+    pub fn announced_standby(&self) -> &str {
+        match self.standby_change.former.as_str() {
+            "" => &self.spec.standby,
+            former => former,
+        }
+    }
+
     /// Returns true if all messages of a subject are in one shard.
     pub fn keeps_subject_together(&self) -> bool {
         self.partitioning.keeps_subject_together() && !self.spec.overrides_partitioning()

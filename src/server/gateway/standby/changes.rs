@@ -32,7 +32,7 @@ impl Gateway {
             consumers: matches!(need, StandbyNeed::Consumer(_)),
             ..reports_request(stream, 0)
         };
-        let report = self.links.first_frame(&stream.spec.standby, request).await?;
+        let report = self.links.first_frame(stream.announced_standby(), request).await?;
         if report.names_other_standby {
             return Err("it names another standby".into());
         }

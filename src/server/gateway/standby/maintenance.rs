@@ -14,7 +14,7 @@ use super::{LAG_LIMIT, confirmed_by, reports_request};
 use crate::Gateway;
 use crate::carried_users::on_behalf_of;
 use crate::control::Origin;
-use crate::control::operations::LinkError;
+use crate::control::operations::{LinkError, StandbyNeed};
 use crate::control::view::StreamView;
 use crate::local::is_shared;
 use crate::machine::meta::{RequiredStandbys, StreamSelector};
@@ -181,16 +181,26 @@ impl Gateway {
         futures_util::future::try_join_all(checks).await.map(drop)
     }
 
+    /// Fails if the standby that is being replaced may have taken over since an operator requested the change.
+    async fn check_may_replace(&self, stream: &StreamView) -> Result<(), LinkError> {
+        if stream.awaits_standby() && !stream.standby_change.replaces_lost {
+            self.check_report(stream, StandbyNeed::Role).await?;
+        }
+        Ok(())
+    }
+
     /// Makes acks wait for the next standby, which confirms nothing until it is announced. The former standby therefore
     /// has every acknowledged message for as long as the mirrors name it.
     async fn switch_standby(&self, stream: &StreamView) -> Result<(), LinkError> {
         let standby = stream.standby_change.next.clone();
         self.check_caught_up(stream, &standby).await?;
+        self.check_may_replace(stream).await?;
         let origin = on_behalf_of(&standby);
         let update = pb::UpdateStream {
             standby_change: Some(pb::StandbyChange {
                 next: String::new(),
                 former: stream.spec_for_mirrors().standby.clone(),
+                replaces_lost: stream.standby_change.replaces_lost,
             }),
             spec: Some(v1::StreamSpec {
                 standby,
@@ -207,6 +217,7 @@ impl Gateway {
             return Ok(());
         }
         self.check_caught_up(stream, &stream.spec.standby).await?;
+        self.check_may_replace(stream).await?;
         let update = pb::UpdateStream {
             standby_change: Some(pb::StandbyChange {
                 former: String::new(),

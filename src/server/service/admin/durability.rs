@@ -9,9 +9,11 @@ use super::streams::StreamHandler;
 use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
+use crate::control::Origin;
 use crate::control::operations::StandbyNeed;
 use crate::control::view::StreamView;
 use crate::machine::meta::RequiredStandbys;
+use crate::wire::internal as pb;
 use crate::wire::options::{self, STREAM};
 use crate::wire::spec::UPDATABLE;
 use crate::wire::v1::{Durability, StreamSpec};
@@ -124,8 +126,35 @@ impl StreamHandler {
         Err(ServiceError::new(reason::BAD_SPEC, why))
     }
 
+    /// Lets a change of the standby continue without the old one, if that is unavailable already.
+    async fn record_lost_standby(&self, stream: &StreamView) -> Result<(), ServiceError> {
+        let change = &stream.standby_change;
+        if *change == pb::StandbyChange::default()
+            || self.resolver.await_standby(stream, StandbyNeed::Role).await.is_ok()
+        {
+            return Ok(());
+        }
+        let current = self.broker.view().stream_by_id(stream.id);
+        let Some(current) = current.filter(|current| current.standby_change == *change) else {
+            return Ok(());
+        };
+        let update = pb::UpdateStream {
+            standby_change: Some(pb::StandbyChange {
+                replaces_lost: true,
+                ..change.clone()
+            }),
+            ..Default::default()
+        };
+        Ok(self
+            .control
+            .streams()
+            .amend(&current, update, Origin::default())
+            .await?)
+    }
+
     /// Waits until every shard of a stream waits for its new standby, and that cluster knows it.
     pub(super) async fn await_raised(&self, stream: &StreamView) -> Result<Arc<StreamView>, ServiceError> {
+        self.record_lost_standby(stream).await?;
         let next = Some(&stream.standby_change.next).filter(|next| !next.is_empty());
         let wanted = next.unwrap_or(&stream.spec.standby);
         let is_raised = |now: &StreamView| {
