@@ -386,6 +386,12 @@ pub fn difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String
     differing(current, requested, |_| true)
 }
 
+/// Returns whether two specs differ in an option for which mirrored acks wait.
+pub fn changes_confirmed(old: &StreamSpec, new: &StreamSpec) -> bool {
+    let confirmed = |spec| StreamSpec::default().with_options_of(spec, |option| option.is_confirmed());
+    difference(&confirmed(old), &confirmed(new)).is_some()
+}
+
 /// Lists the changes from one normalised spec to another, such as "replicas: 1 -> 3".
 pub fn changes(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
     let pairs = fields(old).into_iter().zip(fields(new));

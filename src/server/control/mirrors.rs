@@ -179,6 +179,7 @@ impl StreamAdmin {
         stream: &StreamView,
         theirs: &v1::StreamSpec,
         their_level: u32,
+        settings_revision: Option<u64>,
         clusters: (&str, &str),
     ) -> Result<(), AdminError> {
         if let Some(what) = stream.unconfirmed_mirror() {
@@ -192,7 +193,10 @@ impl StreamAdmin {
         let own = (&stream.spec, self.local.view.feature_level());
         options::merge_from_cluster(STREAM, (&mut spec, their_level), own);
         let inherited = self.inherit_options(&mut spec, Some(stream));
-        if spec == stream.spec && inherited.is_none() {
+        let settings_revision =
+            settings_revision.filter(|_| Feature::CompleteCopies.is_active(self.local.view.feature_level()));
+        let has_revision = settings_revision.is_none_or(|theirs| theirs == stream.settings_revision);
+        if spec == stream.spec && inherited.is_none() && has_revision {
             return Ok(());
         }
         let update = pb::UpdateStream {
@@ -200,6 +204,7 @@ impl StreamAdmin {
             name: spec.name.clone(),
             spec: Some(spec),
             inherited,
+            settings_revision,
             base_revision: stream.revision.get(),
             stream_id: stream.id.to_string(),
             ..pb::UpdateStream::default()

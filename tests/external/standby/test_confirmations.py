@@ -1,6 +1,7 @@
 """No response depends on state that the standby is missing."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -179,3 +180,18 @@ def test_changes_succeed_only_when_the_standby_has_them(deployment, regions):
     assert "NOT_SETTLED" in eu.run("consumer edit orders billing --ack-wait 9s", succeeds=False)
     eu.client.update_stream("orders", description="needs no standby")
     eu.client.create_consumer("orders", "audit")
+
+
+def test_reverting_edit_waits_although_the_standby_has_equal_settings(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders")
+    feed = deployment.feed(eu, us)
+    feed.set(allowance=0)
+    with ThreadPoolExecutor(2) as pool:
+        pool.submit(eu.client.update_stream, "orders", max_age=10)
+        eventually(lambda: eu.spec("orders").limits.max_age_us)
+        reverting = pool.submit(eu.client.update_stream, "orders", max_age=None)
+        assert not holds_within(2, reverting.done)
+        feed.set()
+        reverting.result()
+    assert not us.spec("orders").limits.max_age_us

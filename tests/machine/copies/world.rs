@@ -277,7 +277,7 @@ impl World {
         let report = pb::FollowFrame {
             complete_tail: standby.complete_tail(shard),
             epochs: mirror.machine.epochs().stored().to_vec(),
-            ..settings_report(&standby.stream.spec, FEATURE_LEVEL)
+            ..settings_report(&standby.stream, FEATURE_LEVEL)
         };
         let writer = &self.regions[WRITER];
         let mut origin = writer.shards[shard].borrow_mut();

@@ -140,11 +140,19 @@ impl MetaMachine {
             || standby_change != stream.standby_change
             || old.is_mirrored() != new.is_mirrored();
         let inherited = update.inherited.clone().or_else(|| stream.inherited.clone());
+        let awaits_standby =
+            self.cluster.has(Feature::CompleteCopies) && new.is_mirrored() && spec::changes_confirmed(old, new);
+        let settings_revision = match update.settings_revision {
+            Some(theirs) => theirs,
+            None if awaits_standby => stream.settings_revision.wrapping_add(1),
+            None => stream.settings_revision,
+        };
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
         if spec::difference(old, new).is_none()
             && stream.rescued_revision == 0
             && !changes_level
             && inherited == stream.inherited
+            && settings_revision == stream.settings_revision
         {
             return Ok(Commit::Done(MetaOutcome::StreamUpdated(stream)));
         }
@@ -187,6 +195,7 @@ impl MetaMachine {
                 lowered_until_us,
                 standby_change,
                 inherited,
+                settings_revision,
                 spec: Some(new.clone()),
                 ..pb::StreamRecord::clone(&stream)
             },

@@ -51,8 +51,14 @@ pub(super) fn start(context: &Context<'_>, announced: Box<Announcement>) -> Next
             match &announced.state.spec {
                 Some(spec) if follows && announced.state.exists => {
                     let spec = Box::new(spec.clone());
+                    let revision = Some(announced.state.settings_revision);
                     let level = announced.state.feature_level;
-                    let apply = Operation::ApplySettings { cluster, spec, level };
+                    let apply = Operation::ApplySettings {
+                        cluster,
+                        spec,
+                        revision,
+                        level,
+                    };
                     wait(AnnouncementFlow::ApplyingSettings(announced), apply)
                 }
                 Some(_) | None => Next::Stop,
@@ -104,8 +110,17 @@ impl AnnouncementFlow {
                     subjects: context.spec.subjects.clone(),
                     ..state.spec.unwrap_or_default()
                 });
+                let revision = Some(state.settings_revision);
                 let level = state.feature_level;
-                wait(Self::Finishing, Operation::ApplySettings { cluster, spec, level })
+                wait(
+                    Self::Finishing,
+                    Operation::ApplySettings {
+                        cluster,
+                        spec,
+                        revision,
+                        level,
+                    },
+                )
             }
             Self::Fencing(announced) if fenced_by(context, &announced).is_some() => {
                 wait(Self::RetryingFence(announced), Operation::Sleep(COMMIT_RETRY_DELAY))

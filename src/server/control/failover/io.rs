@@ -81,6 +81,8 @@ pub enum Operation {
     ApplySettings {
         cluster: String,
         spec: Box<StreamSpec>,
+        /// The `settings_revision` in `cluster`, if it is known.
+        revision: Option<u64>,
         /// The feature level of `cluster`.
         level: u32,
     },

@@ -75,6 +75,7 @@ impl Promotion {
                         let apply = Operation::ApplySettings {
                             cluster: writer.clone(),
                             spec: Box::new(sealed.spec.clone().unwrap_or_default()),
+                            revision: None,
                             level: sealed.feature_level,
                         };
                         self.wait(Stage::ApplyingSettings(Box::new(sealed)), apply)

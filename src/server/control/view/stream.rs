@@ -70,6 +70,7 @@ pub struct StreamView {
     pub lowered_until_us: Option<u64>,
     /// Empty unless the stream is changing its standby.
     pub standby_change: pb::StandbyChange,
+    pub settings_revision: u64,
     /// The writer's values of the options that a mirror can override.
     pub inherited: Option<Box<pb::InheritedOptions>>,
     /// Whether the tier may have objects of this stream.
@@ -163,6 +164,7 @@ impl StreamView {
             rescued_revision: record.rescued_revision,
             lowered_until_us: record.lowered_until_us,
             standby_change: record.standby_change.clone().unwrap_or_default(),
+            settings_revision: record.settings_revision,
             inherited: record.inherited.clone().map(Box::new),
             uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),

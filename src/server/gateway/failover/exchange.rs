@@ -233,6 +233,7 @@ impl Gateway {
                     // Send no settings that a rescue may have rolled back, because the mirror's settings may be newer.
                     spec: (is_current && stream.rescued_revision == 0)
                         .then(|| spec_for(&stream.spec_for_mirrors(), theirs.feature_level)),
+                    settings_revision: stream.settings_revision,
                     ..self.announced_state(&stream)
                 },
                 None => pb::CopyState {

@@ -56,10 +56,17 @@ impl Gateway {
                 };
                 allowed.map_or_else(|why| Outcome::Refused(why.to_string()), |()| Outcome::Done)
             }
-            Operation::ApplySettings { cluster, spec, level } => {
+            // A former leader's response can be older than the settings that its successor has applied.
+            Operation::ApplySettings { .. } if !self.local.control.leads_meta() => Outcome::Failed,
+            Operation::ApplySettings {
+                cluster,
+                spec,
+                revision,
+                level,
+            } => {
                 let clusters = (cluster.as_str(), self.local.cluster_name.as_str());
                 let streams = self.local.control.streams();
-                match streams.sync_mirror_spec(stream, &spec, level, clusters).await {
+                match streams.sync_mirror_spec(stream, &spec, level, revision, clusters).await {
                     Ok(()) => Outcome::Done,
                     Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => Outcome::Failed,
                     Err(AdminError::Refused(why)) => {

@@ -41,7 +41,7 @@ impl Gateway {
             StandbyNeed::Settings => {
                 // The standby may have skipped to a later edit.
                 let latest = self.local.control.view().stream_by_id(stream.id);
-                has_settings(&report, &stream.spec) || latest.is_some_and(|latest| has_settings(&report, &latest.spec))
+                has_settings(&report, stream) || latest.is_some_and(|latest| has_settings(&report, &latest))
             }
             // An earlier release reports only the consumers of an interest stream.
             StandbyNeed::Consumer(own) => report.interest.is_none_or(|theirs| has_consumer(stream, own, &theirs)),

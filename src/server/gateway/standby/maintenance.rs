@@ -167,7 +167,7 @@ impl Gateway {
                     .await?;
                 let (epochs, at) = self.local.committed_state(&access).await?;
                 let confirms = |report: pb::FollowFrame| {
-                    has_settings(&report, &stream.spec)
+                    has_settings(&report, stream)
                         && report.interest.as_ref().is_none_or(has_consumers)
                         && confirmed_by(report, stream, &epochs, at.tail) >= at.visible_tail()
                 };

@@ -31,7 +31,7 @@ const LAG_LIMIT: Duration = Duration::from_secs(2);
 /// Returns the sequence below which the standby that sent `frame` has the messages of the local copy. A promotion of the
 /// standby starts a new epoch, so nothing that it stores afterwards counts.
 pub fn confirmed_by(frame: pb::FollowFrame, stream: &StreamView, epochs: &Epochs, tail: Sequence) -> Sequence {
-    if !settings::has_settings(&frame, &stream.spec) {
+    if !settings::has_settings(&frame, stream) {
         return Sequence::FIRST;
     }
     let theirs = Sequence::new(frame.complete_tail).max(Sequence::FIRST);

@@ -112,7 +112,7 @@ impl Reporter {
             return Err(ServiceError::new(reason::MIRROR_FAILED, message));
         };
         let level = local.broker.view().feature_level();
-        let mut report = settings_report(&stream.spec, level);
+        let mut report = settings_report(&stream, level);
         let standby = &stream.spec.standby;
         report.names_other_standby =
             stream.spec.is_mirrored() && ![&local.cluster_name, &self.writer].contains(&standby);

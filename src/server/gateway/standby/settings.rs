@@ -1,5 +1,8 @@
 //! Compares the settings of a writer and its standby, which reach a mirror later than messages.
 
+use mainstem_protocol::feature::Feature;
+
+use crate::control::view::StreamView;
 use crate::wire::v1::StreamSpec;
 use crate::wire::{internal as pb, spec};
 
@@ -23,17 +26,28 @@ fn released_options(spec: &StreamSpec) -> StreamSpec {
 }
 
 /// Returns the part of a standby's report that describes its settings.
-pub fn settings_report(spec: &StreamSpec, level: u32) -> pb::FollowFrame {
+pub fn settings_report(stream: &StreamView, level: u32) -> pb::FollowFrame {
     pb::FollowFrame {
-        retention: Some(released_options(spec)),
-        settings: Some(confirmed_options(spec, level)),
+        retention: Some(released_options(&stream.spec)),
+        settings: Some(confirmed_options(&stream.spec, level)),
+        settings_revision: Feature::CompleteCopies
+            .is_active(level)
+            .then_some(stream.settings_revision),
         feature_level: level,
         ..Default::default()
     }
 }
 
-/// Returns whether the standby that sent `report` has the settings `own`.
-pub(super) fn has_settings(report: &pb::FollowFrame, own: &StreamSpec) -> bool {
+/// Returns whether the standby that sent `report` has the settings of `stream`.
+pub(super) fn has_settings(report: &pb::FollowFrame, stream: &StreamView) -> bool {
+    // Equal values are not enough, because an edit that was reverted may still be on its way to the standby.
+    if report
+        .settings_revision
+        .is_some_and(|theirs| theirs != stream.settings_revision)
+    {
+        return false;
+    }
+    let own = &stream.spec;
     let Some(theirs) = &report.settings else {
         return report.retention == Some(released_options(own));
     };

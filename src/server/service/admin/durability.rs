@@ -15,7 +15,7 @@ use crate::control::view::StreamView;
 use crate::machine::meta::RequiredStandbys;
 use crate::wire::internal as pb;
 use crate::wire::options::{self, STREAM};
-use crate::wire::spec::UPDATABLE;
+use crate::wire::spec::{UPDATABLE, changes_confirmed};
 use crate::wire::v1::{Durability, StreamSpec};
 
 /// Time that an edit waits for the standby to catch up.
@@ -24,8 +24,7 @@ const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns whether an update of `paths` must reach the standby before it succeeds. That includes one without effect, which
 /// may be a retry. But NATS programs repeat their whole declaration at startup, and must start during an outage.
 pub(super) fn needs_standby(old: Option<&StreamSpec>, new: &StreamSpec, paths: &[String]) -> bool {
-    let confirmed = |spec: &StreamSpec| StreamSpec::default().with_options_of(spec, |option| option.is_confirmed());
-    if old.is_none_or(|old| confirmed(old) != confirmed(new)) {
+    if old.is_none_or(|old| changes_confirmed(old, new)) {
         return true;
     }
     let is_declaration = UPDATABLE.iter().all(|name| paths.iter().any(|path| path == name));
