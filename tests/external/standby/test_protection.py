@@ -51,9 +51,14 @@ def test_standby_changes_once_the_new_one_has_caught_up(deployment, lagging_stan
 
 def test_pending_change_stops_while_the_old_standby_may_have_taken_over(deployment, lagging_standby):
     eu, us, ap = lagging_standby
+    # The consent to replace a lost standby ends when it returns.
+    deployment.lose(us)
+    eu.run("stream edit orders --standby ap", succeeds=False)
+    us.start()
+    assert eu.client.publish("orders", "confirmed", id="confirmed").mirrored
     deployment.lose(us)
     deployment.feed(eu, ap).set()
-    eventually(lambda: ap.tail("orders") == BACKLOG + 1)
+    eventually(lambda: ap.tail("orders") == BACKLOG + 2)
     assert not holds_within(3, lambda: eu.spec("orders").standby == "ap", interval=0.5)
 
     eu.run("stream edit orders --standby ap", succeeds=None)

@@ -255,6 +255,11 @@ impl StreamView {
         spec
     }
 
+    /// Returns whether the current standby may be replaced without being asked. It confirms nothing in the meantime.
+    pub fn is_replacing_lost_standby(&self) -> bool {
+        self.standby_change.replaces_lost && self.standby_change.former.is_empty()
+    }
+
     /// Returns the standby that the mirrors know. Only that cluster can be promoted without `--ignore-standby`.
     pub fn announced_standby(&self) -> &str {
         match self.standby_change.former.as_str() {

@@ -14,7 +14,7 @@ use super::{LAG_LIMIT, confirmed_by, reports_request};
 use crate::Gateway;
 use crate::carried_users::on_behalf_of;
 use crate::control::Origin;
-use crate::control::operations::{LinkError, StandbyNeed};
+use crate::control::operations::{LinkError, Links as _, StandbyNeed};
 use crate::control::view::StreamView;
 use crate::local::is_shared;
 use crate::machine::meta::{RequiredStandbys, StreamSelector};
@@ -28,6 +28,7 @@ const CONCURRENT_STEPS_MAX: usize = 64;
 enum Step {
     Raise(String),
     Restore,
+    ReadmitStandby,
     SwitchStandby,
     AnnounceStandby,
     DiscardAside,
@@ -66,6 +67,9 @@ impl Gateway {
         streams.retain(|stream| is_shared(stream) && stream.rescued_revision == 0);
         let mut steps = Vec::new();
         for stream in streams {
+            if stream.is_replacing_lost_standby() && self.is_up(&stream.spec.standby) {
+                steps.push((stream.clone(), Step::ReadmitStandby));
+            }
             if !stream.standby_change.next.is_empty() {
                 steps.push((stream.clone(), Step::SwitchStandby));
             }
@@ -118,6 +122,7 @@ impl Gateway {
         let result = match step {
             Step::Raise(standby) => self.raise(&stream, standby).await,
             Step::Restore => self.restore(&stream).await,
+            Step::ReadmitStandby => self.readmit_standby(&stream).await,
             Step::SwitchStandby => self.switch_standby(&stream).await,
             Step::AnnounceStandby => self.announce_standby(&stream).await,
             Step::StartTiering => self
@@ -187,6 +192,24 @@ impl Gateway {
             self.check_report(stream, StandbyNeed::Role).await?;
         }
         Ok(())
+    }
+
+    /// Accepts the confirmations of a lost standby that has returned. The change then needs its statement again.
+    async fn readmit_standby(&self, stream: &StreamView) -> Result<(), LinkError> {
+        timeout(LAG_LIMIT, self.check_report(stream, StandbyNeed::Role)).await??;
+        let update = pb::UpdateStream {
+            standby_change: Some(pb::StandbyChange {
+                replaces_lost: false,
+                ..stream.standby_change.clone()
+            }),
+            ..Default::default()
+        };
+        Ok(self
+            .local
+            .control
+            .streams()
+            .amend(stream, update, Origin::default())
+            .await?)
     }
 
     /// Makes acks wait for the next standby, which confirms nothing until it is announced. The former standby therefore

@@ -134,7 +134,7 @@ impl Gateway {
             if is_outdated || current.spec.standby != stream.spec.standby {
                 return Err("the stream's settings have changed".into());
             }
-            let confirmed = if frame.names_other_standby {
+            let confirmed = if frame.names_other_standby || current.is_replacing_lost_standby() {
                 Sequence::FIRST
             } else {
                 confirmed_by(frame, &current, &epochs, tail).min(limit)
