@@ -144,7 +144,7 @@ fn acknowledged_jobs_are_deleted_before_limits_apply() {
         }),
         ..pb::ImportConsumers::default()
     };
-    mirror.apply(|m, _, s| m.apply_import_consumers(s, &import));
+    mirror.apply(|m, _, s| m.apply_import_consumers(s, FEATURE_LEVEL, &import));
     assert_eq!(floor_and_count(&mirror), (1, 6));
 
     promote(&mut mirror, config);

@@ -218,7 +218,7 @@ impl GroupMachine {
                 Err(outcome) => outcome,
             },
             Op::ImportConsumers(import) => match self.open_shard(import.shard_id) {
-                Ok(shard) => GroupOutcome::ConsumersImported(shard.apply_import_consumers(sink, import)),
+                Ok(shard) => GroupOutcome::ConsumersImported(shard.apply_import_consumers(sink, level, import)),
                 Err(outcome) => outcome,
             },
             Op::SetConsumer(set) => match self.open_shard(set.shard_id) {

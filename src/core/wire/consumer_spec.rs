@@ -2,11 +2,9 @@
 
 use mainstem_protocol::feature::Feature;
 
-use super::internal::ConsumerRecord;
 use super::options::{self, CONSUMER, SpecOption};
 use super::spec::{SpecError, check_metadata, check_name, editable_paths, namespace, shortened};
 use super::spec_details::{Bounded, Details, OutOfRange, differences, invalid, out_of_range};
-use super::v1::start_position::At;
 use super::v1::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy};
 use crate::model::Filter;
 use crate::model::limits::{ACK_WAIT_MIN_US, BACKOFF_MAX, DESCRIPTION_BYTES_MAX, READ_FILTERS_MAX};
@@ -17,13 +15,6 @@ pub const INACTIVE_MIN_US: u64 = 10_000_000;
 /// Number of consumers to request from a shard at once. A record can exceed 40 KiB, and the response must fit in one
 /// frame between nodes.
 pub const RECORDS_PER_QUERY: u32 = 250;
-
-/// Returns whether a consumer may have started after the first retained message.
-pub fn may_start_late(record: &ConsumerRecord) -> bool {
-    let Some(spec) = &record.spec else { return false };
-    let start = spec.start.as_ref().and_then(|start| start.at.as_ref());
-    !matches!(start, None | Some(At::Beginning(_))) || spec.last_per_subject || record.reset_revision > 0
-}
 
 fn bounded(spec: &ConsumerSpec) -> Vec<Bounded> {
     vec![

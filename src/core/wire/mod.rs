@@ -6,6 +6,7 @@ pub mod access;
 pub mod ancestor;
 pub mod connector;
 pub mod consumer_spec;
+pub mod counterpart;
 pub mod jetstream;
 pub mod kafka;
 pub mod outline;

@@ -18,10 +18,9 @@ use crate::base::abbreviate_list;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
-use crate::model::subject::FilterSet;
-use crate::wire::consumer_spec::may_start_late;
+use crate::wire::counterpart::{Mismatch, may_start_late, spec_mismatch};
+use crate::wire::v1::RetentionPolicy;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
-use crate::wire::v1::{AckPolicy, RetentionPolicy};
 use crate::wire::{internal as pb, v1};
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Response;
@@ -31,21 +30,6 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAGE_SIZE: u32 = crate::wire::consumer_spec::RECORDS_PER_QUERY;
 /// Maximum number of consumers that an error message lists.
 const LISTED_MAX: usize = 5;
-
-/// The reason why a local consumer does not retain the same messages as the origin's consumer of that name.
-#[derive(Debug, thiserror::Error)]
-enum Mismatch {
-    #[error("does not exist here")]
-    Missing,
-    #[error("has narrower filters here")]
-    Filters,
-    #[error("is ephemeral here")]
-    Ephemeral,
-    #[error("does not wait for acks here")]
-    NoAcks,
-    #[error("starts here after messages that it has not acknowledged")]
-    LateStart,
-}
 
 /// Compares a stream's consumers in this cluster with those in its origin.
 pub(super) struct RetentionCheck<'a> {
@@ -215,38 +199,4 @@ impl RetentionCheck<'_> {
         };
         Ok(found.consumers.into_iter().filter_map(|found| found.consumer).collect())
     }
-}
-
-/// Returns whether a consumer with the settings `ours` retains every new message that one with `theirs` does.
-pub(super) fn retains_as_much(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> bool {
-    spec_mismatch(ours, theirs).is_none()
-}
-
-fn spec_mismatch(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> Option<Mismatch> {
-    if !covers(&ours.filters, &theirs.filters) {
-        Some(Mismatch::Filters)
-    } else if ours.inactive_us.unwrap_or(u64::MAX) < theirs.inactive_us.unwrap_or(u64::MAX) {
-        Some(Mismatch::Ephemeral)
-    } else if ours.ack() == AckPolicy::None && theirs.ack() != AckPolicy::None {
-        Some(Mismatch::NoAcks)
-    } else {
-        None
-    }
-}
-
-/// Returns true if every subject filter in `theirs` is covered by a filter in `ours`. An empty list matches every
-/// subject.
-fn covers(ours: &[String], theirs: &[String]) -> bool {
-    let parse = |filters: &[String]| {
-        if filters.is_empty() {
-            FilterSet::parse([">"])
-        } else {
-            FilterSet::parse(filters)
-        }
-    };
-    let (Ok(ours), Ok(theirs)) = (parse(ours), parse(theirs)) else {
-        return false;
-    };
-    let mut theirs = theirs.filters().iter();
-    theirs.all(|filter| ours.filters().iter().any(|own| own.covers(filter)))
 }

@@ -49,11 +49,7 @@ def test_acknowledged_message_survives_a_conflicting_local_consumer(deployment, 
     create_stream(eu, us, "orders", retention="interest")
     us.client.create_consumer("orders", "billing", filters=[local_filter])
     eu.client.create_consumer("orders", "billing", filters=["orders.>"])
-    if local_filter == "orders.>":
-        assert eu.client.publish("orders.eu", "kept", id="1").mirrored
-    elif not eu.try_publish("orders.eu", "kept"):
-        us.client.delete_consumer("orders", "billing")
-        eventually(lambda: eu.try_publish("orders.eu", "kept"))
+    assert eu.client.publish("orders.eu", "kept", id="1").mirrored
     deployment.lose(eu)
     us.fail_over(eu)
 

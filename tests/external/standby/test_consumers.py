@@ -23,18 +23,23 @@ def test_local_consumer_does_not_take_the_jobs_of_a_worker(regions, force):
     assert [consumer.name for consumer in us.client.consumers("orders")] == ["worker"]
 
 
-def test_local_namesake_receives_the_messages_that_it_skipped(deployment, regions):
+@pytest.mark.parametrize("namesake", ["late", "narrowed", "removed"])
+def test_consumer_keeps_its_messages_despite_a_local_namesake(deployment, regions, namesake):
     eu, us = regions
     create_stream(eu, us, "orders", retention="interest", shards=2, max_messages=1000)
     eu.client.create_consumer("orders", "other")
     assert {eu.client.publish(f"orders.{job}", job, id=job).shard for job in JOBS} == {0, 1}
-    us.client.create_consumer("orders", "billing", start="new")
+    us.client.create_consumer("orders", "billing", **({"start": "new"} if namesake == "late" else {}))
     eu.client.create_consumer("orders", "billing")
     eu.client.delete_consumer("orders", "other")
     eventually(lambda: len(us.client.consumers("orders")) == 1)
     for job in JOBS:
         eu.client.publish(f"orders.{job}", job)
     deployment.lose(eu)
+    if namesake == "narrowed":
+        us.client.update_consumer("orders", "billing", filters=["orders.us"])
+    elif namesake == "removed":
+        us.client.delete_consumer("orders", "billing")
     us.fail_over(eu)
 
     assert sorted(us.finish_jobs("orders", "billing", 2 * len(JOBS))) == sorted(2 * JOBS)
@@ -56,3 +61,15 @@ def test_ack_waits_for_an_edit_of_the_inactivity_timeout(regions):
             assert eu.client.publish("orders", id=str(seconds)).mirrored
             assert timeout(us) == seconds
             edit.result()
+
+
+def test_original_replaces_a_namesake_that_overlaps_another_worker(regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", retention="work-queue")
+    us.client.create_consumer("orders", "a")
+    for name in "ab":
+        eu.client.create_consumer("orders", name, filters=[f"orders.{name}"])
+        eu.client.publish(f"orders.{name}", name, id=name)
+    us.client.promote_mirror("orders")
+
+    assert [us.finish_jobs("orders", name, 1) for name in "ab"] == [["a"], ["b"]]

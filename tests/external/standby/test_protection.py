@@ -105,7 +105,7 @@ def test_creation_fails_while_an_old_mirror_holds_the_name(regions):
     assert eu.client.publish("orders", "first", id="1").mirrored
 
 
-def test_standby_does_not_change_to_a_mirror_that_would_delete_messages(deployment, regions):
+def test_new_standby_keeps_the_messages_that_its_local_consumer_excludes(deployment, regions):
     eu, us = regions
     ap = deployment.add("ap")
     create_stream(eu, us, "orders", retention="interest", subjects=["orders.>"])
@@ -114,9 +114,10 @@ def test_standby_does_not_change_to_a_mirror_that_would_delete_messages(deployme
     eu.client.create_consumer("orders", "billing")
     assert eu.client.publish("orders.eu", "first", id="first").mirrored
 
-    eu.run("stream edit orders --standby ap", succeeds=False)
-    assert eu.spec("orders").standby == "us"
-    assert eu.client.publish("orders.eu", "second", id="second").mirrored
+    eu.run("stream edit orders --standby ap")
+    deployment.lose(eu)
+    ap.client.promote_mirror("orders", force=True)
+    assert ap.finish_jobs("orders", "billing", 1) == ["first"]
 
 
 def test_new_mirror_replaces_a_lost_standby(deployment, regions):

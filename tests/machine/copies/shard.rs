@@ -173,7 +173,7 @@ impl Copy {
             changes: Some(changes),
             ..Default::default()
         };
-        let imported = self.apply(|machine, _, sink| machine.apply_import_consumers(sink, &import));
+        let imported = self.apply(|machine, _, sink| machine.apply_import_consumers(sink, FEATURE_LEVEL, &import));
         assert_eq!(imported.status(), pb::ImportStatus::Stored);
     }
 

@@ -309,11 +309,11 @@ impl ConsumerState {
     }
 
     /// Returns the origin's consumer that is not imported because it has the same name as this local consumer.
-    pub fn shadowed(&self) -> Option<pb::ShadowedConsumer> {
-        self.shadowed
+    pub fn shadowed(&self) -> Option<&pb::ShadowedConsumer> {
+        self.shadowed.as_deref()
     }
 
     pub fn set_shadowed(&mut self, shadowed: Option<pb::ShadowedConsumer>) {
-        self.shadowed = shadowed;
+        self.shadowed = shadowed.map(Box::new);
     }
 }

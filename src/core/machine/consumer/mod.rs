@@ -173,7 +173,7 @@ pub struct ConsumerState {
     deferred: Deferred,
     standby: bool,
     imported: ImportProgress,
-    shadowed: Option<pb::ShadowedConsumer>,
+    shadowed: Option<Box<pb::ShadowedConsumer>>,
     committed: Option<pb::CommittedOffset>,
 }
 
@@ -260,7 +260,7 @@ impl ConsumerState {
                     digest: state.import_digest,
                     upto: state.import_upto,
                 },
-                shadowed: state.shadowed,
+                shadowed: state.shadowed.clone().map(Box::new),
                 committed: state.committed,
             });
         }
@@ -309,7 +309,7 @@ impl ConsumerState {
             import_digest: self.imported.digest,
             import_upto: self.imported.upto,
             committed: self.committed.clone(),
-            shadowed: self.shadowed,
+            shadowed: self.shadowed().cloned(),
         }
     }
 
@@ -394,7 +394,7 @@ impl ConsumerState {
             has_capacity: self.can_read_more(),
             committed: self.committed.clone(),
             standby: self.standby,
-            shadowed: self.shadowed,
+            shadowed: self.shadowed.clone(),
         }
     }
 
@@ -479,7 +479,7 @@ impl ConsumerState {
     pub fn reset(&mut self, consumer: pb::ConsumerRecord, next: Sequence) {
         *self = Self {
             generation: self.generation,
-            shadowed: self.shadowed,
+            shadowed: self.shadowed.clone(),
             ..Self::new(consumer, next)
         };
     }

@@ -57,7 +57,7 @@ pub struct ConsumerStatus {
     /// Whether the consumer only follows a consumer in another cluster, and serves no clients.
     pub standby: bool,
     /// The origin's consumer that is not imported because it has the same name as this local consumer.
-    pub shadowed: Option<pb::ShadowedConsumer>,
+    pub shadowed: Option<Box<pb::ShadowedConsumer>>,
     /// The offset of a Kafka group.
     pub committed: Option<pb::CommittedOffset>,
 }

@@ -304,10 +304,8 @@ impl ShardMachine {
         let (epoch, epoch_start) = (self.mirror.epochs().newest(), self.mirror.epoch_start());
         let new_epoch = (Feature::PromotionCleanup.is_active(level) && epoch != old_epoch).then_some(epoch);
         let is_promoted = did_follow && !self.config.follows;
-        let mut is_rewound = false;
         if is_promoted && Feature::CompleteCopies.is_active(level) {
-            self.drop_overlapping(sink);
-            is_rewound = self.rewind_namesakes(sink);
+            self.resolve_conflicts(sink);
         }
         self.switch_consumers(sink, level, did_follow, new_epoch);
         self.suspend_interest(
@@ -326,7 +324,6 @@ impl ShardMachine {
         self.retention.trim_history(view, sink, &mut self.store, level)?;
         let mut work = self.store.budget(level);
         let is_scheduled = is_promoted
-            && !is_rewound
             && self
                 .retention
                 .schedule_inherited_scan(&self.store, &self.consumers, level);

@@ -120,8 +120,13 @@ impl<'a> ConsumerImport<'a> {
 
     /// Needs no read barrier, because the local replica has applied all of this feed's imports.
     fn refresh_summary(&mut self) -> Result<(), MirrorError> {
+        let conflicts = std::mem::take(&mut self.summary.conflicts);
         (self.summary, _) = self.writer.shard.consumer_summary().ok_or(MirrorError::NotLeader)?;
         (self.summary_at, self.is_summary_stale) = (Some(Instant::now()), false);
+        // A consumer that was restored at the end of a conflict has no position.
+        self.is_incomplete |= conflicts
+            .iter()
+            .any(|name| self.summary.conflicts.binary_search(name).is_err());
         // A consumer that is neither followed nor in conflict was skipped because of a local consumer that has since
         // been removed.
         self.is_incomplete |= self.summary.consumers as usize + self.summary.conflicts.len() < self.received.len();

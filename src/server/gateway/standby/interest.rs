@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
-use crate::retention::retains_as_much;
+use crate::wire::counterpart::retains_as_much;
 use crate::wire::internal as pb;
 
 /// Compares a consumer in `summary` with the given revisions. An earlier release reports only the revision of the filters.

@@ -278,19 +278,27 @@ impl ShardHandle {
     pub fn consumer_summary(&self) -> Option<(pb::ConsumerSummary, Vec<u64>)> {
         let statuses = self.consumers.read();
         let (mut summary, mut followed) = (pb::ConsumerSummary::default(), Vec::new());
+        let mut records = Vec::new();
         (summary.follows, summary.revision) = (statuses.role.follows, statuses.role.revision);
         for (id, (status, _)) in &statuses.by_id {
             if statuses.is_followed(status) {
                 summary.consumers += 1;
                 followed.push(*id);
-                summary.ids.push(*id);
-                summary.revisions.push(status.consumer.revision);
-                summary.filter_revisions.push(status.consumer.filter_revision);
-            } else if let Some(shadowed) = status.shadowed {
+                records.push(&status.consumer);
+            } else if let Some(shadowed) = &status.shadowed {
                 summary.conflicts.push(status.name().to_owned());
-                summary.namesakes.extend(status.consumer.spec.clone());
+                match &shadowed.record {
+                    Some(original) => records.push(original),
+                    None => summary.namesakes.extend(status.consumer.spec.clone()),
+                }
                 summary.digest = summary.digest.wrapping_add(shadowed.digest);
             }
+        }
+        records.sort_unstable_by_key(|record| record.id);
+        for record in records {
+            summary.ids.push(record.id);
+            summary.revisions.push(record.revision);
+            summary.filter_revisions.push(record.filter_revision);
         }
         summary.conflicts.sort_unstable();
         statuses.is_loaded().then_some((summary, followed))

@@ -137,7 +137,9 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         id: u64,
     ) -> Result<bool, ViewError> {
+        let original = self.original_of(id).cloned();
         let existed = self.drop_consumer(sink, id);
+        self.restore_original(sink, original);
         if existed {
             self.clean_up_if_interest(view, sink)?;
         }

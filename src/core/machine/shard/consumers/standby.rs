@@ -11,6 +11,7 @@ use crate::machine::shard::ShardMachine;
 use crate::model::Sequence;
 use crate::model::limits::CONSUMERS_MAX;
 use crate::wire::internal::v1::{self as pb, ImportStatus};
+use crate::wire::v1::RetentionPolicy;
 
 /// Maximum number of checkpoint parts in one log entry.
 pub const IMPORT_PARTS_MAX: usize = 1_024;
@@ -88,6 +89,7 @@ impl ShardMachine {
     pub fn apply_import_consumers(
         &mut self,
         sink: &mut dyn ShardSink,
+        level: u32,
         import: &pb::ImportConsumers,
     ) -> pb::ConsumersImported {
         let is_current = import.revision == 0 || import.revision == self.revision.get();
@@ -116,7 +118,7 @@ impl ShardMachine {
             if known.is_none() && self.consumers.len() >= CONSUMERS_WITH_STANDBY_MAX {
                 return invalid("the shard has reached its limit of consumers");
             }
-            match self.import_part(sink, part) {
+            match self.import_part(sink, level, part) {
                 Some(capped) => outcome.capped |= capped,
                 None => outcome.set_status(ImportStatus::OutOfOrder),
             }
@@ -157,11 +159,16 @@ impl ShardMachine {
     }
 
     /// Imports one part. Returns whether the consumer's position was capped, or `None` if the part is out of order.
-    fn import_part(&mut self, sink: &mut dyn ShardSink, part: &CheckpointPart<'_>) -> Option<bool> {
+    fn import_part(&mut self, sink: &mut dyn ShardSink, level: u32, part: &CheckpointPart<'_>) -> Option<bool> {
         let (id, digest) = (part.consumer.id, part.encoded.digest);
         let namesake = self.consumers.same_name(part.consumer).map(|other| other.id);
         if let Some(local) = namesake.filter(|other| !self.is_standby(*other)) {
-            self.set_shadowed(sink, local, Some(pb::ShadowedConsumer { id, digest }));
+            let retains = matches!(
+                self.config.retention(),
+                RetentionPolicy::Interest | RetentionPolicy::WorkQueue
+            );
+            let record = (retains && Feature::CompleteCopies.is_active(level)).then(|| part.consumer.clone());
+            self.set_shadowed(sink, local, Some(pb::ShadowedConsumer { id, digest, record }));
             return Some(false);
         }
         let known = self.consumers.get(id);
