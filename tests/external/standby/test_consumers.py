@@ -23,13 +23,16 @@ def test_local_consumer_does_not_take_the_jobs_of_a_worker(regions, force):
     assert [consumer.name for consumer in us.client.consumers("orders")] == ["worker"]
 
 
-@pytest.mark.parametrize("namesake", ["late", "narrowed", "removed"])
+NAMESAKES = {"late": {"start": "new"}, "narrowed": {}, "widened": {"filters": ["orders.us"]}, "removed": {}}
+
+
+@pytest.mark.parametrize("namesake", NAMESAKES)
 def test_consumer_keeps_its_messages_despite_a_local_namesake(deployment, regions, namesake):
     eu, us = regions
     create_stream(eu, us, "orders", retention="interest", shards=2, max_messages=1000)
     eu.client.create_consumer("orders", "other")
     assert {eu.client.publish(f"orders.{job}", job, id=job).shard for job in JOBS} == {0, 1}
-    us.client.create_consumer("orders", "billing", **({"start": "new"} if namesake == "late" else {}))
+    us.client.create_consumer("orders", "billing", **NAMESAKES[namesake])
     eu.client.create_consumer("orders", "billing")
     eu.client.delete_consumer("orders", "other")
     eventually(lambda: len(us.client.consumers("orders")) == 1)
@@ -38,6 +41,10 @@ def test_consumer_keeps_its_messages_despite_a_local_namesake(deployment, region
     deployment.lose(eu)
     if namesake == "narrowed":
         us.client.update_consumer("orders", "billing", filters=["orders.us"])
+    elif namesake == "widened":
+        with us.client.consumer("orders", "billing") as worker:
+            assert not worker.fetch(1, wait=1)
+        us.client.update_consumer("orders", "billing", filters=[])
     elif namesake == "removed":
         us.client.delete_consumer("orders", "billing")
     us.fail_over(eu)
@@ -73,3 +80,13 @@ def test_original_replaces_a_namesake_that_overlaps_another_worker(regions):
     us.client.promote_mirror("orders")
 
     assert [us.finish_jobs("orders", name, 1) for name in "ab"] == [["a"], ["b"]]
+
+
+def test_original_replaces_a_namesake_that_may_soon_expire(regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", retention="interest")
+    us.client.create_consumer("orders", "billing", inactive=60)
+    original = eu.client.create_consumer("orders", "billing", inactive=60)
+    us.client.promote_mirror("orders")
+
+    assert us.client.consumer_info("orders", "billing").proto.id == original.proto.id

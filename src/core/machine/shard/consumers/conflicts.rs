@@ -43,6 +43,10 @@ impl ShardMachine {
         let Some((ours, theirs)) = local.spec.as_ref().zip(original) else {
             return false;
         };
+        // The current settings show neither what earlier ones have skipped, nor how much of a timeout is left.
+        if local.revision > 1 || ours.inactive_us.is_some() {
+            return true;
+        }
         // A planned promotion has already compared their positions.
         let is_forced = self.config.awaits_consumers;
         !retains_as_much(ours, theirs) || (is_forced && may_start_late(local))
