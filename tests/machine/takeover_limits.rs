@@ -141,6 +141,7 @@ fn acknowledged_jobs_are_deleted_before_limits_apply() {
         changes: Some(pb::ConsumerChanges {
             existing: None,
             checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
+            settings_only: false,
         }),
         ..pb::ImportConsumers::default()
     };

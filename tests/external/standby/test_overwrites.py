@@ -144,3 +144,29 @@ def test_recent_deletion_precedes_a_confirmation_after_a_reconnection(deployment
     us.fail_over(eu)
 
     assert us.payloads("orders")[-2:] == ["kept", "last"]
+
+
+@pytest.mark.parametrize("limit", [{"max_per_subject": 1}, {"max_messages": 14}], ids=["overwritten", "displaced"])
+def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, limit):
+    eu, us = regions
+    create_stream(eu, us, "orders", retention="work-queue", **limit)
+    eu.client.create_consumer("orders", "worker")
+    for name in ("first", "second"):
+        assert eu.client.publish(f"orders.{name}", name, id=name).mirrored
+    large = os.urandom(400_000).hex().encode()
+    deployment.cut(eu, us)
+    feed = deployment.feed(eu, us)
+    feed.disconnect()
+    # The last message deletes the first job.
+    for subject in [*range(12), "first"]:
+        if not eu.store_without_ack("orders", f"/v1/pub/orders.{subject}", large):
+            pytest.skip("the machine is too busy to store the backlog in time")
+    with eu.client.consumer("orders", "worker") as worker:
+        assert [job.payload for job in worker.fetch(5, wait=1.5)] == [b"second"]
+    feed.disconnect()
+    feed.set(allowance=8_000_000, rate=2_000_000)
+    eventually(feed.is_exhausted)
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    assert sorted(us.finish_jobs("orders", "worker", 2)) == ["first", "second"]

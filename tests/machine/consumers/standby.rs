@@ -79,6 +79,7 @@ fn import(replica: &mut Replica, parts: &[pb::ConsumerCheckpoint]) -> pb::Consum
         pb::ConsumerChanges {
             existing: None,
             checkpoints,
+            settings_only: false,
         },
     )
 }
@@ -90,6 +91,7 @@ fn import_list(replica: &mut Replica, ids: &[u64]) {
         pb::ConsumerChanges {
             existing,
             checkpoints: vec![],
+            settings_only: false,
         },
     );
 }

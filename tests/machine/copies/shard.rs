@@ -164,6 +164,7 @@ impl Copy {
                 .consumers()
                 .flat_map(|(_, state)| state.checkpoint())
                 .collect(),
+            settings_only: false,
         };
         self.import_consumers(changes);
     }

@@ -62,6 +62,7 @@ pub(crate) fn pack(changes: &mut Vec<pb::ConsumerChanges>, bytes: &mut usize, pa
             changes.push(pb::ConsumerChanges {
                 existing: None,
                 checkpoints: vec![part],
+                settings_only: false,
             });
         }
     }

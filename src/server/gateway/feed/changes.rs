@@ -120,9 +120,13 @@ impl<S: FeedSource> ChangeFeed<S> {
         Ok((feed, first))
     }
 
-    /// Returns the next sequence that the receiving cluster expects after all frames so far.
-    pub fn sent(&self) -> Sequence {
-        self.sent
+    /// Returns a sequence below which the receiving cluster has every message or its replacement, after all frames so far.
+    pub fn complete_tail(&self) -> Sequence {
+        if self.is_mirror_complete() {
+            self.sent
+        } else {
+            Sequence::FIRST
+        }
     }
 
     /// Returns the rest of a frame that [`with_dedup`](Self::with_dedup) has split. It precedes further changes.

@@ -3,6 +3,9 @@
 //! A checkpoint is normally sent after the messages that it refers to, because the mirror caps positions at its own
 //! tail. A lagging mirror receives checkpoints early, so that it has the consumers if it is promoted by force. Those
 //! checkpoints are sent again until the mirror has caught up.
+//!
+//! A consumer passes a message that a later one has replaced. In a stream where that can happen, positions therefore wait
+//! for the replacements, as deletions do, and an early checkpoint has only the settings.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,11 +18,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::broker::error::ReadError;
-use crate::broker::{Broker, ShardAccess, ShardSource};
+use crate::broker::{Broker, Consistency, ShardAccess, ShardSource};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, micros};
 use crate::pacer::Pacer;
 use crate::wire::internal as pb;
+use crate::wire::v1::DiscardPolicy;
 
 /// Minimum interval between exports. All changes within the interval are coalesced into one checkpoint per consumer.
 const EXPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -109,6 +113,16 @@ impl SealWatch {
     }
 }
 
+/// Returns whether a publish may have deleted a message that the mirror must deliver if that publish is lost.
+fn has_replacements(broker: &Broker, access: &ShardAccess) -> bool {
+    let Some(stream) = broker.view().stream_of(access.place.shard) else {
+        return false;
+    };
+    let limits = stream.spec.limits.unwrap_or_default();
+    let displaces = limits.discard() != DiscardPolicy::New && limits.max_bytes.or(limits.max_messages).is_some();
+    stream.spec.replaces_messages() || (displaces && stream.awaits_standby())
+}
+
 fn export(
     broker: &Arc<Broker>,
     access: &ShardAccess,
@@ -121,7 +135,12 @@ fn export(
         if let Some((delay, seal)) = delay {
             seal.wait(&broker, delay).await;
         }
-        broker.consumers().changed_consumers(&access, since, wait).await
+        let mut export = broker.consumers().changed_consumers(&access, since, wait).await?;
+        if export.tail > 0 && has_replacements(&broker, &access) {
+            let current = broker.replicas().ready(&access, Consistency::Linearizable).await?;
+            export.tail = export.tail.max(current.positions().tail.get());
+        }
+        Ok(export)
     }))
 }
 
@@ -173,7 +192,7 @@ impl ConsumerFeed {
         Ok(())
     }
 
-    /// Returns the update for a frame after which the mirror has all messages below `sent`.
+    /// Returns the update for a frame after which the mirror has all messages below `sent`, or their replacements.
     pub(super) fn next_update(&mut self, sent: Sequence) -> Result<pb::ConsumerUpdate, ReadError> {
         if matches!(self.state, State::Exporting(_)) {
             self.changed().now_or_never().transpose()?;
@@ -182,8 +201,9 @@ impl ConsumerFeed {
         if let State::Sending(unsent) = &mut self.state {
             let is_early = unsent.tail > sent;
             if (!is_early || Instant::now() >= unsent.withhold_until)
-                && let Some(changes) = unsent.changes.pop_front()
+                && let Some(mut changes) = unsent.changes.pop_front()
             {
+                changes.settings_only = is_early && has_replacements(&self.broker, &self.access);
                 update.changes.push(changes);
                 update.early = is_early;
                 self.round.was_early |= is_early;

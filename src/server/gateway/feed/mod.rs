@@ -212,7 +212,9 @@ impl Feed {
         let Some(consumers) = &mut self.consumers else {
             return Ok(false);
         };
-        let update = frame.consumers.insert(consumers.next_update(self.changes.sent())?);
+        let update = frame
+            .consumers
+            .insert(consumers.next_update(self.changes.complete_tail())?);
         update.feature_level = source.level();
         Ok(!update.changes.is_empty())
     }

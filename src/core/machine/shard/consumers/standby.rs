@@ -113,12 +113,13 @@ impl ShardMachine {
         if let Some(existing) = &changes.existing {
             self.retain_standby(sink, &existing.ids.iter().copied().collect());
         }
+        let settings_only = changes.settings_only && Feature::CompleteCopies.is_active(level);
         for part in &parts {
             let known = self.consumers.get(part.consumer.id);
             if known.is_none() && self.consumers.len() >= CONSUMERS_WITH_STANDBY_MAX {
                 return invalid("the shard has reached its limit of consumers");
             }
-            match self.import_part(sink, level, part) {
+            match self.import_part(sink, level, part, settings_only) {
                 Some(capped) => outcome.capped |= capped,
                 None => outcome.set_status(ImportStatus::OutOfOrder),
             }
@@ -159,7 +160,13 @@ impl ShardMachine {
     }
 
     /// Imports one part. Returns whether the consumer's position was capped, or `None` if the part is out of order.
-    fn import_part(&mut self, sink: &mut dyn ShardSink, level: u32, part: &CheckpointPart<'_>) -> Option<bool> {
+    fn import_part(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        part: &CheckpointPart<'_>,
+        settings_only: bool,
+    ) -> Option<bool> {
         let (id, digest) = (part.consumer.id, part.encoded.digest);
         let namesake = self.consumers.same_name(part.consumer).map(|other| other.id);
         if let Some(local) = namesake.filter(|other| !self.is_standby(*other)) {
@@ -173,7 +180,7 @@ impl ShardMachine {
         }
         let known = self.consumers.get(id);
         let known = known.filter(|known| is_continuation(known.consumer(), part.consumer));
-        if !known.map_or(part.encoded.from == 0, |known| known.expects(part)) {
+        if !settings_only && !known.map_or(part.encoded.from == 0, |known| known.expects(part)) {
             return None;
         }
         if known.is_none() {
@@ -193,7 +200,14 @@ impl ShardMachine {
                 self.write(sink);
             }
         }
-        let capped = self.consumers.get_mut(id)?.import(part, self.store.tail());
+        let state = self.consumers.get_mut(id)?;
+        let capped = if settings_only {
+            state.update(part.consumer.clone());
+            state.set_standby(true);
+            false
+        } else {
+            state.import(part, self.store.tail())
+        };
         self.write_consumer(sink, id);
         Some(capped)
     }

@@ -58,6 +58,7 @@ impl BackupHandler {
             let changes = pb::ConsumerChanges {
                 existing: Some(pb::ConsumerIds { ids }),
                 checkpoints: Vec::new(),
+                settings_only: false,
             };
             self.restore_consumers(stream, access, changes).await?;
         }

@@ -269,10 +269,12 @@ fn consumers_piece(consumers: Vec<ImportedConsumer>) -> Content {
     let remove_all = pb::ConsumerChanges {
         existing: Some(pb::ConsumerIds::default()),
         checkpoints: Vec::new(),
+        settings_only: false,
     };
     let add = checkpoints.chunks(PIECE_CONSUMERS).map(|part| pb::ConsumerChanges {
         existing: None,
         checkpoints: part.to_vec(),
+        settings_only: false,
     });
     Content::Consumers(pb::PieceConsumers {
         changes: std::iter::once(remove_all).chain(add).collect(),
