@@ -322,6 +322,15 @@ impl StreamAdmin {
             .map(drop)
     }
 
+    /// Replaces the state of a pending change of the standby.
+    pub async fn set_standby_change(&self, stream: &StreamView, change: pb::StandbyChange) -> Result<(), AdminError> {
+        let update = pb::UpdateStream {
+            standby_change: Some(change),
+            ..Default::default()
+        };
+        self.amend(stream, update, Origin::default()).await
+    }
+
     /// Lowers a stream's mirrored durability until at least the given time, or restores it for `None`.
     pub async fn set_lowered(
         &self,

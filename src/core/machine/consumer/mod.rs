@@ -260,7 +260,7 @@ impl ConsumerState {
                     digest: state.import_digest,
                     upto: state.import_upto,
                 },
-                shadowed: state.shadowed.clone().map(Box::new),
+                shadowed: state.shadowed.map(Box::new),
                 committed: state.committed,
             });
         }

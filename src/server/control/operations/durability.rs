@@ -24,7 +24,7 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
 
-/// What a request needs from a stream's standby before it can succeed.
+/// A condition that a stream's standby must meet before a request succeeds.
 #[derive(Debug, Clone, Copy)]
 pub enum StandbyNeed<'a> {
     /// The cluster knows that it is the standby, and so has not taken over. The other needs include this one.

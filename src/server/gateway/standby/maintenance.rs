@@ -197,19 +197,11 @@ impl Gateway {
     /// Accepts the confirmations of a lost standby that has returned. The change then needs its statement again.
     async fn readmit_standby(&self, stream: &StreamView) -> Result<(), LinkError> {
         timeout(LAG_LIMIT, self.check_report(stream, StandbyNeed::Role)).await??;
-        let update = pb::UpdateStream {
-            standby_change: Some(pb::StandbyChange {
-                replaces_lost: false,
-                ..stream.standby_change.clone()
-            }),
-            ..Default::default()
+        let change = pb::StandbyChange {
+            replaces_lost: false,
+            ..stream.standby_change.clone()
         };
-        Ok(self
-            .local
-            .control
-            .streams()
-            .amend(stream, update, Origin::default())
-            .await?)
+        Ok(self.local.control.streams().set_standby_change(stream, change).await?)
     }
 
     /// Makes acks wait for the next standby, which confirms nothing until it is announced. The former standby therefore
@@ -222,7 +214,7 @@ impl Gateway {
         let update = pb::UpdateStream {
             standby_change: Some(pb::StandbyChange {
                 next: String::new(),
-                former: stream.spec_for_mirrors().standby.clone(),
+                former: stream.announced_standby().to_owned(),
                 replaces_lost: stream.standby_change.replaces_lost,
             }),
             spec: Some(v1::StreamSpec {
@@ -241,19 +233,11 @@ impl Gateway {
         }
         self.check_caught_up(stream, &stream.spec.standby).await?;
         self.check_may_replace(stream).await?;
-        let update = pb::UpdateStream {
-            standby_change: Some(pb::StandbyChange {
-                former: String::new(),
-                ..stream.standby_change.clone()
-            }),
-            ..Default::default()
+        let change = pb::StandbyChange {
+            former: String::new(),
+            ..stream.standby_change.clone()
         };
-        Ok(self
-            .local
-            .control
-            .streams()
-            .amend(stream, update, Origin::default())
-            .await?)
+        Ok(self.local.control.streams().set_standby_change(stream, change).await?)
     }
 
     /// Restores the level if the standby would confirm a new message in each shard in time.

@@ -40,7 +40,7 @@ pub fn settings_report(stream: &StreamView, level: u32) -> pb::FollowFrame {
 
 /// Returns whether the standby that sent `report` has the settings of `stream`.
 pub(super) fn has_settings(report: &pb::FollowFrame, stream: &StreamView) -> bool {
-    // Equal values are not enough, because an edit that was reverted may still be on its way to the standby.
+    // Equal values are not enough, because a reverted edit may still be in flight.
     if report
         .settings_revision
         .is_some_and(|theirs| theirs != stream.settings_revision)

@@ -9,7 +9,6 @@ use super::streams::StreamHandler;
 use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
-use crate::control::Origin;
 use crate::control::operations::StandbyNeed;
 use crate::control::view::StreamView;
 use crate::machine::meta::RequiredStandbys;
@@ -137,18 +136,11 @@ impl StreamHandler {
         let Some(current) = current.filter(|current| current.standby_change == *change) else {
             return Ok(());
         };
-        let update = pb::UpdateStream {
-            standby_change: Some(pb::StandbyChange {
-                replaces_lost: true,
-                ..change.clone()
-            }),
-            ..Default::default()
+        let change = pb::StandbyChange {
+            replaces_lost: true,
+            ..change.clone()
         };
-        Ok(self
-            .control
-            .streams()
-            .amend(&current, update, Origin::default())
-            .await?)
+        Ok(self.control.streams().set_standby_change(&current, change).await?)
     }
 
     /// Waits until every shard of a stream waits for its new standby, and that cluster knows it.
