@@ -96,6 +96,11 @@ def test_former_copy_is_kept_if_a_third_region_takes_over_during_the_rebuild(dep
         assert eu.client.publish(subject, os.urandom(900_000), id=subject).mirrored
     deployment.cut(eu, us)
     us.fail_over(eu)
+    # `ap` learns the epoch, but receives no message. With equal epoch numbers, a random token would choose the writer.
+    feed = deployment.feed(us, ap)
+    feed.disconnect()
+    feed.set(allowance=500_000)
+    eventually(lambda: ap.client.stream("orders").proto.written_in == "us")
     eu.run("stream purge orders --subject orders.purged --yes")
     deployment.heal(eu, us)
     deployment.feed(us, eu).set(rate=100_000)
