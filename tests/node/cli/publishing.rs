@@ -187,7 +187,8 @@ async fn carriage_return_line_endings_are_detected() {
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "a\nb\nc\n");
 }
 
-/// If the stored records are not a prefix of the input, a retry without message IDs would store duplicates.
+/// Whether other shards store records beyond the rejected one depends on timing. `--from-record` is safe only if they
+/// do not. Otherwise, a retry without message IDs would store duplicates.
 #[tokio::test]
 async fn advice_after_partial_import_creates_no_duplicates() {
     let node = Node::start(Options::plain()).await;
@@ -197,17 +198,27 @@ async fn advice_after_partial_import_creates_no_duplicates() {
         let limits = ["--shards", "4", "--max-messages", "200", "--discard", "new"];
         cli.ok(&[&["stream", "create", stream][..], &limits].concat());
         let subject = format!("{stream}.{{n}}");
-        let args = [&[stream, "--subject", &subject][..], ids].concat();
+        let mut args = [&[stream, "--subject", &subject][..], ids].concat();
         let stderr = cli.publish_error(4, &args, input.as_bytes());
         assert!(
             stderr.contains("STREAM_FULL") && stderr.contains("free space"),
             "{stderr}"
         );
-        if ids.is_empty() {
+        let stored = cli.lines(stream);
+        let next = stored.len() as u32 + 1;
+        let resume = format!("--from-record={next}");
+        if stored == numbers(1..next) {
+            assert!(
+                stderr.contains(&format!("resume with --from-record {next}")),
+                "{stderr}"
+            );
+            args.push(&resume);
+        } else if ids.is_empty() {
             assert!(stderr.contains("would store them twice"), "{stderr}");
             continue;
+        } else {
+            assert!(stderr.contains("with the same message ids"), "{stderr}");
         }
-        assert!(stderr.contains("with the same message ids"), "{stderr}");
         cli.ok(&["stream", "edit", stream, "--max-messages", "none"]);
         cli.piped(&[&["pub"][..], &args].concat(), input.as_bytes());
         assert!(cli.lines(stream) == numbers(1..2_001), "each once");
