@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import time
 
 import pytest
 
@@ -119,3 +120,19 @@ def test_mirror_keeps_a_suspended_ttl(deployment):
 
     us.client.update_stream("orders", allow_ttl=True)
     eventually(lambda: us.client.stream("orders").messages == 0, 15)
+
+
+def test_standby_keeps_ids_if_the_window_was_raised_during_its_outage(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", duplicate_window=1)
+    deployment.lose(us)
+    eu.run("region lower-durability --standby us --yes --hold 1s")
+    eu.client.update_stream("orders", duplicate_window=3600)
+    eventually(lambda: eu.client.publish("orders", id="one"))
+    time.sleep(1.5)
+    eu.client.publish("orders", "later")
+    us.start()
+    eventually(lambda: eu.is_level_in_force("orders"), interval=0.5)
+    us.client.promote_mirror("orders")
+
+    assert us.client.publish("orders", id="one").duplicate

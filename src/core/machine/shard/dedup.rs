@@ -10,7 +10,7 @@ use super::ids::{IdWindow, decode_runs, sequences_of};
 use super::publish::producers::{BatchResponse, Check, Digest, ProducerLimits, Producers};
 use crate::machine::LoadError;
 use crate::machine::port::ShardSink;
-use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;
+use crate::model::limits::{DUPLICATE_IDS_MAX, DUPLICATE_IDS_MAX_LEVEL_2};
 use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
@@ -34,6 +34,8 @@ pub(super) struct Deduplication {
     /// The timestamp given to new message IDs and producers. It follows `clock`, but moves back if an earlier leader's
     /// clock turns out to have been ahead.
     stamped: TimeUs,
+    /// On a mirror, the length of the origin's deduplication window. It arrives with the messages, before the settings.
+    origin_window_us: u64,
     ids: IdWindow,
     /// The number of message IDs that purges have removed from the deduplication window. A block that becomes uncertain also
     /// counts, because mirrors learn of both changes in the same way.
@@ -47,6 +49,7 @@ impl Deduplication {
             shard,
             window: TimeUs::new(0),
             stamped: TimeUs::new(0),
+            origin_window_us: 0,
             ids: IdWindow::default(),
             ids_purged: 0,
             producers: Producers::default(),
@@ -63,11 +66,13 @@ impl Deduplication {
         let clock = TimeUs::new(record.clock_us);
         let or_clock = |time: u64| if time == 0 { clock } else { TimeUs::new(time) };
         let window = or_clock(record.window_us);
+        let length_us = config.duplicate_window_us.max(record.origin_window_us);
         Ok(Self {
             shard,
             window,
             stamped: or_clock(record.stamped_us),
-            ids: IdWindow::load(id_blocks, window, config.duplicate_window_us)?,
+            origin_window_us: record.origin_window_us,
+            ids: IdWindow::load(id_blocks, window, length_us)?,
             ids_purged: record.ids_purged,
             producers: Producers::load(record, producers)?,
         })
@@ -77,8 +82,23 @@ impl Deduplication {
         let unless_clock = |time: TimeUs| if time == clock { 0 } else { time.get() };
         record.window_us = unless_clock(self.window);
         record.stamped_us = unless_clock(self.stamped);
+        record.origin_window_us = self.origin_window_us;
         record.ids_purged = self.ids_purged;
         self.producers.save(record);
+    }
+
+    /// Returns the time for which message IDs are kept.
+    pub fn length_us(&self, config: &pb::ShardConfig) -> u64 {
+        config.duplicate_window_us.max(self.origin_window_us)
+    }
+
+    /// Applies the window of new settings.
+    pub fn configure(&mut self, sink: &mut dyn ShardSink, config: &pb::ShardConfig) {
+        if !config.follows {
+            self.origin_window_us = 0;
+        }
+        // If the window has become longer, a reload would otherwise bring back the expired IDs that are still on disk.
+        self.forget_ids(sink, config);
     }
 
     pub fn ids(&self) -> &IdWindow {
@@ -114,7 +134,7 @@ impl Deduplication {
             TimeUs::new(publish.time_us),
             TimeUs::new(earliest),
         );
-        self.ids.forget(self.window, config.duplicate_window_us);
+        self.ids.forget(self.window, self.length_us(config));
     }
 
     /// Writes the IDs and producers of a publish command that has stored the sequences in `stored`.
@@ -225,7 +245,7 @@ impl Deduplication {
 
     /// Removes expired IDs from memory and from disk.
     pub fn forget_ids(&mut self, sink: &mut dyn ShardSink, config: &pb::ShardConfig) {
-        self.ids.forget(self.window, config.duplicate_window_us);
+        self.ids.forget(self.window, self.length_us(config));
         if let Some(below) = self.ids.take_undropped() {
             sink.drop_ids(self.shard, below);
         }
@@ -317,6 +337,13 @@ impl Deduplication {
         level: u32,
         mirror: &pb::Mirror,
     ) {
+        if Feature::CompleteCopies.is_active(level)
+            && let Some(length_us) = mirror.duplicate_window_us
+            && length_us != self.origin_window_us
+        {
+            self.origin_window_us = length_us;
+            self.configure(sink, config);
+        }
         // The shard's record stores 0 to mean "equal to `clock`", so `window` and `stamped` must be at least 1.
         let earliest = clock.min(TimeUs::new(1));
         (self.window, self.stamped) = (self.window.max(earliest), self.stamped.max(earliest));
@@ -329,12 +356,12 @@ impl Deduplication {
             let time = TimeUs::new(mirror.clock_us.max(last.unwrap_or(0)));
             self.advance_window(sink, config, clock, level, time, time);
         }
-        self.ids.forget(self.window, config.duplicate_window_us);
+        self.ids.forget(self.window, self.length_us(config));
     }
 
     /// Returns whether a message that was appended at `time` is still in the deduplication window.
     pub fn is_in_window(&self, config: &pb::ShardConfig, time: TimeUs) -> bool {
-        time.plus_us(config.duplicate_window_us) > self.window
+        time.plus_us(self.length_us(config)) > self.window
     }
 
     /// Removes from a mirror's deduplication window the IDs that its origin no longer has. Returns the origin's
@@ -444,17 +471,18 @@ impl Deduplication {
         };
         // After a clock was ahead, append times stop advancing until real time catches up, and message IDs stop
         // expiring. To bound their number, also enforce the highest limit that the origin can have.
-        let configured = if Feature::IdFingerprints.is_active(level) {
-            config.duplicate_ids_max
+        let max = if Feature::CompleteCopies.is_active(level) {
+            DUPLICATE_IDS_MAX
+        } else if Feature::IdFingerprints.is_active(level) {
+            config.duplicate_ids_max.max(DUPLICATE_IDS_MAX_LEVEL_2)
         } else {
-            0
-        };
-        let max = configured.max(DUPLICATE_IDS_MAX_LEVEL_2) as usize;
+            DUPLICATE_IDS_MAX_LEVEL_2
+        } as usize;
         let is_full = self.ids.len() > max + max / SLACK as usize;
         if is_full {
             self.ids.forget_beyond(max);
         }
-        if is_full || is_due(self.ids.oldest(), config.duplicate_window_us) {
+        if is_full || is_due(self.ids.oldest(), self.length_us(config)) {
             self.forget_ids(sink, config);
         }
         if is_due(self.producers.oldest(), config.producer_idle_us) {

@@ -224,6 +224,11 @@ impl ShardMachine {
         self.dedup.ids().len()
     }
 
+    /// Returns the time for which the shard keeps message IDs.
+    pub fn duplicate_window_us(&self) -> u64 {
+        self.dedup.length_us(&self.config)
+    }
+
     /// Returns the memory used by the deduplication window, in bytes.
     pub fn id_memory(&self) -> usize {
         self.dedup.ids().bytes()
@@ -318,9 +323,7 @@ impl ShardMachine {
         if is_promoted {
             self.schedules.take_over(self.clock);
         }
-        // Drop expired message IDs from disk now. If the deduplication window has become longer, a reload would
-        // otherwise bring them back.
-        self.dedup.forget_ids(sink, &self.config);
+        self.dedup.configure(sink, &self.config);
         self.retention.trim_history(view, sink, &mut self.store, level)?;
         let mut work = self.store.budget(level);
         let is_scheduled = is_promoted

@@ -215,6 +215,7 @@ impl RemoteShard {
             let configured = if at.revision >= known.revision { *at } else { *known };
             *known = Positions {
                 revision: configured.revision,
+                duplicate_window_us: configured.duplicate_window_us,
                 standby: crate::machine::Confirmations {
                     confirmed: known.standby.confirmed.max(at.standby.confirmed),
                     required_from: configured.standby.required_from,

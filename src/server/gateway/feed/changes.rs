@@ -250,6 +250,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             .map_or(self.floor, |removed| removed.floor.max(self.floor));
         let is_awaited = at.standby.required_from.is_some() && self.source.is_for_standby();
         let (gathered, gathered_at) = self.source.source_progress();
+        let duplicate_window_us = at.duplicate_window_us.max(self.source.duplicate_window_us());
         pb::FollowFrame {
             batches,
             deleted: removed.map(|removed| removed.deleted).unwrap_or_default(),
@@ -266,6 +267,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             // The settings may have changed since `at` was sampled.
             has_schedules: at.has_schedules || self.source.positions().has_schedules,
             has_ttls: self.source.allows_ttls() || at.has_ttls || self.source.positions().has_ttls,
+            duplicate_window_us: Some(duplicate_window_us),
             expired_marker,
             deletions_sent: self.deletions_sent(expired_marker),
             ..pb::FollowFrame::default()
@@ -374,6 +376,7 @@ impl<S: FeedSource> ChangeFeed<S> {
                 last_time_us: frame.last_time_us,
                 has_schedules: frame.has_schedules,
                 has_ttls: frame.has_ttls,
+                duplicate_window_us: frame.duplicate_window_us,
                 expired_marker: frame.expired_marker,
                 ..pb::FollowFrame::default()
             };

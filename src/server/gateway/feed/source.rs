@@ -20,6 +20,9 @@ pub trait FeedSource {
 
     fn allows_ttls(&self) -> bool;
 
+    /// Returns the longest deduplication window that may be in force.
+    fn duplicate_window_us(&self) -> u64;
+
     fn positions(&self) -> Positions;
 
     /// See [`ChunkReader::source_progress`].
@@ -90,6 +93,12 @@ impl FeedSource for ClusterShard {
 
     fn allows_ttls(&self) -> bool {
         self.stream().is_some_and(|stream| stream.spec.allow_ttl)
+    }
+
+    fn duplicate_window_us(&self) -> u64 {
+        // An edit reaches this node's catalog and the shard in either order.
+        let configured = self.stream().map_or(0, |stream| stream.spec.duplicate_window_us());
+        configured.max(self.positions().duplicate_window_us)
     }
 
     fn positions(&self) -> Positions {

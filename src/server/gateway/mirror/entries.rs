@@ -119,6 +119,7 @@ impl Entries {
             gathered_at: frame.gathered_at,
             ids: frame.ids.clone(),
             dedup: frame.dedup.clone(),
+            duplicate_window_us: frame.duplicate_window_us,
             expired_marker: frame.expired_marker,
             ..pb::Mirror::default()
         };

@@ -83,6 +83,7 @@ impl<'a> Pipeline<'a> {
                 expired_marker: part.expired_marker,
                 batches: part.batches.clone(),
                 dedup: part.dedup.clone(),
+                duplicate_window_us: part.duplicate_window_us,
                 ..pb::Mirror::default()
             };
             let proposed = self.writer.local.broker.mirroring().propose_mirror(group, mirror).await;

@@ -131,7 +131,7 @@ impl Positions {
             revision: machine.revision(),
             due: machine.due(),
             max_age_us: machine.config().limits.unwrap_or_default().max_age_us,
-            duplicate_window_us: machine.config().duplicate_window_us,
+            duplicate_window_us: machine.duplicate_window_us(),
             producer_idle_us: machine.config().producer_idle_us,
             closed: machine.is_closed(),
             removed: false,
