@@ -146,13 +146,22 @@ def test_recent_deletion_precedes_a_confirmation_after_a_reconnection(deployment
     assert us.payloads("orders")[-2:] == ["kept", "last"]
 
 
-@pytest.mark.parametrize("limit", [{"max_per_subject": 1}, {"max_messages": 14}], ids=["overwritten", "displaced"])
-def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, limit):
+@pytest.mark.parametrize(
+    ("durability", "limit", "removal"),
+    [
+        ("mirrored", {"max_per_subject": 1}, None),
+        ("mirrored", {"max_messages": 14}, "--max-messages none"),
+        ("quorum", {"max_per_subject": 1}, "--max-per-subject 0"),
+    ],
+    ids=["overwritten", "displaced-by-a-former-limit", "overwritten-by-a-former-limit"],
+)
+def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, durability, limit, removal):
     eu, us = regions
-    create_stream(eu, us, "orders", retention="work-queue", **limit)
+    create_stream(eu, us, "orders", durability, retention="work-queue", **limit)
     eu.client.create_consumer("orders", "worker")
     for name in ("first", "second"):
-        assert eu.client.publish(f"orders.{name}", name, id=name).mirrored
+        eu.client.publish(f"orders.{name}", name, id=name)
+    eventually(lambda: us.tail("orders") == 3 and us.client.consumers("orders"))
     large = os.urandom(400_000).hex().encode()
     deployment.cut(eu, us)
     feed = deployment.feed(eu, us)
@@ -162,7 +171,9 @@ def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, limit)
         if not eu.store_without_ack("orders", f"/v1/pub/orders.{subject}", large):
             pytest.skip("the machine is too busy to store the backlog in time")
     with eu.client.consumer("orders", "worker") as worker:
-        assert [job.payload for job in worker.fetch(5, wait=1.5)] == [b"second"]
+        assert [job.payload for job in worker.fetch(1, wait=1.5)] == [b"second"]
+    if removal:
+        eu.run(f"stream edit orders {removal}", succeeds=durability == "quorum")
     feed.disconnect()
     feed.set(allowance=8_000_000, rate=2_000_000)
     eventually(feed.is_exhausted)

@@ -4,7 +4,7 @@
 //! tail. A lagging mirror receives checkpoints early, so that it has the consumers if it is promoted by force. Those
 //! checkpoints are sent again until the mirror has caught up.
 //!
-//! A consumer passes a message that a later one has replaced. In a stream where that can happen, positions therefore wait
+//! A consumer passes a message that a later one has replaced. In a stream where that may have happened, positions therefore wait
 //! for the replacements, as deletions do, and an early checkpoint has only the settings.
 
 use std::collections::VecDeque;
@@ -23,7 +23,6 @@ use crate::control::view::StreamView;
 use crate::model::{Sequence, micros};
 use crate::pacer::Pacer;
 use crate::wire::internal as pb;
-use crate::wire::v1::DiscardPolicy;
 
 /// Minimum interval between exports. All changes within the interval are coalesced into one checkpoint per consumer.
 const EXPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -113,14 +112,16 @@ impl SealWatch {
     }
 }
 
-/// Returns whether a publish may have deleted a message that the mirror must deliver if that publish is lost.
-fn has_replacements(broker: &Broker, access: &ShardAccess) -> bool {
-    let Some(stream) = broker.view().stream_of(access.place.shard) else {
-        return false;
-    };
-    let limits = stream.spec.limits.unwrap_or_default();
-    let displaces = limits.discard() != DiscardPolicy::New && limits.max_bytes.or(limits.max_messages).is_some();
-    stream.spec.replaces_messages() || (displaces && stream.awaits_standby())
+/// Returns the sequence below which a publish may have deleted a message that the mirror must deliver if that publish is
+/// lost. Earlier settings count too.
+fn replaced_below(broker: &Broker, access: &ShardAccess) -> Sequence {
+    let stream = broker.view().stream_of(access.place.shard);
+    // With mirrored durability, that includes the messages that a size limit has displaced.
+    if stream.is_some_and(|stream| stream.spec.replaces_messages() || stream.awaits_standby()) {
+        Sequence::new(u64::MAX)
+    } else {
+        access.positions().standby.replaced_below
+    }
 }
 
 fn export(
@@ -136,9 +137,10 @@ fn export(
             seal.wait(&broker, delay).await;
         }
         let mut export = broker.consumers().changed_consumers(&access, since, wait).await?;
-        if export.tail > 0 && has_replacements(&broker, &access) {
+        let replaced_below = replaced_below(&broker, &access);
+        if (1..replaced_below.get()).contains(&export.tail) {
             let current = broker.replicas().ready(&access, Consistency::Linearizable).await?;
-            export.tail = export.tail.max(current.positions().tail.get());
+            export.tail = export.tail.max(current.positions().tail.min(replaced_below).get());
         }
         Ok(export)
     }))
@@ -203,7 +205,7 @@ impl ConsumerFeed {
             if (!is_early || Instant::now() >= unsent.withhold_until)
                 && let Some(mut changes) = unsent.changes.pop_front()
             {
-                changes.settings_only = is_early && has_replacements(&self.broker, &self.access);
+                changes.settings_only = is_early && sent < replaced_below(&self.broker, &self.access);
                 update.changes.push(changes);
                 update.early = is_early;
                 self.round.was_early |= is_early;
