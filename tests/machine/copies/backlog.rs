@@ -1,10 +1,11 @@
 //! Backlogs that are too large for the random histories.
 
 use mainstem::gateway::copying::Entries;
-use mainstem::machine::MirrorOutcome;
 use mainstem::machine::shard::KEPT_GAP_MAX;
+use mainstem::machine::{FEATURE_LEVEL, MirrorOutcome};
 use mainstem::model::Sequence;
 use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::v1::ConsumerSpec;
 
 use crate::support::copies::{Copy, item};
 
@@ -67,4 +68,41 @@ fn mirror_that_never_catches_up_stays_near_its_size_limit() {
         store_at(&mut mirror, &batch, 10 * round);
     }
     assert!((15..20).contains(&mirror.machine.messages()));
+}
+
+#[test]
+fn kafka_group_has_an_offset_while_its_position_is_withheld() {
+    let mut origin = Copy::unchecked(pb::ShardConfig::default());
+    origin.publish(1, vec![item(&[None, None], None)]);
+    origin.set_consumer(pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(ConsumerSpec {
+            name: "billing".into(),
+            kafka_group: "billing".into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    });
+    let offset = pb::CommittedOffset {
+        next: 3,
+        ..Default::default()
+    };
+    let commit = pb::Consume {
+        consumer: 1,
+        commit: Some(pb::OffsetCommit {
+            offset: Some(offset),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    origin.apply(|m, v, s| m.apply_consume(v, s, FEATURE_LEVEL, &commit).unwrap());
+
+    let (mut mirror, _) = mirrored_bucket();
+    mirror.import_consumers(pb::ConsumerChanges {
+        checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
+        settings_only: true,
+        existing: None,
+    });
+    assert_eq!(mirror.statuses()[0].committed.as_ref().unwrap().next, 1);
 }

@@ -284,6 +284,20 @@ impl ConsumerState {
         is_last && end < source.next
     }
 
+    /// Imports a part without its position, and makes the consumer a standby consumer. `floor` is the shard's first
+    /// retained sequence.
+    pub fn import_settings(&mut self, part: &CheckpointPart<'_>, floor: Sequence) {
+        self.update(part.consumer.clone());
+        self.set_standby(true);
+        // Kafka clients skip the backlog of a partition without an offset, by default.
+        if self.committed.is_none()
+            && let Some(offset) = super::offsets::imported(part.encoded, floor.get())
+        {
+            self.next = part.encoded.next.min(floor.get());
+            self.committed = Some(offset);
+        }
+    }
+
     /// Returns whether the consumer only follows a consumer in another cluster, and serves no clients.
     pub fn is_standby(&self) -> bool {
         self.standby

@@ -202,8 +202,7 @@ impl ShardMachine {
         }
         let state = self.consumers.get_mut(id)?;
         let capped = if settings_only {
-            state.update(part.consumer.clone());
-            state.set_standby(true);
+            state.import_settings(part, self.store.floor());
             false
         } else {
             state.import(part, self.store.tail())
