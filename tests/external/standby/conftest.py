@@ -22,3 +22,11 @@ def regions(deployment):
     eu, us = deployment.add("eu"), deployment.add("us")
     us.protect(eu)
     return eu, us
+
+
+@pytest.fixture
+def wide_regions(deployment):
+    """Like `regions`, but `us` has three nodes, so that the feeds of two shards can be held separately."""
+    eu, us = deployment.add("eu"), deployment.add("us", nodes=3)
+    us.protect(eu)
+    return eu, us

@@ -147,6 +147,8 @@ class Region:
 
     def finish_jobs(self, stream: str, consumer: str, count: int) -> list[str]:
         """Receives and acknowledges up to `count` messages, and returns their payloads."""
+        # After a forced promotion, a lagging shard receives the consumer within a few seconds.
+        eventually(lambda: not any(one.silent for one in self.client.consumer_info(stream, consumer).proto.shards))
         with self.client.consumer(stream, consumer) as worker:
             jobs = []
             while len(jobs) < count and (fetched := worker.fetch(count - len(jobs), wait=10)):
@@ -195,6 +197,13 @@ class Deployment:
     def feed(self, origin: Region, mirror: Region) -> Route:
         """Returns the route over which a region of one node receives its mirrors' messages."""
         return self.route(mirror.nodes[0], origin.nodes[0])
+
+    def hold_shard(self, origin: Region, mirror: Region, stream: str, index: int) -> None:
+        """Holds the feed of one of two dedicated shards. The origin has one node, and the mirror has several."""
+        nodes = [shard.replicas[0].node_name for shard in mirror.client.stream(stream).proto.shards]
+        assert nodes[0] != nodes[1]
+        leader = next(node for node in mirror.nodes if node.folder.name == nodes[index])
+        self.route(leader, origin.nodes[0]).set(held=True)
 
     def cut(self, one: Region, other: Region) -> None:
         """Holds all bytes between two regions."""

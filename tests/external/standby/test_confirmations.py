@@ -15,18 +15,14 @@ WRITER_GET = "/v1/kv/state/key?consistency=writer"
 
 
 @pytest.mark.parametrize("change", ["new-consumer", "wider-filter"])
-def test_acknowledged_message_survives_if_the_first_shard_misses_a_consumer_change(deployment, change):
-    eu, us = deployment.add("eu"), deployment.add("us", nodes=3)
-    us.protect(eu)
+def test_acknowledged_message_survives_if_the_first_shard_misses_a_consumer_change(deployment, wide_regions, change):
+    eu, us = wide_regions
     create_stream(eu, us, "orders", shards=2, dedicated=True, retention="interest")
     subject = next(one for one in (f"orders.{n}" for n in range(64)) if eu.client.publish(one).shard == 1)
     eu.client.create_consumer("orders", "old" if change == "new-consumer" else "billing", filters=["orders.old"])
     eventually(lambda: us.client.consumers("orders"))
     assert eu.client.publish(subject).mirrored
-    first, second = (shard.replicas[0].node_name for shard in us.client.stream("orders").proto.shards)
-    assert first != second
-    leader = next(node for node in us.nodes if node.folder.name == first)
-    deployment.route(leader, eu.nodes[0]).set(held=True)
+    deployment.hold_shard(eu, us, "orders", 0)
 
     verb = "create" if change == "new-consumer" else "edit"
     eu.run(f"consumer {verb} orders billing --filter orders.>", succeeds=verb == "create")

@@ -90,3 +90,20 @@ def test_original_replaces_a_namesake_that_may_soon_expire(regions):
     us.client.promote_mirror("orders")
 
     assert us.client.consumer_info("orders", "billing").proto.id == original.proto.id
+
+
+@pytest.mark.parametrize("limit", [{}, {"max_messages": 1000}], ids=["unlimited", "limited"])
+def test_local_consumer_does_not_take_the_jobs_of_a_lagging_shard(deployment, wide_regions, limit):
+    eu, us = wide_regions
+    create_stream(eu, us, "orders", shards=2, dedicated=True, retention="work-queue", **limit)
+    us.client.create_consumer("orders", "audit")
+    assert {eu.client.publish(f"orders.{job}", job, id=job).shard for job in JOBS} == {0, 1}
+    assert sorted(us.finish_jobs("orders", "audit", len(JOBS))) == sorted(JOBS)
+    deployment.hold_shard(eu, us, "orders", 1)
+    eu.client.create_consumer("orders", "worker")
+    eventually(lambda: len(us.client.consumers("orders")) == 2)
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    assert sorted(us.finish_jobs("orders", "worker", len(JOBS))) == sorted(JOBS)
+    eventually(lambda: us.client.stream("orders").messages == 0, interval=0.5)

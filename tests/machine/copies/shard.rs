@@ -185,14 +185,14 @@ impl Copy {
             self.set_consumer(status.consumer.clone());
             own.retain(|id| *id != status.consumer.id);
         }
+        for id in own {
+            self.apply(|m, v, s| m.apply_remove_consumer(v, s, id).unwrap());
+        }
         let complete = pb::SetConsumer {
             complete_at_revision: self.machine.revision().get(),
             ..Default::default()
         };
         self.apply(|m, v, s| m.apply_set_consumer(v, s, &complete).unwrap().unwrap());
-        for id in own {
-            self.apply(|m, v, s| m.apply_remove_consumer(v, s, id).unwrap());
-        }
     }
 
     /// Claims up to `max` sequences for a new session.

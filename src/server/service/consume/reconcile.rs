@@ -52,7 +52,7 @@ impl ConsumerReconciler {
             futures_util::stream::iter(self.broker.consumers().shards_awaiting_consumers())
                 .for_each_concurrent(COMPLETIONS_MAX, |(shard, revision)| async move {
                     if let Err(error) = self.complete_consumers(shard, revision).await {
-                        tracing::warn!(%shard, why = error.message, "cannot resume interest retention; will retry");
+                        tracing::warn!(%shard, why = error.message, "cannot resume the deletion of acknowledged messages; will retry");
                     }
                 })
                 .await;
@@ -75,7 +75,7 @@ impl ConsumerReconciler {
         }
     }
 
-    /// Copies the first shard's consumers to a shard after a forced promotion, and then resumes its interest retention.
+    /// Gives a shard exactly the first shard's consumers after a forced promotion, and then resumes its deletions.
     async fn complete_consumers(&self, shard: ShardId, revision: u64) -> Result<(), ServiceError> {
         let Some(stream) = self
             .broker
@@ -111,6 +111,7 @@ impl ConsumerReconciler {
                 query.after = record.spec.ok_or_else(unexpected)?.name;
             }
         }
+        self.remove_deleted(first, own).await?;
         let complete = pb::SetConsumer {
             shard_id: shard.get(),
             complete_at_revision: revision,
@@ -119,6 +120,23 @@ impl ConsumerReconciler {
         consumers
             .consumer_request(own, pb::relay_consumer::What::Set(complete))
             .await?;
+        Ok(())
+    }
+
+    /// Removes the consumers of `own` that the first shard does not have. They were deleted, because a consumer is always
+    /// created in the first shard before the others.
+    async fn remove_deleted(&self, first: &ShardAccess, own: &ShardAccess) -> Result<(), ServiceError> {
+        let consumers = self.broker.consumers().consumers_of(own.place.shard);
+        if consumers.is_empty() {
+            return Ok(());
+        }
+        let query = pb::RelayConsumerLook {
+            ids: consumers.iter().map(|consumer| consumer.id).collect(),
+            ..pb::RelayConsumerLook::default()
+        };
+        for id in self.directory.query_consumers(first, query).await?.missing {
+            self.directory.remove_from(own, id).await?;
+        }
         Ok(())
     }
 
@@ -177,22 +195,14 @@ impl ConsumerReconciler {
         let Some((first, others)) = shards.split_first() else {
             return;
         };
-        let look = pb::RelayConsumerLook {
+        let with_revisions = pb::RelayConsumerLook {
             ids: consumers.iter().map(|consumer| consumer.id).collect(),
+            revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
             ..pb::RelayConsumerLook::default()
         };
-        let with_revisions = pb::RelayConsumerLook {
-            revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
-            ..look.clone()
-        };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
-            // A consumer is always created in the first shard before the others. If the first shard does not have it,
-            // it was deleted.
-            let found = self.directory.query_consumers(first, look).await;
-            for id in found.map(|found| found.missing).unwrap_or_default() {
-                // A failure is retried in the next round.
-                let _ = self.directory.remove_from(access, id).await;
-            }
+            // A failure is retried in the next round.
+            let _ = self.remove_deleted(first, access).await;
             let found = self.directory.query_consumers(first, with_revisions).await;
             let ahead = found.map(|found| found.missing).unwrap_or_default();
             for consumer in consumers.iter().filter(|consumer| ahead.contains(&consumer.id)) {

@@ -56,7 +56,7 @@ impl ShardMachine {
         set: &pb::SetConsumer,
     ) -> Result<Result<(), ConsumerConflict>, ViewError> {
         if set.complete_at_revision != 0 {
-            self.resume_interest(sink, set.complete_at_revision);
+            self.resume_deletions(sink, set.complete_at_revision);
             return Ok(Ok(()));
         }
         let consumer = set.consumer.clone().unwrap_or_default();
@@ -218,17 +218,23 @@ impl ShardMachine {
         self.config.follows || self.config.awaits_consumers
     }
 
-    /// Suspends interest retention if new settings have begun an epoch by a forced promotion. Shards import their
-    /// consumers independently, so this shard may have missed a creation or reset that the first shard has.
-    pub(super) fn suspend_interest(&mut self, did_await: bool, is_new_epoch: bool) {
-        let config = &mut self.config;
-        let may_lag = config.shard_index > 0 && config.retention() == RetentionPolicy::Interest;
-        config.awaits_consumers = may_lag && (did_await || (is_new_epoch && config.awaits_consumers));
+    /// Returns whether the first shard's consumers may need messages that this shard's consumers would delete after a
+    /// forced promotion. Shards import their consumers independently. This one may have missed a creation or a reset, or
+    /// the consumer to which a local one must yield.
+    pub(super) fn may_miss_consumers(&self, level: u32) -> bool {
+        let may_delete_early = match self.config.retention() {
+            RetentionPolicy::Unspecified | RetentionPolicy::Limits => false,
+            RetentionPolicy::Interest => Feature::SuspendedInterest.is_active(level),
+            RetentionPolicy::WorkQueue => {
+                Feature::CompleteCopies.is_active(level) && self.consumers.values().any(|state| !state.is_standby())
+            }
+        };
+        self.config.shard_index > 0 && may_delete_early
     }
 
-    /// Resumes interest retention, and schedules the deletions that were suspended. A scan of inherited messages must
-    /// finish first, because replacing it would enforce the size limits too early.
-    fn resume_interest(&mut self, sink: &mut dyn ShardSink, revision: u64) {
+    /// Schedules the deletions that a forced promotion has suspended. A scan of inherited messages must finish first,
+    /// because replacing it would enforce the size limits too early.
+    fn resume_deletions(&mut self, sink: &mut dyn ShardSink, revision: u64) {
         let epoch_start = self.mirror.epoch_start();
         let is_current = self.config.awaits_consumers && !self.config.follows && revision == self.revision.get();
         if !is_current
