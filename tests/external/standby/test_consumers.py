@@ -107,3 +107,17 @@ def test_local_consumer_does_not_take_the_jobs_of_a_lagging_shard(deployment, wi
 
     assert sorted(us.finish_jobs("orders", "worker", len(JOBS))) == sorted(JOBS)
     eventually(lambda: us.client.stream("orders").messages == 0, interval=0.5)
+
+
+def test_new_consumer_starts_before_a_job_whose_replacement_is_lost(deployment, wide_regions):
+    eu, us = wide_regions
+    create_stream(eu, us, "orders", shards=2, dedicated=True, retention="work-queue", max_per_subject=1)
+    shards = [eu.client.publish(f"orders.{job}", job, id=job).shard for job in JOBS]
+    deployment.hold_shard(eu, us, "orders", 1)
+    assert not eu.try_publish(f"orders.{JOBS[shards.index(1)]}", "unconfirmed")
+    eu.client.create_consumer("orders", "worker")
+    eventually(lambda: us.client.consumers("orders"))
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    assert sorted(us.finish_jobs("orders", "worker", len(JOBS))) == sorted(JOBS)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use super::start::{check_start_time, check_within_tail};
+use super::start::{check_start_time, check_within_tail, is_beginning};
 use super::{ResolvedConsumer, not_found, query_by_name, shard_report, unexpected};
 use crate::ServiceError;
 use crate::base::boxed;
@@ -13,6 +13,7 @@ use crate::broker::consume::key_of;
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, Consistency, ShardAccess};
 use crate::control::view::StreamView;
+use crate::model::Sequence;
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::read::resolve_start;
 use crate::resolver::StreamResolver;
@@ -280,6 +281,10 @@ impl ConsumerDirectory {
         };
         check_start_time(start.as_ref(), self.broker.clock().now_us()).await?;
         let starts = resolve_start(&self.broker, stream, shards, start.clone(), Consistency::Linearizable).await?;
+        if is_beginning(start.as_ref()) {
+            // A mirror can retain messages below the current floor, if their replacements have not reached it.
+            return Ok(vec![Sequence::FIRST.get(); starts.len()]);
+        }
         check_within_tail(stream, shards, start, &starts)?;
         // Check the other shards against `LAST_PER_SUBJECT_MAX` before the first shard commits. Their subject counts
         // can only decrease afterwards.

@@ -15,6 +15,10 @@ use crate::wire::v1;
 /// and the request waits until the start time.
 const CLOCK_SKEW_LIMIT: Duration = Duration::from_secs(2);
 
+pub(super) fn is_beginning(start: Option<&v1::StartPosition>) -> bool {
+    matches!(start.and_then(|start| start.at.as_ref()), None | Some(At::Beginning(_)))
+}
+
 /// Checks that the stream supports the start position. `start` overrides the position in `spec`.
 ///
 /// A work queue consumer must start at the beginning, because skipped messages would never be consumed or deleted.
@@ -34,9 +38,8 @@ pub(super) fn check_start(
         let what = "start: the consumer starts with the last message of each subject; leave it out";
         return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
-    let at = start.or(spec.start.as_ref()).and_then(|start| start.at.as_ref());
-    let is_beginning = !spec.last_per_subject && matches!(at, None | Some(At::Beginning(_)));
-    if is_beginning || stream.spec.retention() != v1::RetentionPolicy::WorkQueue {
+    let skips_nothing = !spec.last_per_subject && is_beginning(start.or(spec.start.as_ref()));
+    if skips_nothing || stream.spec.retention() != v1::RetentionPolicy::WorkQueue {
         return Ok(());
     }
     let what =
