@@ -39,6 +39,8 @@ def test_standby_changes_once_the_new_one_has_caught_up(deployment, lagging_stan
     eu, us, ap = lagging_standby
     assert eu.client.publish("orders", "before").mirrored
     assert eu.spec("orders").standby == "us"
+    # An edit that names no standby does not cancel the change.
+    eu.run("stream edit orders --durability mirrored")
 
     deployment.feed(eu, ap).set()
     eventually(lambda: all(one.spec("orders").standby == "ap" for one in (eu, us, ap)))

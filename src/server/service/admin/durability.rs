@@ -74,9 +74,12 @@ impl StreamHandler {
         }
         if !has_standby {
             spec.standby.clear();
-            paths.push("standby".to_owned());
         }
         self.resolve_standby(spec, &current.spec.standby).await?;
+        // An update that names the current standby would cancel a pending change.
+        if !has_standby && spec.standby != current.spec.standby {
+            paths.push("standby".to_owned());
+        }
         // The request may repeat one that has timed out. An operator's `lower-durability` sets a later time.
         let is_pending = current.lowered_until_us == Some(0) || !current.standby_change.former.is_empty();
         let is_only_durability = paths.iter().all(|path| path == "durability" || path == "standby");
