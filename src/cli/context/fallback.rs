@@ -23,32 +23,45 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_BYTES_MAX: u64 = 1_024;
+/// Positions in `/proc/PID/stat`, counted from the field after the command's name.
+const STAT_START_TIME: usize = 19;
+const STAT_IGNORED_SIGNALS: usize = 30;
 
-/// A job of a terminal. The commands of a script share one job, but a shell starts a new job for each typed command.
+/// The process that leads a job or a session. The commands of a script share one job, but a shell starts a new job for
+/// each typed command.
 #[derive(PartialEq, Serialize, Deserialize)]
-struct Job {
-    session: libc::pid_t,
-    group: libc::pid_t,
+struct Leader {
+    id: libc::pid_t,
+    /// Distinguishes processes with the same ID, for example in two containers. `None` if it is unknown.
+    start_time: Option<u64>,
+    /// An interactive shell ignores SIGTTOU, and a script does not. A script can become such a shell with `exec`.
+    is_interactive: bool,
 }
 
-impl Job {
-    /// Returns `None` if the process has no controlling terminal. Redirections do not affect the result.
-    #[allow(unsafe_code)]
-    fn current() -> Option<Self> {
-        File::open("/dev/tty").ok()?;
-        // SAFETY: these calls only return attributes of this process.
-        let (session, group) = unsafe { (libc::getsid(0), libc::getpgrp()) };
-        Some(Self { session, group })
+impl Leader {
+    fn with_id(id: libc::pid_t) -> Self {
+        let stat = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+        let fields = stat.rsplit(')').next().unwrap_or_default();
+        let number = |index| fields.split_whitespace().nth(index)?.parse::<u64>().ok();
+        let ignored = number(STAT_IGNORED_SIGNALS).unwrap_or(0);
+        Self {
+            id,
+            start_time: number(STAT_START_TIME),
+            is_interactive: ignored & (1 << (libc::SIGTTOU - 1)) != 0,
+        }
     }
 
-    /// Returns whether a script leads the job. A typed command leads its own job, and a typed `$(…)` runs in that of the
-    /// interactive shell. Unlike a script, such a shell ignores SIGTTOU.
+    /// Returns `None` if the process has no controlling terminal. Redirections do not affect the result.
+    #[allow(unsafe_code)]
+    fn of_job() -> Option<Self> {
+        File::open("/dev/tty").ok()?;
+        // SAFETY: the call only returns an attribute of this process.
+        Some(Self::with_id(unsafe { libc::getpgrp() }))
+    }
+
+    /// A typed command leads its own job, and a typed `$(…)` runs in that of the interactive shell.
     fn is_script(&self) -> bool {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.group)).unwrap_or_default();
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-        let is_leader = self.group as u32 == std::process::id();
-        !is_leader && ignored.is_some_and(|mask| mask & (1 << (libc::SIGTTOU - 1)) == 0)
+        self.id as u32 != std::process::id() && self.start_time.is_some() && !self.is_interactive
     }
 }
 
@@ -58,7 +71,7 @@ struct Fallback {
     /// Whether a command has already waited for [`STARTUP_TIMEOUT`].
     has_waited: bool,
     /// The job that ran `mainstem deploy`. The fallback applies only to commands with the same value.
-    job: Option<Job>,
+    job: Option<Leader>,
 }
 
 impl Fallback {
@@ -118,7 +131,7 @@ fn is_fallback(home: &Path, name: &str) -> bool {
 
 /// Makes a generated context the fallback if it is the first context, or renews it for another run of the script.
 pub(super) fn record(home: &Path, name: &str, is_first: bool) -> Result<(), Failure> {
-    let job = Job::current();
+    let job = Leader::of_job();
     let is_typed = job.as_ref().is_some_and(|job| !job.is_script());
     if is_typed || !(is_first || is_fallback(home, name)) {
         return Ok(());
@@ -149,7 +162,7 @@ pub(crate) fn load(servers: &[String]) -> Option<Context> {
     static REPLACES_DEFAULT: OnceLock<bool> = OnceLock::new();
 
     let home = config_dir().ok()?;
-    let fallback = Fallback::read(&home).filter(|fallback| fallback.job == Job::current())?;
+    let fallback = Fallback::read(&home).filter(|fallback| fallback.job == Leader::of_job())?;
     let context = load_in(&home, &fallback.context).ok()?;
     let applies = if servers.is_empty() {
         *REPLACES_DEFAULT.get_or_init(|| fallback.replaces_default(&home))

@@ -87,3 +87,14 @@ def test_typed_deploy_affects_no_script(run):
 def test_typed_substitutions_are_not_a_script(run):
     typed = "out=$($M deploy shop.toml 2>&1) && ! out=$($M stream ls 2>&1) && [[ $out == *127.0.0.1:7411* ]]"
     run(f"bash --norc -ic '{typed}'; true", terminal=True)
+
+
+def test_shell_that_replaces_a_script_is_not_a_script(run):
+    typed = "! out=$($M stream ls 2>&1) && [[ $out == *127.0.0.1:7411* ]]"
+    run(f"$M deploy shop.toml; exec bash --norc -ic '{typed}'", terminal=True)
+
+
+# Both scripts have the same process IDs, as in two containers.
+def test_script_in_a_terminal_does_not_affect_another_one(run):
+    run("$M deploy shop.toml; true", terminal=True)
+    run("fails_with 127.0.0.1:7411 reaches_region", terminal=True)
