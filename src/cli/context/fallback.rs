@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::output;
 
 const FILE: &str = "fallback-context";
-/// Time for which the first command waits for a local node, which the script may have started in the background.
+/// Time for which a session's first command waits for a local node, which the script may have started in the background.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,6 +59,12 @@ impl Leader {
         Some(Self::with_id(unsafe { libc::getpgrp() }))
     }
 
+    #[allow(unsafe_code)]
+    fn of_session() -> Self {
+        // SAFETY: the call only returns an attribute of this process.
+        Self::with_id(unsafe { libc::getsid(0) })
+    }
+
     /// A typed command leads its own job, and a typed `$(…)` runs in that of the interactive shell.
     fn is_script(&self) -> bool {
         self.id as u32 != std::process::id() && self.start_time.is_some() && !self.is_interactive
@@ -68,8 +74,8 @@ impl Leader {
 #[derive(Serialize, Deserialize)]
 struct Fallback {
     context: String,
-    /// Whether a command has already waited for [`STARTUP_TIMEOUT`].
-    has_waited: bool,
+    /// The last session in which a command has waited for [`STARTUP_TIMEOUT`].
+    waited_in: Option<Leader>,
     /// The job that ran `mainstem deploy`. The fallback applies only to commands with the same value.
     job: Option<Leader>,
 }
@@ -90,7 +96,7 @@ impl Fallback {
     fn replaces_default(mut self, home: &Path) -> bool {
         let started = Instant::now();
         while !has_local_node() {
-            if self.has_waited {
+            if self.waited_in == Some(Leader::of_session()) {
                 output::warning(format!(
                     "using context {0}, which `mainstem deploy` saved; select it with `mainstem context use {0}`",
                     self.context
@@ -99,7 +105,7 @@ impl Fallback {
             }
             std::thread::sleep(PROBE_INTERVAL);
             if started.elapsed() >= STARTUP_TIMEOUT {
-                self.has_waited = true;
+                self.waited_in = Some(Leader::of_session());
                 let _ = self.save(home);
             }
         }
@@ -138,7 +144,7 @@ pub(super) fn record(home: &Path, name: &str, is_first: bool) -> Result<(), Fail
     }
     let fallback = Fallback {
         context: name.to_owned(),
-        has_waited: false,
+        waited_in: None,
         job,
     };
     fallback.save(home)

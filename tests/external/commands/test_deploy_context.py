@@ -98,3 +98,8 @@ def test_shell_that_replaces_a_script_is_not_a_script(run):
 def test_script_in_a_terminal_does_not_affect_another_one(run):
     run("$M deploy shop.toml; true", terminal=True)
     run("fails_with 127.0.0.1:7411 reaches_region", terminal=True)
+
+
+def test_later_script_also_waits_for_its_local_node(run):
+    run("$M deploy shop.toml; fails_with 127.0.0.1:7511 reaches_region")
+    run("(sleep 0.5; exec $M server --data-dir local) & fails_with STREAM_NOT_FOUND reaches_region --connect-for 30s")
