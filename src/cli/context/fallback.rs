@@ -95,7 +95,16 @@ impl Fallback {
     /// Returns whether the context replaces the default address. Errors are ignored, because the directory may be read-only.
     fn replaces_default(mut self, home: &Path) -> bool {
         let started = Instant::now();
-        while !has_local_node() {
+        loop {
+            match probe_local_node() {
+                LocalNode::Absent => {}
+                LocalNode::Unknown => return false,
+                LocalNode::Running => {
+                    // Later commands must not reach the deployment when the local node stops.
+                    let _ = forget(home, &self.context);
+                    return false;
+                }
+            }
             if self.waited_in == Some(Leader::of_session()) {
                 output::warning(format!(
                     "using context {0}, which `mainstem deploy` saved; select it with `mainstem context use {0}`",
@@ -109,14 +118,19 @@ impl Fallback {
                 let _ = self.save(home);
             }
         }
-        // Later commands must not reach the deployment when the local node stops.
-        let _ = forget(home, &self.context);
-        false
     }
 }
 
-/// Returns whether a development node may be at the default address. A deployed node requires TLS, and does not count.
-fn has_local_node() -> bool {
+/// Whether a development node is at the default address. A deployed node requires TLS, and does not count.
+#[derive(PartialEq)]
+enum LocalNode {
+    Absent,
+    Running,
+    /// A process listens there, but has not responded.
+    Unknown,
+}
+
+fn probe_local_node() -> LocalNode {
     let probe = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect(DEFAULT_ADDRESS)?;
         socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
@@ -126,8 +140,10 @@ fn has_local_node() -> bool {
         Ok(response)
     };
     match probe() {
-        Ok(response) => !response.contains("this port speaks TLS"),
-        Err(error) => error.kind() != ErrorKind::ConnectionRefused,
+        Ok(response) if response.contains("this port speaks TLS") => LocalNode::Absent,
+        Ok(response) if !response.is_empty() => LocalNode::Running,
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => LocalNode::Absent,
+        Ok(_) | Err(_) => LocalNode::Unknown,
     }
 }
 
@@ -173,9 +189,9 @@ pub(crate) fn load(servers: &[String]) -> Option<Context> {
     let applies = if servers.is_empty() {
         *REPLACES_DEFAULT.get_or_init(|| fallback.replaces_default(&home))
     } else {
-        servers
-            .iter()
-            .all(|server| context.has_server(server) && !(server == DEFAULT_ADDRESS && has_local_node()))
+        servers.iter().all(|server| {
+            context.has_server(server) && (server != DEFAULT_ADDRESS || probe_local_node() == LocalNode::Absent)
+        })
     };
     applies.then_some(context)
 }

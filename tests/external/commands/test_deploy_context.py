@@ -103,3 +103,15 @@ def test_script_in_a_terminal_does_not_affect_another_one(run):
 def test_later_script_also_waits_for_its_local_node(run):
     run("$M deploy shop.toml; fails_with 127.0.0.1:7511 reaches_region")
     run("(sleep 0.5; exec $M server --data-dir local) & fails_with STREAM_NOT_FOUND reaches_region --connect-for 30s")
+
+
+def test_frozen_region_does_not_remove_the_fallback(run):
+    script = """
+        $M deploy shop.toml
+        start_region
+        kill -STOP $!
+        reaches_region --timeout 1s && exit 1
+        kill -CONT $!
+        reaches_region
+    """
+    run(script, port=7411)
