@@ -76,7 +76,12 @@ spec:
   template:
     metadata:
       labels: {{ $labels }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      {{- $annotations := .Values.podAnnotations }}
+      {{- with (.Values.serviceAccount | default dict).annotations }}
+      {{- $annotations = merge (dict "mainstem/service-account" (toJson . | sha256sum)) ($annotations | default dict) }}
+      # A cloud identity is injected when a pod is created, so a change must restart the pods.
+      {{- end }}
+      annotations: {{ toJson $annotations }}
     spec:
       {{- include "mainstem.podDefaults" . | nindent 6 }}
       {{- with include "mainstem.serviceAccount" . }}

@@ -147,6 +147,13 @@ def test_helm_service_account(values: str, name: str | None) -> None:
         assert "ServiceAccount" not in found
 
 
+def test_helm_restarts_the_nodes_for_another_cloud_identity() -> None:
+    values = "podAnnotations.team=shop,serviceAccount.create=true,serviceAccount.annotations.role="
+    old, new = (resources(values + role)["StatefulSet"]["spec"]["template"]["metadata"] for role in ("old", "new"))
+    assert old != new
+    assert new["annotations"]["team"] == "shop"
+
+
 @pytest.mark.parametrize(("section", "kind"), [("", "StatefulSet"), ("backup.", "Deployment")])
 def test_helm_extra_volumes(section: str, kind: str) -> None:
     found = resources(EXTRAS.format(section))
