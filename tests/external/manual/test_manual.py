@@ -196,6 +196,8 @@ class Terminal:
         free_ports = ["--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0"]
         if "--nats" in arguments:
             free_ports += ["--nats-listen", "127.0.0.1:0", "--nats-monitor-listen", "127.0.0.1:0"]
+        if "--kafka" in arguments:
+            free_ports += ["--kafka-listen", "127.0.0.1:0"]
         process, out, err = self.start(program(), *arguments, *free_ports)
 
         def printed() -> str:
