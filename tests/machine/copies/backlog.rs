@@ -5,7 +5,7 @@ use mainstem::machine::shard::KEPT_GAP_MAX;
 use mainstem::machine::{FEATURE_LEVEL, MirrorOutcome};
 use mainstem::model::Sequence;
 use mainstem_core::wire::internal::v1 as pb;
-use mainstem_core::wire::v1::ConsumerSpec;
+use mainstem_core::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
 
 use crate::support::copies::{Copy, item};
 
@@ -105,4 +105,40 @@ fn kafka_group_has_an_offset_while_its_position_is_withheld() {
         existing: None,
     });
     assert_eq!(mirror.statuses()[0].committed.as_ref().unwrap().next, 1);
+}
+
+#[test]
+fn size_limit_of_a_promoted_work_queue_waits_for_the_first_shard() {
+    let config = |follows, epoch_mark| pb::ShardConfig {
+        shard_index: 1,
+        retention: RetentionPolicy::WorkQueue.into(),
+        limits: Some(Limits {
+            max_messages: Some(3),
+            ..Default::default()
+        }),
+        follows,
+        epoch_mark,
+        awaits_consumers: epoch_mark > 0,
+        ..Default::default()
+    };
+    let mut origin = Copy::unchecked(config(false, 0));
+    origin.publish(1, vec![item(&[None, None, None], None)]);
+    let mut mirror = Copy::unchecked(config(true, 0));
+    mirror.mirror(&origin.part(Sequence::FIRST, 1));
+    mirror.set_consumer(pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(ConsumerSpec::default()),
+        ..Default::default()
+    });
+    assert_eq!(mirror.fetch(1, 3, 2), [1, 2, 3]);
+    mirror.acknowledge(1, &[2, 3], 2);
+
+    mirror.configure(config(false, 1));
+    mirror.publish(3, vec![item(&[None], None)]);
+    mirror.expire(3);
+    assert_eq!(Vec::from_iter(mirror.contents().into_keys()), [1, 2, 3, 4]);
+    mirror.reconcile(&mirror.statuses());
+    mirror.expire(3);
+    assert_eq!(Vec::from_iter(mirror.contents().into_keys()), [1, 4]);
 }

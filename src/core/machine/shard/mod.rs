@@ -35,7 +35,6 @@ use crate::machine::outcome::UpdateOutcome;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::{Epoch, GroupId, Revision, Sequence, ShardId, StreamId, TimeUs};
 use crate::wire::internal::v1 as pb;
-use crate::wire::v1::RetentionPolicy;
 use consumers::table::ConsumerTable;
 use dedup::Deduplication;
 use mirror::state::MirrorState;
@@ -314,7 +313,7 @@ impl ShardMachine {
             self.resolve_conflicts(sink);
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
-        self.config.awaits_consumers = did_await || (is_forced && self.may_miss_consumers(level));
+        self.set_awaits_consumers(did_await || (is_forced && self.may_miss_consumers(level)));
         self.switch_consumers(sink, level, did_follow, new_epoch);
         if new_epoch.is_some() {
             self.retention.inherit_surplus(&self.store, epoch_start);
@@ -325,10 +324,7 @@ impl ShardMachine {
         self.dedup.configure(sink, &self.config);
         self.retention.trim_history(view, sink, &mut self.store, level)?;
         let mut work = self.store.budget(level);
-        // A scan of the inherited messages would delete the jobs that only a local consumer has acknowledged.
-        let keeps_jobs = self.config.awaits_consumers && self.config.retention() == RetentionPolicy::WorkQueue;
         let is_scheduled = is_promoted
-            && !keeps_jobs
             && self
                 .retention
                 .schedule_inherited_scan(&self.store, &self.consumers, level);

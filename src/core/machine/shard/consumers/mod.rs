@@ -215,43 +215,50 @@ impl ShardMachine {
 
     /// Returns whether the shard keeps messages that its own consumers do not need, because there may be others.
     fn keeps_unneeded(&self) -> bool {
-        self.config.follows || self.config.awaits_consumers
+        let has_interest = self.config.retention() == RetentionPolicy::Interest;
+        self.config.follows || (has_interest && self.config.awaits_consumers)
     }
 
-    /// Returns whether the first shard's consumers may need messages that this shard's consumers would delete after a
-    /// forced promotion. Shards import their consumers independently. This one may have missed a creation or a reset, or
-    /// the consumer to which a local one must yield.
+    /// Returns whether the shard must adopt the first shard's consumers after a forced promotion. Shards import their
+    /// consumers independently, so they can disagree about any recent change, and about name conflicts.
     pub(super) fn may_miss_consumers(&self, level: u32) -> bool {
-        let may_delete_early = match self.config.retention() {
-            RetentionPolicy::Unspecified | RetentionPolicy::Limits => false,
-            RetentionPolicy::Interest => Feature::SuspendedInterest.is_active(level),
-            RetentionPolicy::WorkQueue => {
-                Feature::CompleteCopies.is_active(level) && self.consumers.values().any(|state| !state.is_standby())
+        let feature = match self.config.retention() {
+            RetentionPolicy::Interest => Feature::SuspendedInterest,
+            RetentionPolicy::Unspecified | RetentionPolicy::Limits | RetentionPolicy::WorkQueue => {
+                Feature::CompleteCopies
             }
         };
-        self.config.shard_index > 0 && may_delete_early
+        self.config.shard_index > 0 && feature.is_active(level)
     }
 
-    /// Schedules the deletions that a forced promotion has suspended. A scan of inherited messages must finish first,
-    /// because replacing it would enforce the size limits too early.
+    pub(super) fn set_awaits_consumers(&mut self, awaits: bool) {
+        self.config.awaits_consumers = awaits;
+        self.retention.update_bounds(&self.config);
+    }
+
+    /// Resumes the deletions that a forced promotion has suspended.
     fn resume_deletions(&mut self, sink: &mut dyn ShardSink, revision: u64) {
-        let epoch_start = self.mirror.epoch_start();
-        let is_current = self.config.awaits_consumers && !self.config.follows && revision == self.revision.get();
-        if !is_current
-            || self
-                .retention
-                .is_scanning_inherited(epoch_start, Feature::SuspendedInterest.version())
-        {
+        if !self.config.awaits_consumers || self.config.follows || revision != self.revision.get() {
             return;
         }
-        self.config.awaits_consumers = false;
-        // Without local consumers, the inherited messages are kept for the consumers of the previous writer.
-        let first = if self.consumers.is_empty() {
-            epoch_start
-        } else {
-            self.store.floor()
-        };
-        self.retention.schedule_scan_from(&self.store, first);
+        if self.config.retention() == RetentionPolicy::Interest {
+            let epoch_start = self.mirror.epoch_start();
+            // Replacing a scan of the inherited messages would enforce the size limits too early.
+            if self
+                .retention
+                .is_scanning_inherited(epoch_start, Feature::SuspendedInterest.version())
+            {
+                return;
+            }
+            // Without local consumers, the inherited messages are kept for the consumers of the previous writer.
+            let first = if self.consumers.is_empty() {
+                epoch_start
+            } else {
+                self.store.floor()
+            };
+            self.retention.schedule_scan_from(&self.store, first);
+        }
+        self.set_awaits_consumers(false);
         self.write(sink);
     }
 

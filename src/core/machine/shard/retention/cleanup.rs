@@ -96,9 +96,11 @@ impl Retention {
         store: &MessageStore,
         consumers: &ConsumerTable,
         epoch_start: Sequence,
-
         work: &mut WorkBudget,
     ) -> Result<Vec<Range<u64>>, ViewError> {
+        if self.bounds.postpones_scan {
+            return Ok(Vec::new());
+        }
         let left = self.unchecked.start.max(store.floor().get())..self.unchecked.end;
         let checks_subjects = self.bounds.max_per_subject > 0 && self.is_scanning_inherited(epoch_start, work.level());
         let first = if store.messages() == 0 || left.is_empty() {

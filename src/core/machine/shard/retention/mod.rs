@@ -33,6 +33,9 @@ pub(super) struct Bounds {
     policy: RetentionPolicy,
     max_per_subject: usize,
     may_delete: bool,
+    /// A promoted work queue does not know yet whose acks count, so its scan waits. So do the size limits, which would
+    /// otherwise delete unfinished jobs in place of finished ones.
+    postpones_scan: bool,
     expires_by_ttl: bool,
     has_delete_markers: bool,
     compact_after_us: Option<u64>,
@@ -61,6 +64,7 @@ impl Bounds {
             policy: config.retention(),
             max_per_subject: config.max_per_subject as usize,
             may_delete,
+            postpones_scan: config.awaits_consumers && config.retention() == RetentionPolicy::WorkQueue,
             expires_by_ttl: config.allow_ttl && !config.sealed,
             has_delete_markers: config.delete_marker_ttl_us != 0,
             compact_after_us: if may_delete { config.compact_after_us } else { None },
@@ -116,10 +120,14 @@ impl Retention {
 
     /// Applies new settings. A change of the limits cancels the surplus.
     pub fn configure(&mut self, old: &pb::ShardConfig, new: &pb::ShardConfig) {
-        self.bounds = Bounds::of(new);
+        self.update_bounds(new);
         if new.limits != old.limits {
             self.surplus = Surplus::default();
         }
+    }
+
+    pub fn update_bounds(&mut self, config: &pb::ShardConfig) {
+        self.bounds = Bounds::of(config);
     }
 
     pub fn bounds(&self) -> &Bounds {
@@ -170,9 +178,11 @@ impl Retention {
     /// Returns whether an expiry command has work to do regardless of the time: enforcing size limits, trimming fully
     /// deleted batches, or continuing a scan for unneeded or excess messages.
     pub fn has_pending_work(&self, store: &MessageStore, epoch_start: Sequence) -> bool {
-        Rule::Limits(self.size_limits(epoch_start)).wants(store)
-            || store.is_unsettled()
-            || self.is_cleaning_up()
-            || self.is_trimming_history(store)
+        let can_make_space = if self.is_cleaning_up() {
+            !self.bounds.postpones_scan
+        } else {
+            Rule::Limits(self.size_limits(epoch_start)).wants(store)
+        };
+        can_make_space || store.is_unsettled() || self.is_trimming_history(store)
     }
 }
