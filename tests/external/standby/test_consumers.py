@@ -121,3 +121,20 @@ def test_new_consumer_starts_before_a_job_whose_replacement_is_lost(deployment, 
     us.fail_over(eu)
 
     assert sorted(us.finish_jobs("orders", "worker", len(JOBS))) == sorted(JOBS)
+
+
+def test_failover_that_undoes_a_filter_edit_skips_no_message(deployment, wide_regions):
+    eu, us = wide_regions
+    create_stream(eu, us, "orders", shards=2, dedicated=True)
+    eu.client.create_consumer("orders", "billing")
+    assert {eu.client.publish(f"orders.{job}", job, id=job).shard for job in JOBS} == {0, 1}
+    deployment.hold_shard(eu, us, "orders", 0)
+    assert "NOT_SETTLED" in eu.run("consumer edit orders billing --filter orders.other", succeeds=False)
+    with eu.client.consumer("orders", "billing") as worker:
+        assert not worker.fetch(1, wait=1)
+    eventually(lambda: us.client.consumer_info("orders", "billing").proto.shards[1].ack_floor > 1)
+    deployment.lose(eu)
+    us.fail_over(eu)
+
+    eventually(lambda: us.client.consumer_info("orders", "billing").proto.shards[1].ack_floor == 1, interval=0.5)
+    assert sorted(us.finish_jobs("orders", "billing", len(JOBS))) == sorted(JOBS)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use mainstem_protocol::feature::Feature;
 
 use super::start::{check_start_time, check_within_tail, is_beginning};
 use super::{ResolvedConsumer, not_found, query_by_name, shard_report, unexpected};
@@ -186,6 +187,9 @@ impl ConsumerDirectory {
             next,
             earlier,
             earlier_keys,
+            // A Kafka group would lose its offset.
+            undoes_lost_changes: spec.kafka_group.is_empty()
+                && Feature::CompleteCopies.is_active(self.broker.view().feature_level()),
             ..pb::SetConsumer::default()
         };
         loop {

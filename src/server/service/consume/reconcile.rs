@@ -28,6 +28,15 @@ const REVISION_STEPS_MAX: u64 = 64;
 /// Maximum number of shards that fetch their consumers from a first shard concurrently.
 const COMPLETIONS_MAX: usize = 32;
 
+/// Returns a query for those of `consumers` that a shard does not have, or has at a lower revision.
+fn revisions_query(consumers: &[pb::ConsumerRecord]) -> pb::RelayConsumerLook {
+    pb::RelayConsumerLook {
+        ids: consumers.iter().map(|consumer| consumer.id).collect(),
+        revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
+        ..pb::RelayConsumerLook::default()
+    }
+}
+
 /// The background task that deletes inactive consumers and repairs shards that missed a change.
 pub struct ConsumerReconciler {
     pub(crate) broker: Arc<Broker>,
@@ -111,7 +120,7 @@ impl ConsumerReconciler {
                 query.after = record.spec.ok_or_else(unexpected)?.name;
             }
         }
-        self.remove_deleted(first, own).await?;
+        self.undo_extra_changes(first, own, &shards).await?;
         let complete = pb::SetConsumer {
             shard_id: shard.get(),
             complete_at_revision: revision,
@@ -123,21 +132,33 @@ impl ConsumerReconciler {
         Ok(())
     }
 
-    /// Removes the consumers of `own` that the first shard does not have. They were deleted, because a consumer is always
-    /// created in the first shard before the others.
-    async fn remove_deleted(&self, first: &ShardAccess, own: &ShardAccess) -> Result<(), ServiceError> {
+    /// Undoes the creations and changes that `own` has, but the first shard does not.
+    async fn undo_extra_changes(
+        &self,
+        first: &ShardAccess,
+        own: &ShardAccess,
+        shards: &[ShardAccess],
+    ) -> Result<(), ServiceError> {
         let consumers = self.broker.consumers().consumers_of(own.place.shard);
         if consumers.is_empty() {
             return Ok(());
         }
-        let query = pb::RelayConsumerLook {
-            ids: consumers.iter().map(|consumer| consumer.id).collect(),
-            ..pb::RelayConsumerLook::default()
+        let by_revision = revisions_query(&consumers);
+        let by_id = pb::RelayConsumerLook {
+            revisions: Vec::new(),
+            ..by_revision.clone()
         };
-        for id in self.directory.query_consumers(first, query).await?.missing {
+        // A consumer is always created in the first shard before the others. If the first shard does not have it, it
+        // was deleted.
+        for id in self.directory.query_consumers(first, by_id).await?.missing {
             self.directory.remove_from(own, id).await?;
         }
-        Ok(())
+        let ahead = self.directory.query_consumers(first, by_revision).await?.missing;
+        let mut outcome = Ok(());
+        for consumer in consumers.iter().filter(|consumer| ahead.contains(&consumer.id)) {
+            outcome = outcome.and(self.raise_revision(first, shards, consumer).await);
+        }
+        outcome
     }
 
     /// Deletes a consumer if all shards agree that it is inactive. One shard is not enough, because an active client
@@ -195,22 +216,12 @@ impl ConsumerReconciler {
         let Some((first, others)) = shards.split_first() else {
             return;
         };
-        let with_revisions = pb::RelayConsumerLook {
-            ids: consumers.iter().map(|consumer| consumer.id).collect(),
-            revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
-            ..pb::RelayConsumerLook::default()
-        };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
             // A failure is retried in the next round.
-            let _ = self.remove_deleted(first, access).await;
-            let found = self.directory.query_consumers(first, with_revisions).await;
-            let ahead = found.map(|found| found.missing).unwrap_or_default();
-            for consumer in consumers.iter().filter(|consumer| ahead.contains(&consumer.id)) {
-                // A failure is retried in the next round.
-                let _ = self.raise_revision(first, &shards, consumer).await;
-            }
+            let _ = self.undo_extra_changes(first, access, &shards).await;
             return;
         }
+        let with_revisions = revisions_query(&consumers);
         // Update the shards concurrently, so that an unreachable shard does not delay the others. Never write to the
         // first shard, because that could restore a consumer that was deleted in the meantime.
         let set = others.iter().map(async |access| {

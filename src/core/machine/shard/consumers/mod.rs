@@ -24,6 +24,15 @@ use crate::wire::v1::RetentionPolicy;
 pub use standby::IMPORT_PARTS_MAX;
 pub use table::ConsumerConflict;
 
+/// Returns whether the position of the consumer `own` is invalid under its `new` record.
+fn needs_reset(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord, set: &pb::SetConsumer) -> bool {
+    // A reset that the shard has missed can arrive with any later update.
+    let has_missed_reset = own.reset_revision < new.reset_revision;
+    // A forced promotion can lose a change that has made the consumer skip messages in this shard.
+    let has_lost_change = own.reset_revision > new.reset_revision || own.filter_revision > new.filter_revision;
+    has_missed_reset || (has_lost_change && set.undoes_lost_changes)
+}
+
 impl ShardMachine {
     /// Loads the shard's consumers from their stored records, which must be sorted by consumer ID and record number.
     pub fn with_consumers(mut self, records: &[((u64, u64), Bytes)]) -> Result<Self, LoadError> {
@@ -95,9 +104,7 @@ impl ShardMachine {
         match self.consumers.get_mut(id) {
             // This revision or a newer one was already applied, so there is nothing to do.
             Some(state) if state.consumer().revision >= consumer.revision => return Ok(Ok(())),
-            // The consumer was reset, and this shard has not applied the reset yet. The reset can arrive with any later
-            // update.
-            Some(state) if state.consumer().reset_revision < consumer.reset_revision => {
+            Some(state) if needs_reset(state.consumer(), &consumer, set) => {
                 sink.drop_consumer(shard, id);
                 self.consumers.update_filters(id, |state| {
                     state.reset(consumer, begin);
