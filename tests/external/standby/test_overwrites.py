@@ -147,15 +147,15 @@ def test_recent_deletion_precedes_a_confirmation_after_a_reconnection(deployment
 
 
 @pytest.mark.parametrize(
-    ("durability", "limit", "removal"),
+    ("durability", "limit", "change"),
     [
         ("mirrored", {"max_per_subject": 1}, None),
-        ("mirrored", {"max_messages": 14}, "--max-messages none"),
-        ("quorum", {"max_per_subject": 1}, "--max-per-subject 0"),
+        ("mirrored", {"max_messages": 14}, "region lower-durability --standby us --yes"),
+        ("quorum", {"max_per_subject": 1}, "stream edit orders --max-per-subject 0"),
     ],
-    ids=["overwritten", "displaced-by-a-former-limit", "overwritten-by-a-former-limit"],
+    ids=["overwritten", "displaced-before-the-level-was-lowered", "overwritten-by-a-former-limit"],
 )
-def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, durability, limit, removal):
+def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, durability, limit, change):
     eu, us = regions
     create_stream(eu, us, "orders", durability, retention="work-queue", **limit)
     eu.client.create_consumer("orders", "worker")
@@ -172,8 +172,8 @@ def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, durabi
             pytest.skip("the machine is too busy to store the backlog in time")
     with eu.client.consumer("orders", "worker") as worker:
         assert [job.payload for job in worker.fetch(1, wait=1.5)] == [b"second"]
-    if removal:
-        eu.run(f"stream edit orders {removal}", succeeds=durability == "quorum")
+    if change:
+        eu.run(change)
     feed.disconnect()
     feed.set(allowance=8_000_000, rate=2_000_000)
     eventually(feed.is_exhausted)

@@ -6,7 +6,7 @@ use super::ShardMachine;
 use crate::machine::port::ShardSink;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
-use crate::wire::v1::CopyCompleteness;
+use crate::wire::v1::{CopyCompleteness, DiscardPolicy};
 
 /// The sequences that mirrored durability depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,9 +78,13 @@ impl Confirmations {
     }
 }
 
-/// Returns whether a shard with these settings deletes messages in favour of later ones.
+/// Returns whether a shard with these settings deletes messages in favour of later ones. A size limit counts only with
+/// mirrored durability, under which an unconfirmed message must not cost the standby a confirmed one.
 fn replaces_messages(config: &pb::ShardConfig) -> bool {
-    config.max_per_subject > 0
+    let limits = config.limits.unwrap_or_default();
+    let displaces = limits.discard() != DiscardPolicy::New && limits.max_bytes.or(limits.max_messages).is_some();
+    (config.mirrored && displaces)
+        || config.max_per_subject > 0
         || config.allow_rollup
         || config.allow_schedules
         || config.compact_after_us.is_some()

@@ -116,8 +116,7 @@ impl SealWatch {
 /// lost. Earlier settings count too.
 fn replaced_below(broker: &Broker, access: &ShardAccess) -> Sequence {
     let stream = broker.view().stream_of(access.place.shard);
-    // With mirrored durability, that includes the messages that a size limit has displaced.
-    if stream.is_some_and(|stream| stream.spec.replaces_messages() || stream.awaits_standby()) {
+    if stream.is_some_and(|stream| stream.spec.replaces_messages()) {
         Sequence::new(u64::MAX)
     } else {
         access.positions().standby.replaced_below
