@@ -109,18 +109,21 @@ def test_local_consumer_does_not_take_the_jobs_of_a_lagging_shard(deployment, wi
     eventually(lambda: us.client.stream("orders").messages == 0, interval=0.5)
 
 
-def test_new_consumer_starts_before_a_job_whose_replacement_is_lost(deployment, wide_regions):
+def test_new_consumers_start_before_a_message_whose_replacement_is_lost(deployment, wide_regions):
     eu, us = wide_regions
-    create_stream(eu, us, "orders", shards=2, dedicated=True, retention="work-queue", max_per_subject=1)
+    create_stream(eu, us, "orders", shards=2, dedicated=True, max_per_subject=1)
     shards = [eu.client.publish(f"orders.{job}", job, id=job).shard for job in JOBS]
     deployment.hold_shard(eu, us, "orders", 1)
     assert not eu.try_publish(f"orders.{JOBS[shards.index(1)]}", "unconfirmed")
-    eu.client.create_consumer("orders", "worker")
-    eventually(lambda: us.client.consumers("orders"))
+    starts = ["beginning", "1h"]
+    for start in starts:
+        eu.run(f"consumer create orders from-{start} --from {start}")
+    eventually(lambda: len(us.client.consumers("orders")) == len(starts))
     deployment.lose(eu)
     us.fail_over(eu)
 
-    assert sorted(us.finish_jobs("orders", "worker", len(JOBS))) == sorted(JOBS)
+    for start in starts:
+        assert sorted(us.finish_jobs("orders", f"from-{start}", len(JOBS))) == sorted(JOBS)
 
 
 def test_failover_that_undoes_a_filter_edit_skips_no_message(deployment, wide_regions):

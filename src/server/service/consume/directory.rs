@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use mainstem_protocol::feature::Feature;
 
-use super::start::{check_start_time, check_within_tail, is_beginning};
+use super::start::{check_start_time, check_within_tail, depends_on_floor};
 use super::{ResolvedConsumer, not_found, query_by_name, shard_report, unexpected};
 use crate::ServiceError;
 use crate::base::boxed;
@@ -285,10 +285,10 @@ impl ConsumerDirectory {
         };
         check_start_time(start.as_ref(), self.broker.clock().now_us()).await?;
         let starts = resolve_start(&self.broker, stream, shards, start.clone(), Consistency::Linearizable).await?;
-        if is_beginning(start.as_ref()) {
-            // A mirror can retain messages below the current floor, if their replacements have not reached it.
-            return Ok(vec![Sequence::FIRST.get(); starts.len()]);
-        }
+        let counts_retained = start
+            .as_ref()
+            .and_then(|start| start.at.as_ref())
+            .is_none_or(depends_on_floor);
         check_within_tail(stream, shards, start, &starts)?;
         // Check the other shards against `LAST_PER_SUBJECT_MAX` before the first shard commits. Their subject counts
         // can only decrease afterwards.
@@ -297,7 +297,15 @@ impl ConsumerDirectory {
                 self.last_messages(access, spec, start.get()).await?;
             }
         }
-        Ok(starts.iter().map(|start| start.get()).collect())
+        let recorded = shards.iter().zip(starts).map(|(access, start)| {
+            // A mirror can retain messages below the floor, if their replacements have not reached it.
+            if counts_retained && start <= access.positions().floor {
+                Sequence::FIRST
+            } else {
+                start
+            }
+        });
+        Ok(recorded.map(Sequence::get).collect())
     }
 
     /// Returns the last message of each subject below the sequence `below`, as `(first sequence, count)` pairs. For a

@@ -15,8 +15,9 @@ use crate::wire::v1;
 /// and the request waits until the start time.
 const CLOCK_SKEW_LIMIT: Duration = Duration::from_secs(2);
 
-pub(super) fn is_beginning(start: Option<&v1::StartPosition>) -> bool {
-    matches!(start.and_then(|start| start.at.as_ref()), None | Some(At::Beginning(_)))
+/// Returns whether a start position resolves to a later sequence if the oldest messages are deleted.
+pub(super) fn depends_on_floor(at: &At) -> bool {
+    matches!(at, At::Beginning(_) | At::TimeUs(_) | At::Last(_))
 }
 
 /// Checks that the stream supports the start position. `start` overrides the position in `spec`.
@@ -38,8 +39,9 @@ pub(super) fn check_start(
         let what = "start: the consumer starts with the last message of each subject; leave it out";
         return Err(ServiceError::new(reason::BAD_CONSUMER, what));
     }
-    let skips_nothing = !spec.last_per_subject && is_beginning(start.or(spec.start.as_ref()));
-    if skips_nothing || stream.spec.retention() != v1::RetentionPolicy::WorkQueue {
+    let at = start.or(spec.start.as_ref()).and_then(|start| start.at.as_ref());
+    let is_beginning = !spec.last_per_subject && matches!(at, None | Some(At::Beginning(_)));
+    if is_beginning || stream.spec.retention() != v1::RetentionPolicy::WorkQueue {
         return Ok(());
     }
     let what =
