@@ -135,3 +135,19 @@ def test_backup_has_the_messages_that_a_rebuild_restores(deployment, regions, tm
     eu.run(f"backup run nightly --to {tmp_path}/backups")
     eu.run(f"backup restore orders --from {tmp_path}/backups --as restored")
     assert eu.payloads("restored") == subjects
+
+
+def test_failback_keeps_ids_that_only_the_old_region_has_purged(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", retention="work-queue", duplicate_window=3600)
+    eu.client.create_consumer("orders", "worker")
+    publish_jobs(eu)
+    deployment.cut(eu, us)
+    us.fail_over(eu)
+    eu.run("stream purge orders --yes")
+    assert us.finish_jobs("orders", "worker", len(JOBS)) == JOBS
+    deployment.heal(eu, us)
+    eu.wait_for_takeover("orders")
+    eu.fail_back(us)
+
+    assert all(ack.duplicate for ack in publish_jobs(eu))

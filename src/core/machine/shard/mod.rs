@@ -50,7 +50,7 @@ pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX};
 pub use epochs::Epochs;
 pub use expire::ExpiryDeadlines;
 pub use ids::deleted::{dedup_page, is_valid_id_page, select_ids};
-pub use ids::mirrored::{PurgesSent, known_ids};
+pub use ids::mirrored::{PurgesSent, has_ids_of, known_ids};
 pub use ids::uncertain::mark_uncertain_from;
 pub use lookup::history::{last_of_subject_now, messages_of_subject};
 pub use lookup::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};

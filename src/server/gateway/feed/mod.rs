@@ -5,6 +5,7 @@
 pub(crate) mod changes;
 mod consumers;
 mod deletions;
+mod inherited_ids;
 pub(crate) mod source;
 
 use std::time::Duration;
@@ -85,6 +86,10 @@ pub(super) async fn follow(
     if let Some(from) = request.deleted_from {
         let page = local.deletions(&access, Sequence::new(from)).await?;
         return Ok(futures_util::stream::iter([Ok(page)]).boxed());
+    }
+    if request.inherited_ids {
+        let report = inherited_ids::report(&broker, &stream, &access).await?;
+        return Ok(futures_util::stream::iter([Ok(report)]).boxed());
     }
     if request.probe {
         return Ok(futures_util::stream::empty().boxed());

@@ -16,12 +16,14 @@ use super::error::MirrorError;
 use super::status::Progress;
 use super::store::ShardWriter;
 use crate::base::Backoff;
+use crate::broker::ShardAccess;
 use crate::control::failover;
 use crate::control::operations::LinkError;
 use crate::error::CallError;
 use crate::link::{LinkSet, follow_request};
 use crate::liveness::FeedError;
 use crate::machine::Epochs;
+use crate::machine::shard::has_ids_of;
 use crate::model::Sequence;
 use crate::raft::ShardHandle;
 use crate::wire::internal::{self as pb, CopyVerdict};
@@ -55,7 +57,9 @@ pub(super) fn describe_missing(shard: &ShardHandle, origin: &Origin) -> String {
         }
         None => String::new(),
     };
-    format!("this copy is missing messages that the copy in {origin:?} has, and will be rebuilt{condition}")
+    format!(
+        "this copy is missing messages or message IDs that the copy in {origin:?} has, and will be rebuilt{condition}"
+    )
 }
 
 pub(super) struct Repair<'a> {
@@ -130,8 +134,8 @@ impl Repair<'_> {
             async move { Ok(self.links.first_frame(&origin.cluster, request).await?) }
         };
         match first_missing(own_page, their_page).await {
-            Ok(None) => Ok(CopyVerdict::Matches),
-            Ok(Some(_)) => Ok(CopyVerdict::MissingMessages),
+            Ok(None) if self.has_inherited_ids(access, &request).await? => Ok(CopyVerdict::Matches),
+            Ok(_) => Ok(CopyVerdict::MissingMessages),
             // An earlier release lists no deletions.
             Err(MirrorError::Call(CallError::Feed(FeedError::Closed))) => {
                 let floor = shard.positions().floor.get();
@@ -149,6 +153,29 @@ impl Repair<'_> {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Returns false if this cluster has purged or expired IDs that the origin has kept since a forced promotion.
+    async fn has_inherited_ids(&self, access: &ShardAccess, request: &pb::FollowRequest) -> Result<bool, LinkError> {
+        let ShardWriter {
+            local, origin, shard, ..
+        } = self.writer;
+        let state = shard.positions().standby;
+        // A former writer has made no first copy. A rebuilt mirror has, and so is never rebuilt again for its IDs.
+        let was_writer = state.initial_tail.get() == 0;
+        let completeness = state.completeness(origin.epoch, local.broker.view().feature_level());
+        if !was_writer || completeness.defect().is_none() {
+            return Ok(true);
+        }
+        let own = local.broker.mirroring().known_ids(access).await?;
+        let request = pb::FollowRequest {
+            inherited_ids: true,
+            probe: true,
+            ..request.clone()
+        };
+        let report = self.links.first_frame(&origin.cluster, request).await?;
+        let range = report.floor..report.tail;
+        Ok(report.ids.is_none_or(|theirs| has_ids_of(&own, &theirs, range)))
     }
 
     async fn record(&self, verdict: CopyVerdict) -> Result<(), LinkError> {

@@ -108,3 +108,13 @@ impl OriginIds {
         sequence.get() < self.upto && !is_known
     }
 }
+
+/// Returns whether `own` has every ID that `origin` has for the sequences in `range`.
+pub fn has_ids_of(own: &pb::KnownIds, origin: &pb::KnownIds, range: Range<u64>) -> bool {
+    let runs = OriginIds::of(origin).runs;
+    OriginIds::of(own).gaps().into_iter().all(|gap| {
+        let gap = gap.start.max(range.start)..gap.end.min(range.end);
+        let next = runs.get(runs.partition_point(|run| run.end <= gap.start));
+        gap.is_empty() || next.is_none_or(|run| run.start >= gap.end)
+    })
+}
