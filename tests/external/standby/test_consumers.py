@@ -126,7 +126,8 @@ def test_new_consumers_start_before_a_message_whose_replacement_is_lost(deployme
         assert sorted(us.finish_jobs("orders", f"from-{start}", len(JOBS))) == sorted(JOBS)
 
 
-def test_failover_that_undoes_a_filter_edit_skips_no_message(deployment, wide_regions):
+@pytest.mark.parametrize("reuses_revision", [False, True])
+def test_failover_that_undoes_a_filter_edit_skips_no_message(deployment, wide_regions, reuses_revision):
     eu, us = wide_regions
     create_stream(eu, us, "orders", shards=2, dedicated=True)
     eu.client.create_consumer("orders", "billing")
@@ -137,7 +138,9 @@ def test_failover_that_undoes_a_filter_edit_skips_no_message(deployment, wide_re
         assert not worker.fetch(1, wait=1)
     eventually(lambda: us.client.consumer_info("orders", "billing").proto.shards[1].ack_floor > 1)
     deployment.lose(eu)
-    us.fail_over(eu)
+    us.client.promote_mirror("orders", force=True)
+    if reuses_revision:
+        eventually(lambda: us.client.update_consumer("orders", "billing", ack_wait=45))
 
     eventually(lambda: us.client.consumer_info("orders", "billing").proto.shards[1].ack_floor == 1, interval=0.5)
     assert sorted(us.finish_jobs("orders", "billing", len(JOBS))) == sorted(JOBS)

@@ -1,6 +1,6 @@
 //! Deletes inactive consumers, and reconciles consumers across a stream's shards.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
-use crate::wire::consumer_spec::RECORDS_PER_QUERY;
+use crate::wire::consumer_spec::{RECORDS_PER_QUERY, is_same_change};
 use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
@@ -102,7 +102,7 @@ impl ConsumerReconciler {
             return Ok(());
         }
         let known = consumers.consumers_of(shard).into_iter();
-        let known: BTreeSet<_> = known.map(|record| (record.id, record.revision)).collect();
+        let known: BTreeMap<_, _> = known.map(|record| (record.id, record)).collect();
         let mut query = pb::RelayConsumerLook {
             max: RECORDS_PER_QUERY,
             ..pb::RelayConsumerLook::default()
@@ -114,7 +114,7 @@ impl ConsumerReconciler {
             }
             for report in page {
                 let record = report.consumer.ok_or_else(unexpected)?;
-                if !known.contains(&(record.id, record.revision)) {
+                if !known.get(&record.id).is_some_and(|own| is_same_change(own, &record)) {
                     self.directory.copy_to_shard(first, own, &record).await?;
                 }
                 query.after = record.spec.ok_or_else(unexpected)?.name;

@@ -19,18 +19,33 @@ use crate::machine::advisories::{ADVISORY_QUEUE_ID, AdvisoryQueue};
 use crate::machine::consumer::{Consumed, ConsumerState, Finished};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
+use crate::wire::consumer_spec::is_same_change;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
 pub use standby::IMPORT_PARTS_MAX;
 pub use table::ConsumerConflict;
 
+/// Returns whether a shard with the consumer `own` has nothing to learn from the record `new`.
+fn is_current(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord, set: &pb::SetConsumer) -> bool {
+    // After a forced promotion, the first shard reuses the revision of a change that only other shards have received.
+    let is_other_change = set.undoes_lost_changes && !is_same_change(own, new);
+    own.revision > new.revision || (own.revision == new.revision && !is_other_change)
+}
+
+/// Returns whether `own` has a reset or a filter edit that is not part of the history of `new`.
+fn has_lost_change(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord) -> bool {
+    let has_other_start = own.reset_start != new.reset_start;
+    let has_other_filters = own.spec.as_ref().map(|spec| &spec.filters) != new.spec.as_ref().map(|spec| &spec.filters);
+    own.reset_revision > new.reset_revision
+        || own.filter_revision > new.filter_revision
+        || (own.reset_revision == new.reset_revision && has_other_start)
+        || (own.filter_revision == new.filter_revision && has_other_filters)
+}
+
 /// Returns whether the position of the consumer `own` is invalid under its `new` record.
 fn needs_reset(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord, set: &pb::SetConsumer) -> bool {
-    // A reset that the shard has missed can arrive with any later update.
-    let has_missed_reset = own.reset_revision < new.reset_revision;
-    // A forced promotion can lose a change that has made the consumer skip messages in this shard.
-    let has_lost_change = own.reset_revision > new.reset_revision || own.filter_revision > new.filter_revision;
-    has_missed_reset || (has_lost_change && set.undoes_lost_changes)
+    // A reset that the shard has missed can arrive with any later update. A lost change may have skipped messages.
+    own.reset_revision < new.reset_revision || (set.undoes_lost_changes && has_lost_change(own, new))
 }
 
 impl ShardMachine {
@@ -102,8 +117,7 @@ impl ShardMachine {
                 .clamp(self.store.floor(), self.store.tail()),
         };
         match self.consumers.get_mut(id) {
-            // This revision or a newer one was already applied, so there is nothing to do.
-            Some(state) if state.consumer().revision >= consumer.revision => return Ok(Ok(())),
+            Some(state) if is_current(state.consumer(), &consumer, set) => return Ok(Ok(())),
             Some(state) if needs_reset(state.consumer(), &consumer, set) => {
                 sink.drop_consumer(shard, id);
                 self.consumers.update_filters(id, |state| {
