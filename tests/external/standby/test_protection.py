@@ -149,3 +149,19 @@ def test_third_region_that_follows_the_standby_refuses_a_failover(deployment, re
     deployment.lose(us)
 
     assert "--ignore-standby" in ap.run("mirror promote orders --force --yes", succeeds=False)
+
+
+def test_third_region_replaces_a_lost_writer_as_the_standby(deployment, regions):
+    eu, us = regions
+    ap = deployment.add("ap")
+    create_stream(eu, us, "orders")
+    ap.client.create_mirror("orders", "eu")
+    assert eu.client.publish("orders", "first", id="1").mirrored
+    eventually(lambda: ap.tail("orders") == 2)
+    deployment.lose(eu)
+    us.client.promote_mirror("orders", force=True)
+    eventually(lambda: ap.client.stream("orders").proto.written_in == "us")
+    us.run("stream edit orders --standby ap", succeeds=None)
+
+    eventually(lambda: us.is_level_in_force("orders") and ap.spec("orders").standby == "ap")
+    assert us.client.publish("orders", "second", id="2").mirrored

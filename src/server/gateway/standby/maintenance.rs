@@ -79,7 +79,11 @@ impl Gateway {
             let standby = required.get(&stream.spec.namespace, &stream.spec.name);
             match standby.filter(|_| !stream.spec.is_mirrored() && stream.written_elsewhere().is_none()) {
                 Some(standby) => steps.push((stream, Step::Raise(standby.to_owned()))),
-                None if stream.is_lowered() => steps.push((stream, Step::Restore)),
+                // An unannounced standby confirms nothing, and with the level in force only the former one can permit the
+                // announcement.
+                None if stream.is_lowered() && stream.standby_change.former.is_empty() => {
+                    steps.push((stream, Step::Restore))
+                }
                 None => {}
             }
         }
