@@ -151,3 +151,27 @@ def test_failback_keeps_ids_that_only_the_old_region_has_purged(deployment, regi
     eu.fail_back(us)
 
     assert all(ack.duplicate for ack in publish_jobs(eu))
+
+
+def test_third_region_regains_ids_that_the_old_region_has_purged(deployment, regions):
+    eu, us = regions
+    ap = deployment.add("ap")
+    create_stream(eu, us, "orders", retention="work-queue", duplicate_window=3600)
+    ap.client.create_mirror("orders", "eu")
+    ap.wait_for_mirror("orders")
+    eu.client.create_consumer("orders", "worker")
+    publish_jobs(eu)
+    assert eu.finish_jobs("orders", "worker", len(JOBS)) == JOBS
+    eventually(lambda: ap.tail("orders") > len(JOBS) and us.client.stream("orders").messages == 0)
+    deployment.cut(eu, us)
+    eu.run("stream purge orders --yes")
+    eventually(lambda: ap.client.stream("orders").proto.shards[0].message_ids == 0)
+    deployment.lose(eu)
+    us.client.promote_mirror("orders", force=True)
+    eventually(lambda: ap.client.stream("orders").proto.written_in == "us")
+    us.run("stream edit orders --standby ap", succeeds=None)
+    eventually(lambda: us.is_level_in_force("orders") and ap.spec("orders").standby == "ap")
+    deployment.lose(us)
+    ap.client.promote_mirror("orders", force=True)
+
+    assert all(ack.duplicate for ack in publish_jobs(ap))

@@ -161,10 +161,10 @@ impl Repair<'_> {
             local, origin, shard, ..
         } = self.writer;
         let state = shard.positions().standby;
-        // A former writer has made no first copy. A rebuilt mirror has, and so is never rebuilt again for its IDs.
-        let was_writer = state.initial_tail.get() == 0;
+        // A new mirror has its IDs from this origin, so it is never rebuilt for them. A former writer has no first copy.
+        let is_new = state.check.is_none() && state.initial_tail.get() > 0;
         let completeness = state.completeness(origin.epoch, local.broker.view().feature_level());
-        if !was_writer || completeness.defect().is_none() {
+        if is_new || completeness.defect().is_none() {
             return Ok(true);
         }
         let own = local.broker.mirroring().known_ids(access).await?;
