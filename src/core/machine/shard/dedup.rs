@@ -10,7 +10,7 @@ use super::ids::{IdWindow, decode_runs, sequences_of};
 use super::publish::producers::{BatchResponse, Check, Digest, ProducerLimits, Producers};
 use crate::machine::LoadError;
 use crate::machine::port::ShardSink;
-use crate::model::limits::{DUPLICATE_IDS_MAX, DUPLICATE_IDS_MAX_LEVEL_2};
+use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;
 use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
@@ -471,13 +471,12 @@ impl Deduplication {
         };
         // After a clock was ahead, append times stop advancing until real time catches up, and message IDs stop
         // expiring. To bound their number, also enforce the highest limit that the origin can have.
-        let max = if Feature::CompleteCopies.is_active(level) {
-            DUPLICATE_IDS_MAX
-        } else if Feature::IdFingerprints.is_active(level) {
-            config.duplicate_ids_max.max(DUPLICATE_IDS_MAX_LEVEL_2)
+        let configured = if Feature::IdFingerprints.is_active(level) {
+            config.duplicate_ids_max
         } else {
-            DUPLICATE_IDS_MAX_LEVEL_2
-        } as usize;
+            0
+        };
+        let max = configured.max(DUPLICATE_IDS_MAX_LEVEL_2) as usize;
         let is_full = self.ids.len() > max + max / SLACK as usize;
         if is_full {
             self.ids.forget_beyond(max);
