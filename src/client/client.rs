@@ -46,11 +46,15 @@ impl Client {
 
     /// Validates the configuration and creates a client. The first call connects, and requires a Tokio runtime.
     pub fn new(config: ClientConfig) -> Result<Self, ClientError> {
-        Ok(Client {
-            connection: Connection::new(config.bounded())?,
+        Connection::new(config.bounded()).map(Self::of)
+    }
+
+    pub(crate) fn of(connection: Arc<Connection>) -> Self {
+        Client {
+            connection,
             consistency: proto::Consistency::Linearizable,
             pinned_stream_id: None,
-        })
+        }
     }
 
     /// Sets the consistency level of reads.

@@ -32,7 +32,7 @@ pub use crate::backup::ShardExport;
 pub use crate::client::Client;
 pub use crate::cluster::{ClusterEvents, Target};
 pub use crate::config::{ClientConfig, DEFAULT_ADDRESS, TlsConfig};
-pub use crate::consumer::{Consumer, ConsumerBuilder, Delivered, Pulled};
+pub use crate::consumer::{Consumer, ConsumerBuilder, Delivered, Output, Pulled};
 pub use crate::error::{ClientError, RetryClass, reason};
 pub use crate::error_details::{ErrorDetails, TlsMismatch};
 pub use crate::kv::{Bucket, EntryDetails, Watch, WatchEvent, WatchFrom};

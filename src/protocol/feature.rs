@@ -165,6 +165,9 @@ features! {
     CompleteCopies = 6, "A mirror deletes no message before it has the replacement, and records whether it is complete.";
     StandbyChanges = 6, "A stream keeps its standby until the next one has caught up.";
     InheritedTiering = 6, "A mirror follows the local limits of its writer, unless they were edited on the mirror.";
+    CopiedTimers = 6, "A delivery keeps its TTL while TTLs are suspended, and a mirror learns which repetitions were delivered.";
+    LastMarker = 6, "Compaction keeps a delete marker that is the last message of its shard.";
+    KafkaConfig = 6, "A Kafka topic keeps its settings as they were declared, and can use `LogAppendTime`.";
 }
 
 #[cfg(test)]

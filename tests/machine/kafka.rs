@@ -53,6 +53,7 @@ fn compaction_matches_its_model() {
             trim_batches_max: Some(rng.random_range(1..9)),
             ..Default::default()
         });
+        replica.level = 6;
         let (mut log, mut now) = (Vec::new(), 0);
         for _ in 0..30 {
             now += rng.random_range(1..6);
@@ -71,7 +72,8 @@ fn compaction_matches_its_model() {
                 let is_replaced = log[*sequence as usize..]
                     .iter()
                     .any(|later| later.0 == key && later.2 + delay <= now);
-                !(is_replaced || (is_marker && time + delay + ttl <= now))
+                let is_last = *sequence == log.len() as u64;
+                !(is_replaced || (is_marker && !is_last && time + delay + ttl <= now))
             }));
             assert_eq!(
                 (retained(&replica), replica.shard().messages()),
@@ -85,6 +87,21 @@ fn compaction_matches_its_model() {
                 "seed {seed}"
             );
         }
+    }
+}
+
+#[test]
+fn last_marker_is_removed_only_at_version_5() {
+    for (level, expected) in [(5, vec![1]), (6, vec![1, 2])] {
+        let mut replica = replica(pb::ShardConfig {
+            compact_after_us: Some(1),
+            tombstone_ttl_us: Some(1),
+            ..Default::default()
+        });
+        replica.level = level;
+        replica.publish_items(1, vec![item(&[(0, false), (1, true)])]);
+        replica.expire(10, &[]);
+        assert_eq!(retained(&replica), expected, "version {level}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! `mainstem apply` and `mainstem export`: streams, consumers, buckets, roles and grants in one file.
 
 mod access;
+mod durability;
 mod export;
 mod file;
 mod plan;
@@ -56,9 +57,13 @@ impl ApplyArgs {
             ));
         }
         let changes = show_quantity(steps.len() as u64, "change");
-        if steps.is_empty() || self.dry_run {
+        if self.dry_run {
             output::status(format!("{changes} to make"));
             return Ok(());
+        }
+        if steps.is_empty() {
+            output::status(format!("{changes} to make"));
+            return durability::check(&client, &file).await;
         }
         if let Some(step) = steps
             .iter()
@@ -84,6 +89,6 @@ impl ApplyArgs {
             }
         }
         output::status(format!("made {changes}"));
-        Ok(())
+        durability::check(&client, &file).await
     }
 }

@@ -238,9 +238,18 @@ impl<'a> Planner<'a> {
         let Merged {
             requested,
             stored,
-            paths,
-            details,
+            mut paths,
+            mut details,
         } = self.merge(key, settings, base, current.is_some()).await?;
+        if let Some(next) = current
+            .map(|stream| &stream.next_standby)
+            .filter(|next| !next.is_empty())
+            && settings.contains_key("standby")
+            && !paths.iter().any(|path| path == "standby")
+        {
+            details.push(format!("standby: cancel the change to {next}"));
+            paths.push("standby".to_owned());
+        }
         if let Some((key, _)) = settings
             .get_key_value("replicas")
             .filter(|_| stored.replicas as usize > replicas_max)

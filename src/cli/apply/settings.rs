@@ -79,6 +79,7 @@ impl Spec for StreamSpec {
     fn key(&self, option: &SpecOption<Self>) -> Option<&'static str> {
         match (option.path, bucket_of(self)) {
             ("subjects" | "sources", _) => Some(option.path),
+            ("kafka_config", None) => Some("kafka-config"),
             ("discard_new_per_subject", _) => Some("discard-new-per-subject"),
             ("max_per_subject", Some(_)) => Some("history"),
             ("delete_marker_ttl_us", Some(_)) => Some("marker-ttl"),
@@ -95,6 +96,7 @@ impl Spec for StreamSpec {
             "duplicate_ids_max" => self.duplicate_ids_max = number(value, units::count)?,
             "first_sequence" => self.first_sequence = number(value, units::count)?.unwrap_or(0),
             "metadata" => self.metadata.append(&mut value.clone().try_into()?),
+            "kafka_config" => self.kafka_config = value.clone().try_into()?,
             "max_per_subject" if bucket_of(self).is_some() => {
                 let history = number(value, units::count)?;
                 let is_valid = |history: &u32| (1..=64).contains(history) || *history == self.max_per_subject;

@@ -300,7 +300,7 @@ fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
     });
     let mut warnings: Vec<_> = warnings.collect();
     if plan.spec.is_mirrored() {
-        warnings.push(format!("its durability is lowered until {} has a mirror that has caught up; `mainstem stream edit --standby` selects another cluster", plan.spec.standby));
+        warnings.push(format!("its durability is not in force until {} has a mirror that has caught up; `mainstem stream edit --standby` selects another cluster", plan.spec.standby));
     }
     if restored.stream != plan.spec.name && BucketName::of_stream(&plan.spec.name).is_some() {
         warnings.push(format!(

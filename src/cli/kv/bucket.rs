@@ -182,12 +182,14 @@ impl EditArgs {
         }
         let unchanged = StreamConfig::new(&spec.name);
         let mut config = unchanged.clone();
-        if let Some(history) = self.history.filter(|history| *history != spec.max_per_subject) {
-            let is_raised = (1..history).contains(&spec.max_per_subject);
+        // A repeated edit must wait for the standby, which may not have the first one.
+        let is_needed = |history: &u32| *history != spec.max_per_subject || spec.is_mirrored();
+        if let Some(history) = self.history.filter(is_needed) {
+            let keeps_all = (1..=history).contains(&spec.max_per_subject);
             let question = format!(
                 "Keep only the last {history} revisions of each key in bucket {bucket}, and delete the others?"
             );
-            confirm(self.yes || is_raised, &question)?;
+            confirm(self.yes || keeps_all, &question)?;
             config = config.max_per_subject(history);
         }
         if let Some(replicas) = self.replicas {

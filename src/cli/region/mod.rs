@@ -239,7 +239,11 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
     // A stream is not protected until the writer's acks wait for this cluster.
     let unraised = |region: &RegionStatus| {
         let mirrors = region.streams.iter().filter(|stream| {
-            is_mirrored && matches!(stream.state(), RegionStreamState::Mirrored | RegionStreamState::Stalled)
+            let has_copy = !matches!(
+                stream.state(),
+                RegionStreamState::Pending | RegionStreamState::Unprotected
+            );
+            is_mirrored && has_copy && stream.written_there
         });
         mirrors.filter(|stream| !stream.has_acknowledged).count() as u64
     };
@@ -282,13 +286,14 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         )
     } else if unraised(&region) > 0 {
         format!(
-            "the acks of {} do not wait for this cluster yet, which needs cluster version 5 and the right `take-over` in {}",
+            "the acks of {} do not wait for this cluster yet, which needs a current mirror, cluster version 5 and the right `take-over` in {}",
             units::show_quantity(unraised(&region), "stream"),
             args.from
         )
     } else if !is_enforced {
         format!(
-            "{} does not enforce it yet, which needs cluster version 5 and the right `take-over` there",
+            "{} does not enforce all of it. That needs cluster version 5 and the right `take-over` there, and no other region may \
+             require the level for the same streams",
             args.from
         )
     } else {

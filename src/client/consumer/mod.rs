@@ -6,6 +6,7 @@ mod failover;
 mod handler;
 mod keys;
 mod outbox;
+mod output;
 mod pull;
 mod session;
 mod transport;
@@ -31,6 +32,7 @@ use buffer::{KeyGuard, PrefetchBuffer};
 use outbox::{Command, History, Outbox};
 use session::Session;
 
+pub use output::Output;
 pub use pull::Pulled;
 
 /// A builder for a [`Consumer`], created by [`Client::consumer`](crate::current::Client::consumer).
@@ -173,8 +175,8 @@ impl ConsumerBuilder {
         buffer.set_one_per_key(self.one_per_key);
         let is_on_demand = self.credit.messages == 1;
         let mut session = Session::new(
-            self.connection,
-            (self.stream, self.name),
+            self.connection.clone(),
+            (self.stream.clone(), self.name.clone()),
             self.credit,
             self.options,
             self.retry_for,
@@ -187,6 +189,9 @@ impl ConsumerBuilder {
         }
         let task = tokio::spawn(session.run(outbox.clone()));
         Ok(Consumer {
+            connection: self.connection,
+            stream: self.stream,
+            name: self.name,
             buffer,
             outbox,
             task: Some(task),
@@ -219,6 +224,9 @@ impl ConsumerBuilder {
 /// ```
 #[derive(Debug)]
 pub struct Consumer {
+    connection: Arc<Connection>,
+    stream: String,
+    name: String,
     buffer: Arc<PrefetchBuffer>,
     outbox: Arc<Outbox>,
     task: Option<tokio::task::JoinHandle<()>>,

@@ -182,7 +182,8 @@ impl Watcher {
                 Ok(Some(ReadEvent::CaughtUp { .. } | ReadEvent::Heartbeat { .. } | ReadEvent::Truncated { .. })) => {}
                 Ok(None) => return Ok(None),
                 Err(error) if error.reason == reason::WATCH_EXPIRED => self.expired = Some(error),
-                Err(error) if ["STREAM_REPLACED", "STREAM_REMOVED"].contains(&error.reason.as_str()) => {
+                // A session that has resumed at a mirror reports a later promotion as `BAD_CURSOR`.
+                Err(error) if ["STREAM_REPLACED", "STREAM_REMOVED", "BAD_CURSOR"].contains(&error.reason.as_str()) => {
                     self.restart_after_failover(error).await?;
                 }
                 Err(error) => return Err(self.bucket.explain(error)),

@@ -2,9 +2,8 @@
 
 use mainstem_protocol::feature::Feature;
 
-use super::internal::ConsumerRecord;
 use super::options::{self, CONSUMER, SpecOption};
-use super::spec::{SpecError, check_metadata, check_name, editable_paths, namespace, shortened};
+use super::spec::{SpecError, check_name, check_pairs, editable_paths, namespace, shortened};
 use super::spec_details::{Bounded, Details, OutOfRange, differences, invalid, out_of_range};
 use super::v1::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy};
 use crate::model::Filter;
@@ -92,7 +91,7 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
         let why = format!("there are {}; at most {BACKOFF_MAX} are allowed", spec.backoff_us.len());
         return Err(SpecError::new("backoff_us", why));
     }
-    check_metadata(&spec.metadata)?;
+    check_pairs("metadata", &spec.metadata)?;
     let ack = match AckPolicy::try_from(spec.ack) {
         Ok(AckPolicy::Unspecified | AckPolicy::Explicit) => AckPolicy::Explicit,
         Ok(other) => other,
@@ -298,16 +297,6 @@ pub fn adds_subjects(old: &ConsumerSpec, new: &ConsumerSpec) -> bool {
 pub fn retry_delay_us(spec: &super::v1::ConsumerSpec, attempt: u32) -> u64 {
     let step = spec.backoff_us.get(attempt.saturating_sub(1) as usize);
     step.or(spec.backoff_us.last()).copied().unwrap_or(0)
-}
-
-/// Returns whether two records result from the same change of a consumer. Their start positions depend on the shard.
-pub fn is_same_change(one: &ConsumerRecord, other: &ConsumerRecord) -> bool {
-    one.id == other.id
-        && one.revision == other.revision
-        && one.reset_revision == other.reset_revision
-        && one.filter_revision == other.filter_revision
-        && one.reset_start == other.reset_start
-        && one.spec == other.spec
 }
 
 #[cfg(test)]

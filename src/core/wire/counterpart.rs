@@ -16,6 +16,8 @@ pub enum Mismatch {
     Ephemeral,
     #[error("does not wait for acks here")]
     NoAcks,
+    #[error("delivers only headers here")]
+    HeadersOnly,
     #[error("starts here after messages that it has not acknowledged")]
     LateStart,
 }
@@ -40,6 +42,8 @@ pub fn spec_mismatch(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> Opti
         Some(Mismatch::Ephemeral)
     } else if ours.ack() == AckPolicy::None && theirs.ack() != AckPolicy::None {
         Some(Mismatch::NoAcks)
+    } else if ours.headers_only && !theirs.headers_only {
+        Some(Mismatch::HeadersOnly)
     } else {
         None
     }

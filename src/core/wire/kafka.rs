@@ -1,10 +1,15 @@
-//! The names and producer stamps with which Kafka's topics, groups and producers are stored.
+//! The names, subjects and producer stamps with which Kafka's topics, keys, groups and producers are stored.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::internal as pb;
 use super::spec::check_name;
 use super::v1::StreamSpec;
+use crate::model::limits::SHORT_SUBJECT_BYTES_MAX;
+use crate::model::subject::validate_subject;
 
 /// The stream in the system namespace that stores the members of groups.
 pub const GROUPS_STREAM: &str = "kafka-groups";
@@ -14,6 +19,8 @@ pub const GROUP_BYTES_MAX: usize = 1_024;
 pub const SEQUENCES: u64 = 1 << 31;
 /// The first of 65,536 reserved producer epochs. It is part of the disk format.
 const FIRST_EPOCH: u64 = 0xFF4B_4146_4B41_0000;
+/// Starts the token that stands for a key which is not a valid subject.
+const DIGEST_MARK: char = '~';
 
 /// Returns the name of the stream that stores a topic.
 pub fn stream_name(topic: &str) -> String {
@@ -30,6 +37,29 @@ pub fn topic_name(spec: &StreamSpec) -> &str {
         &spec.kafka_topic
     } else {
         &spec.name
+    }
+}
+
+/// Returns the prefix of the subjects that stand for keys: that of the only filter `PREFIX.>`, or else the stream's name.
+pub fn key_prefix(spec: &StreamSpec) -> &str {
+    let prefixes = spec.subjects.iter().filter_map(|filter| filter.strip_suffix(".>"));
+    let mut prefixes = prefixes.filter(|prefix| validate_subject(prefix).is_ok());
+    match (prefixes.next(), prefixes.next()) {
+        (Some(only), None) => only,
+        _ => &spec.name,
+    }
+}
+
+/// Returns `PREFIX.KEY`, with a digest in place of a key that is too long or has other characters than a subject.
+pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
+    let is_plain = |key: &&str| {
+        prefix.len() + key.len() < SHORT_SUBJECT_BYTES_MAX
+            && !key.starts_with(DIGEST_MARK)
+            && validate_subject(key).is_ok()
+    };
+    match str::from_utf8(key).ok().filter(is_plain) {
+        Some(key) => [prefix, key].join("."),
+        None => format!("{prefix}.{DIGEST_MARK}{}", URL_SAFE_NO_PAD.encode(Sha256::digest(key))),
     }
 }
 

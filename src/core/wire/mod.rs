@@ -5,6 +5,7 @@
 pub mod access;
 pub mod ancestor;
 pub mod connector;
+pub mod consumer_history;
 pub mod consumer_spec;
 pub mod counterpart;
 pub mod jetstream;

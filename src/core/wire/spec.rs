@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use mainstem_protocol::feature::Feature;
 
 use super::internal::v1 as pb;
+use super::jetstream::CONFIG_KEY;
 use super::options::{self, STREAM, SpecOption, Value};
 use super::spec_details::out_of_range;
 use super::v1::partitioning::By;
@@ -139,7 +140,8 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     if let Some(range) = out_of_range(details::bounded(spec)).next() {
         return Err(range.into());
     }
-    check_metadata(&spec.metadata)?;
+    check_pairs("metadata", &spec.metadata)?;
+    check_pairs("kafka_config", &spec.kafka_config)?;
     let durability = match Durability::try_from(spec.durability) {
         Ok(level) => Durability::of(level == Durability::Mirrored),
         Err(_) => {
@@ -295,25 +297,25 @@ fn normalise_limits(limits: &Limits) -> Result<Limits, SpecError> {
     })
 }
 
-pub(super) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), SpecError> {
-    if metadata.len() > METADATA_PAIRS_MAX {
+pub(super) fn check_pairs(field: &str, pairs: &BTreeMap<String, String>) -> Result<(), SpecError> {
+    if pairs.len() > METADATA_PAIRS_MAX {
         return Err(SpecError::new(
-            "metadata",
+            field,
             format!(
                 "there are {} pairs; at most {METADATA_PAIRS_MAX} are allowed",
-                metadata.len()
+                pairs.len()
             ),
         ));
     }
-    let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+    let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
     if bytes > METADATA_BYTES_MAX {
         return Err(SpecError::new(
-            "metadata",
+            field,
             format!("it has {bytes} bytes; at most {METADATA_BYTES_MAX} are allowed"),
         ));
     }
-    if metadata.contains_key("") {
-        return Err(SpecError::new("metadata", "a key is empty"));
+    if pairs.contains_key("") {
+        return Err(SpecError::new(field, "a key is empty"));
     }
     Ok(())
 }
@@ -386,10 +388,12 @@ pub fn difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String
     differing(current, requested, |_| true)
 }
 
-/// Returns whether two specs differ in an option for which mirrored acks wait.
+/// Returns whether two specs differ in a setting for which mirrored acks wait.
 pub fn changes_confirmed(old: &StreamSpec, new: &StreamSpec) -> bool {
     let confirmed = |spec| StreamSpec::default().with_options_of(spec, |option| option.is_confirmed());
-    difference(&confirmed(old), &confirmed(new)).is_some()
+    // The standby confirms these by the revision alone. It may be unable to adopt a subject, and other metadata need not wait.
+    let has_other_nats_settings = old.metadata.get(CONFIG_KEY) != new.metadata.get(CONFIG_KEY);
+    old.subjects != new.subjects || has_other_nats_settings || difference(&confirmed(old), &confirmed(new)).is_some()
 }
 
 /// Lists the changes from one normalised spec to another, such as "replicas: 1 -> 3".

@@ -8,7 +8,7 @@ from importlib import metadata as _metadata
 from mainstem import aio
 from mainstem.access import Grant, Identity
 from mainstem.admin import ConsumerInfo, ServerInfo, ShardInfo, Source, StreamInfo, StreamLimits, SubjectInfo
-from mainstem.blocking import Bucket, Client, Consumer, Delivery, Lock, Publisher, Reader, Subscription, Watch
+from mainstem.blocking import Bucket, Client, Consumer, Delivery, Lock, Output, Publisher, Reader, Subscription, Watch
 from mainstem.bucket import Entry
 from mainstem.config import ConnectionState
 from mainstem.consumer import DeadLetter
@@ -69,6 +69,7 @@ __all__ = [
     "MessageNotFound",
     "MirrorInfo",
     "NotFound",
+    "Output",
     "PermissionDenied",
     "ProducerFenced",
     "Publisher",

@@ -38,6 +38,7 @@ from mainstem.messages import (
     span_us,
 )
 from mainstem.mirrors import MirrorInfo, Rejoined
+from mainstem.output import Output
 from mainstem.publisher import Messages, Publisher, expectation, with_timeout
 from mainstem.reader import Reader, filters_of
 from mainstem.subscription import Subscription
@@ -61,6 +62,7 @@ __all__ = [
     "DeadLetter",
     "Delivery",
     "Lock",
+    "Output",
     "Publisher",
     "Reader",
     "Subscription",

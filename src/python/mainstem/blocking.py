@@ -327,6 +327,16 @@ class Watch(_Sequential[Entry]):
     """Iterates over the values and changes of a bucket. Created by `Bucket.watch`."""
 
 
+class Output(Live):
+    __doc__ = aio.Output.__doc__
+
+    def __init__(self, output: aio.Output) -> None:
+        self._aio = output
+        self.stream = output.stream
+
+    publish_and_ack = blocking(aio.Output.publish_and_ack)
+
+
 class Consumer(Live):
     """A client of a consumer, with at-least-once delivery. Created by `Client.consumer`.
 
@@ -369,6 +379,10 @@ class Consumer(Live):
     def stop(self) -> None:
         self._aio.stop()
 
+    def output(self, stream: str, *, within: Span = 3_600) -> Output:
+        return Output(run(self._aio.output(stream, within=within)))
+
+    output.__doc__ = aio.Consumer.output.__doc__
     subscribe.__doc__ = aio.Consumer.subscribe.__doc__
     stop.__doc__ = aio.Consumer.stop.__doc__
     fetch = blocking(aio.Consumer[Delivery].fetch)

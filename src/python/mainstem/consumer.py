@@ -14,6 +14,7 @@ from mainstem.dispatcher import Dispatcher
 from mainstem.errors import Closed, MainstemError, invalid
 from mainstem.feed import ConsumerOptions
 from mainstem.messages import Span, seconds_of, span_us
+from mainstem.output import Output, check_window
 from mainstem.subscription import ErrorHandler, Subscription
 from mainstem.tasks import CLOSE_SECONDS, Live, invoke
 from mainstem.v1 import consumer_pb2 as wire
@@ -207,6 +208,15 @@ class Consumer(Live, Generic[D]):
                 await ack(message)
 
         return Subscription(self._connection, self, handle, on_error, concurrency)
+
+    async def output(self, stream: str, *, within: Span = 3_600) -> Output:
+        """Returns an output, which stores the results of each message once in `stream`.
+
+        `within` is the longest time for which a message may fail, or no worker may run. Raises an error unless the
+        stream's duplicate window covers that time and the consumer's redelivery delay.
+        """
+        await check_window(self._connection, self.stream, self.name, stream, span_us(within, "within"))
+        return Output(self._connection, self._tie, stream)
 
     async def ack(self, messages: Iterable[Delivered], *, confirm: bool = False) -> None:
         """Acknowledges several messages in one call, such as the result of `fetch`."""

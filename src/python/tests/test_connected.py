@@ -5,13 +5,13 @@ import socket
 import urllib.request
 
 from mainstem import Client
-from servers import ANY_PORT, Server, cli, until
+from servers import ANY_PORT, Server, cli, leaders, until
 
 
 def test_sessions_are_counted_while_idle_and_not_after_their_node_dies(cluster):
     cli(cluster[0].address, "stream", "create", "jobs")
     cli(cluster[0].address, "consumer", "create", "jobs", "w")
-    host = json.loads(cli(cluster[0].address, "stream", "info", "jobs", "--json"))["shards"][0]["leader_node"]
+    [host] = leaders(cluster[0].address, "jobs")
     leader, other = cluster[host - 1], cluster[host % 3]
 
     def sessions():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +13,7 @@ import pytest
 from mainstem import Client, Message, aio, rpc
 from mainstem.session import Session
 from mainstem.v1 import read_pb2
-from servers import Server, cli, until
+from servers import Server, cli, leaders, until
 
 
 def keyed(client: Client, stream: str, keys: str, ack_wait: float = 30) -> None:
@@ -132,15 +131,22 @@ def test_order_holds_when_the_event_loop_stalls(
 def test_an_offline_shard_does_not_hold_up_the_acks_of_others(cluster: list[Server]) -> None:
     with Client(cluster[0].address, learn=False, retry_for=30) as client:
         until(lambda: len(client.info().servers) == 3)
-        client.create_stream("s", shards=6, dedicated=True)
+
+        def is_on_every_node() -> bool:
+            # A node that responds slowly receives no shards.
+            client.create_stream("s", shards=6, dedicated=True)
+            is_spread = len(set(leaders(cluster[0].address, "s"))) == 3
+            if not is_spread:
+                client.delete_stream("s")
+            return is_spread
+
+        until(is_on_every_node)
         client.publish_many("s", [Message(f"s.{n}") for n in range(60)])
         client.create_consumer("s", "c", ack_wait=600)
         consumer = client.consumer("s", "c")
         by_shard = {message.shard: message for message in (next(consumer) for _ in range(60))}
         # `consumer_info` needs shard 0, and the client uses only n1. Kill a node that is neither.
-        shards = json.loads(cli(cluster[0].address, "shard", "ls", "s", "--json"))["shards"]
-        first = next(shard for shard in shards if shard["index"] == 0)
-        cluster[1 if first["leader_node"] == 3 else 2].kill()
+        cluster[1 if leaders(cluster[0].address, "s")[0] == 3 else 2].kill()
         offline = {shard.index for shard in client.consumer_info("s", "c").proto.shards if shard.silent}
         assert offline and offline != set(by_shard), cli(cluster[0].address, "stream", "info", "s")
         for shard in offline:

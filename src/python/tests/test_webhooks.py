@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from mainstem import Client
-from servers import cli, freeze
+from servers import cli, freeze, leaders
 
 BODY = '{"ref": "v1.0", "sender": "Zoë"}\n'.encode()
 
@@ -64,7 +64,7 @@ def test_worker_verifies_the_signatures(own_server, tmp_path, monkeypatch):
 
 def test_node_retries_a_publish_with_an_id_across_a_leader_change(cluster):
     cli(cluster[0].address, "stream", "create", "hooks", "--replicas", "3")
-    host = json.loads(cli(cluster[0].address, "stream", "info", "hooks", "--json"))["shards"][0]["leader_node"]
+    [host] = leaders(cluster[0].address, "hooks")
     leader, other = cluster[host - 1], cluster[host % 3]
 
     def post(number):

@@ -28,6 +28,7 @@ impl StreamView {
         (is_writer && self.state == v1::StreamState::Removed).then(|| pb::DirectoryEntry {
             stream_id: self.id.to_string(),
             epoch: epoch_number(&copy),
+            settings_revision: Some(self.settings_revision),
             ..pb::DirectoryEntry::default()
         })
     }
@@ -44,11 +45,15 @@ impl StreamAdmin {
     /// Applies a removal notice from `cluster`. Has no effect unless the stream is a mirror that follows that cluster.
     #[boxed]
     pub async fn set_orphan_aside(&self, cluster: &str, notice: &pb::DirectoryEntry) -> Result<(), AdminError> {
-        let is_orphan = |copy: &pb::StreamCopy| {
-            copy.role() == pb::CopyRole::Mirror
-                && copy.cluster == cluster
-                && copy.hand_over == 0
-                && epoch_number(copy) <= notice.epoch
+        let is_orphan = |stream: &StreamView| {
+            // An undelete raises the revision.
+            let removed_at = (notice.epoch, notice.settings_revision.unwrap_or(u64::MAX));
+            stream.copy.as_ref().is_some_and(|copy| {
+                copy.role() == pb::CopyRole::Mirror
+                    && copy.cluster == cluster
+                    && copy.hand_over == 0
+                    && (epoch_number(copy), stream.settings_revision) <= removed_at
+            })
         };
         let mut result = Ok(());
         for _ in 0..MAX_STEPS {
@@ -56,9 +61,7 @@ impl StreamAdmin {
             let stream = StreamId::parse(&notice.stream_id).and_then(|id| self.local.view.stream_by_id(id));
             result = match stream.filter(|stream| stream.state != v1::StreamState::Removed) {
                 Some(stream) if stream.is_placeholder() => self.remove_placeholder(&stream).await,
-                Some(stream) if stream.copy.as_ref().is_some_and(is_orphan) => {
-                    self.replace_with_placeholder(&stream).await
-                }
+                Some(stream) if is_orphan(&stream) => self.replace_with_placeholder(&stream).await,
                 Some(_) | None => return Ok(()),
             };
         }

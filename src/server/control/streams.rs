@@ -331,16 +331,14 @@ impl StreamAdmin {
         self.amend(stream, update, Origin::default()).await
     }
 
-    /// Lowers a stream's mirrored durability until at least the given time, or restores it for `None`.
-    pub async fn set_lowered(
-        &self,
-        stream: &StreamView,
-        until_us: Option<u64>,
-        origin: Origin,
-    ) -> Result<(), AdminError> {
+    /// Lowers a stream's mirrored durability until at least the given time.
+    pub async fn lower(&self, stream: &StreamView, until_us: u64, origin: Origin) -> Result<(), AdminError> {
         let update = pb::UpdateStream {
-            lower_until_us: until_us,
-            restore_durability: until_us.is_none(),
+            lower_until_us: Some(until_us),
+            standby_change: stream.standby_change.is_unverified.then(|| pb::StandbyChange {
+                is_unverified: false,
+                ..stream.standby_change.clone()
+            }),
             ..pb::UpdateStream::default()
         };
         self.amend(stream, update, origin).await
@@ -458,15 +456,23 @@ impl StreamAdmin {
     }
 
     /// Keeps the current standby in `new`, and returns the change that leads to the requested one. A request for the
-    /// current standby cancels a pending change.
+    /// current standby cancels a pending change. A raise of the level has no standby to keep.
     fn defer_standby(
         &self,
         current: &StreamView,
         new: &mut v1::StreamSpec,
         paths: &[String],
     ) -> Option<pb::StandbyChange> {
-        let is_change = current.spec.is_mirrored() && new.is_mirrored() && paths.iter().any(|path| path == "standby");
-        if !is_change || !Feature::StandbyChanges.is_active(self.local.view.feature_level()) {
+        if !new.is_mirrored() || !Feature::StandbyChanges.is_active(self.local.view.feature_level()) {
+            return None;
+        }
+        if !current.spec.is_mirrored() {
+            return Some(pb::StandbyChange {
+                is_unverified: true,
+                ..Default::default()
+            });
+        }
+        if !paths.iter().any(|path| path == "standby") {
             return None;
         }
         let requested = std::mem::replace(&mut new.standby, current.spec.standby.clone());
@@ -476,8 +482,8 @@ impl StreamAdmin {
             } else {
                 requested
             },
-            former: current.standby_change.former.clone(),
             replaces_lost: false,
+            ..current.standby_change.clone()
         })
     }
 

@@ -80,7 +80,7 @@ pub mod copying {
     pub use crate::feed::changes::{ChangeFeed, Polled};
     pub use crate::feed::source::FeedSource;
     pub use crate::mirror::comparison::first_missing;
-    pub use crate::mirror::entries::Entries;
+    pub use crate::mirror::entries::{Entries, trim_of};
     pub use crate::mirror::reuse::reused_frame;
     pub use crate::standby::confirmed_by;
     pub use crate::standby::interest::{MissingInterest, surviving_consumers};

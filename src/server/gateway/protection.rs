@@ -18,6 +18,7 @@ use super::local::{LocalCluster, is_shared};
 use super::policy::MAX_REPORTED_FAILURES;
 use crate::control::Origin;
 use crate::control::region::{Protection, held_streams};
+use crate::machine::meta::RequiredStandbys;
 use crate::model::{Revision, StreamId};
 use crate::service::ServiceError;
 use crate::wire::{internal as pb, v1};
@@ -248,12 +249,19 @@ impl ProtectionReports {
             mirrors: report.mirrors.len() as u64,
         });
         let enforced = report.enforced.insert(v1::RegionPolicy::default());
+        // A stream has only one standby, so two policies for it cannot both be enforced.
         if record.allows_takeover_by(caller)
+            && !RequiredStandbys::of(&record).is_contested(caller)
             && let Some(policy) = record.remote_policy(caller)
         {
             enforced.mirrored_patterns.clone_from(&policy.mirrored_patterns);
             enforced.exclusions.clone_from(&policy.exclusions);
         }
+        let mut protected = view.streams_with_standby();
+        protected.retain(|stream| stream.is_protected_by(caller));
+        let mut ids = Vec::from_iter(protected.iter().map(|stream| stream.id.to_string()));
+        ids.sort_unstable();
+        report.standby_of = Some(pb::StreamIds { ids });
         let version = xxhash_rust::xxh3::xxh3_64(&report.encode_to_vec()).max(1);
         pb::ProtectionReport { version, ..report }
     }

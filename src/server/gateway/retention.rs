@@ -162,7 +162,7 @@ impl RetentionCheck<'_> {
     /// Returns this cluster's consumers of a stream, by name.
     pub(super) async fn local_consumers(
         &self,
-        first_shard: &ShardAccess,
+        shard: &ShardAccess,
     ) -> Result<HashMap<String, pb::ConsumerRecord>, PromotionError> {
         let (mut consumers, mut after) = (HashMap::new(), String::new());
         loop {
@@ -171,7 +171,7 @@ impl RetentionCheck<'_> {
                 max: PAGE_SIZE,
                 ..pb::RelayConsumerLook::default()
             };
-            let page = self.consumer_records(first_shard, lookup).await?;
+            let page = self.consumer_records(shard, lookup).await?;
             let is_last = page.len() < PAGE_SIZE as usize;
             for record in page {
                 after = record.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
@@ -183,16 +183,16 @@ impl RetentionCheck<'_> {
         }
     }
 
-    async fn consumer_records(
+    pub(super) async fn consumer_records(
         &self,
-        first_shard: &ShardAccess,
+        shard: &ShardAccess,
         lookup: pb::RelayConsumerLook,
     ) -> Result<Vec<pb::ConsumerRecord>, PromotionError> {
         let response = self
             .local
             .broker
             .consumers()
-            .consumer_request(first_shard, What::Look(lookup))
+            .consumer_request(shard, What::Look(lookup))
             .await;
         let Response::Consumers(found) = response? else {
             return Err(PromotionError::StreamRemoved);

@@ -1,6 +1,6 @@
-//! The configuration of topics, and the APIs that describe and alter it.
+//! The APIs that describe and alter the configuration of topics and brokers.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult as Entry, DescribeConfigsResult,
@@ -11,14 +11,16 @@ use kafka_protocol::messages::{
     incremental_alter_configs_response,
 };
 
-use crate::error::{Code, Error, Result, status};
+use crate::base::reason;
+use crate::error::{Result, status};
 use crate::frame::invalid;
 use crate::metadata::broker_id;
-use crate::model::limits::{MAX_AGE_MIN_US, MESSAGE_BYTES_MAX};
+use crate::model::limits::MESSAGE_BYTES_MAX;
 use crate::request::{Request, distinct, text};
-use crate::service::Permission;
-use crate::wire::options::{self, STREAM};
-use crate::wire::{spec, v1};
+use crate::service::{Permission, StreamView};
+use crate::topic_config::{Context, POLICY, TopicConfig, bad_config};
+use crate::wire::options::STREAM;
+use crate::wire::v1;
 
 /// Resource types.
 const TOPIC: i8 = 2;
@@ -31,52 +33,25 @@ pub const FROM_DEFAULT: i8 = 5;
 const BOOLEAN: i8 = 1;
 const STRING: i8 = 2;
 const LONG: i8 = 5;
+const DOUBLE: i8 = 6;
 const LIST: i8 = 7;
 /// The operations of an incremental change.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
+/// Number of times that an edit is tried while other edits change the stream.
+const EDIT_ATTEMPTS: usize = 16;
 
-const POLICY: &str = "cleanup.policy";
-/// The compaction delay if `min.compaction.lag.ms` is 0.
-const COMPACT_AFTER_US: u64 = 3_600_000_000;
-/// An age limit of 100 years, which distinguishes `compact,delete` without limits from `compact`.
-const UNLIMITED_AGE_US: u64 = 36_525 * 86_400_000_000;
-
-const DEFAULTS: &[(&str, &str)] = &[
-    (POLICY, "delete"),
-    ("compression.type", "producer"),
-    ("delete.retention.ms", "86400000"),
-    ("local.retention.bytes", "-2"),
-    ("local.retention.ms", "-2"),
-    ("max.message.bytes", "4194304"),
-    ("message.timestamp.type", "CreateTime"),
-    ("min.compaction.lag.ms", "0"),
-    ("min.insync.replicas", "1"),
-    ("retention.bytes", "-1"),
-    ("retention.ms", "604800000"),
-    ("unclean.leader.election.enable", "false"),
-];
-
-/// Bounds that any stream meets, because it syncs every write, and deletes messages individually and continuously.
-const ALWAYS_MET: &[&str] = &[
-    "flush.messages",
-    "flush.ms",
-    "min.cleanable.dirty.ratio",
-    "segment.bytes",
-    "segment.ms",
-];
-
-fn bad_config(why: String) -> Error {
-    Error::new(Code::InvalidConfig, why)
-}
+/// Returns the new spec of a stream.
+pub type Edit<'a> = &'a (dyn Fn(TopicConfig, v1::StreamSpec) -> Result<v1::StreamSpec> + Sync);
 
 fn entry(name: &str, value: &str, source: i8) -> Entry {
     let kind = match value {
         "true" | "false" => BOOLEAN,
         _ if name == POLICY => LIST,
         _ if value.parse::<i64>().is_ok() => LONG,
+        _ if value.parse::<f64>().is_ok() => DOUBLE,
         _ => STRING,
     };
     Entry::default()
@@ -86,190 +61,47 @@ fn entry(name: &str, value: &str, source: i8) -> Entry {
         .with_config_source(source)
 }
 
-/// The settings of a topic. Missing ones have their defaults.
-#[derive(Default)]
-pub struct TopicConfig(BTreeMap<&'static str, String>);
-
-impl TopicConfig {
-    pub fn of(spec: &v1::StreamSpec) -> Self {
-        let limits = spec.limits.unwrap_or_default();
-        let ms = |us: Option<u64>| us.map(|us| us.div_ceil(1_000));
-        let numbers = [
-            (
-                "delete.retention.ms",
-                spec.compact_after_us
-                    .map(|_| ms(spec.tombstone_ttl_us).unwrap_or(i64::MAX as u64)),
-            ),
-            ("local.retention.bytes", spec.local_bytes),
-            ("local.retention.ms", ms(spec.local_age_us)),
-            ("max.message.bytes", limits.max_message_bytes.map(u64::from)),
-            ("min.compaction.lag.ms", ms(spec.compact_after_us)),
-            ("min.insync.replicas", Some(u64::from(spec.replicas / 2 + 1))),
-            ("retention.bytes", limits.max_bytes),
-            (
-                "retention.ms",
-                ms(limits.max_age_us.filter(|us| *us != UNLIMITED_AGE_US)),
-            ),
-        ];
-        let policy = match (spec.compact_after_us, limits.max_age_us.or(limits.max_bytes)) {
-            (None, _) => "delete",
-            (Some(_), None) => "compact",
-            (Some(_), Some(_)) => "compact,delete",
-        };
-        let compression = match spec.compression() {
-            v1::Compression::Unspecified | v1::Compression::None => "producer",
-            v1::Compression::Lz4 => "lz4",
-            v1::Compression::Zstd => "zstd",
-        };
-        let mut settings = BTreeMap::from([
-            (POLICY, policy.to_owned()),
-            ("compression.type", compression.into()),
-            ("retention.ms", "-1".into()),
-        ]);
-        settings.extend(
-            numbers
-                .into_iter()
-                .filter_map(|(name, value)| Some((name, value?.to_string()))),
-        );
-        Self(settings)
-    }
-
-    /// `None` restores the default.
-    pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<()> {
-        match DEFAULTS.iter().find(|(known, _)| *known == name) {
-            Some((name, default)) => drop(self.0.insert(name, value.unwrap_or(default).trim().to_owned())),
-            None if !ALWAYS_MET.contains(&name) => {
-                return Err(bad_config(format!("the setting {name} is not supported")));
-            }
-            None if value.is_some_and(|value| value.trim().parse::<f64>().is_err()) => {
-                return Err(bad_config(format!("{name} must be a number")));
-            }
-            None => {}
-        }
-        Ok(())
-    }
-
-    fn get(&self, name: &str) -> &str {
-        let default = DEFAULTS
-            .iter()
-            .find(|(known, _)| *known == name)
-            .map_or("", |(_, default)| default);
-        self.0.get(name).map_or(default, String::as_str)
-    }
-
-    fn unsupported(&self, name: &str, expected: &str) -> Error {
-        bad_config(format!(
-            "{name}={} is not supported; expected {expected}",
-            self.get(name)
-        ))
-    }
-
-    /// Returns a number times `unit`, or `None` if it means that there is no limit.
-    fn limit(&self, name: &str, unit: u64) -> Result<Option<u64>> {
-        match self.get(name).parse::<i64>() {
-            Ok(value @ -2..) => Ok(value.checked_mul(unit as i64).and_then(|value| value.try_into().ok())),
-            _ => Err(self.unsupported(name, "a whole number")),
-        }
-    }
-
-    fn policies(&self) -> impl Iterator<Item = &str> {
-        self.get(POLICY).split(',').map(str::trim)
-    }
-
-    pub fn is_only_compacted(&self) -> bool {
-        self.policies().all(|policy| policy == "compact")
-    }
-
-    /// Returns `spec` with these settings.
-    pub fn apply(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec> {
-        for (name, only) in [
-            ("message.timestamp.type", "CreateTime"),
-            ("unclean.leader.election.enable", "false"),
-        ] {
-            if !self.get(name).eq_ignore_ascii_case(only) {
-                return Err(self.unsupported(name, only));
-            }
-        }
-        let quorum = spec.replicas / 2 + 1;
-        if self.limit("min.insync.replicas", 1)? > Some(quorum.into()) {
-            return Err(self.unsupported(
-                "min.insync.replicas",
-                &format!("at most {quorum}, because an ack waits for a majority"),
-            ));
-        }
-        if self.policies().any(|policy| policy != "compact" && policy != "delete") {
-            return Err(self.unsupported(POLICY, "delete, compact or both"));
-        }
-        spec.set_compression(match self.get("compression.type") {
-            "producer" => v1::Compression::Unspecified,
-            "lz4" => v1::Compression::Lz4,
-            "zstd" => v1::Compression::Zstd,
-            _ => return Err(self.unsupported("compression.type", "producer, lz4 or zstd")),
-        });
-        (spec.local_age_us, spec.local_bytes) = (
-            self.limit("local.retention.ms", 1_000)?,
-            self.limit("local.retention.bytes", 1)?,
-        );
-        let delay = self
-            .limit("min.compaction.lag.ms", 1_000)?
-            .filter(|us| *us > 0)
-            .map_or(COMPACT_AFTER_US, |us| us.max(1_000_000));
-        let compaction = (Some(delay), self.limit("delete.retention.ms", 1_000)?);
-        (spec.compact_after_us, spec.tombstone_ttl_us) = if self.policies().any(|policy| policy == "compact") {
-            compaction
+pub fn describe(config: &TopicConfig) -> Vec<Entry> {
+    let describe = |name| {
+        let source = if config.is_declared(name) {
+            FROM_TOPIC
         } else {
-            (None, None)
+            FROM_DEFAULT
         };
-        let retention = (
-            self.limit("retention.ms", 1_000)?.map(|us| us.max(MAX_AGE_MIN_US)),
-            self.limit("retention.bytes", 1)?,
-        );
-        let limits = spec.limits.get_or_insert_default();
-        (limits.max_age_us, limits.max_bytes) = if self.is_only_compacted() {
-            (None, None)
-        } else if spec.compact_after_us.is_some() && retention == (None, None) {
-            (Some(UNLIMITED_AGE_US), None)
-        } else {
-            retention
-        };
-        limits.max_message_bytes = match self.limit("max.message.bytes", 1)?.map(|bytes| bytes as usize) {
-            Some(MESSAGE_BYTES_MAX) => None,
-            Some(bytes @ ..MESSAGE_BYTES_MAX) => Some(bytes as u32),
-            _ => return Err(self.unsupported("max.message.bytes", &format!("at most {MESSAGE_BYTES_MAX}"))),
-        };
-        spec::normalise(&spec).map_err(|error| bad_config(error.to_string()))
-    }
+        entry(name, config.get(name), source)
+    };
+    TopicConfig::names().map(describe).collect()
+}
 
-    pub fn describe(&self) -> Vec<Entry> {
-        let describe = |&(name, default): &(&str, &str)| {
-            let is_default = self.get(name) == default || name == "min.insync.replicas";
-            entry(name, self.get(name), if is_default { FROM_DEFAULT } else { FROM_TOPIC })
-        };
-        DEFAULTS.iter().map(describe).collect()
-    }
-
-    fn change(&mut self, name: &str, operation: i8, value: Option<&str>) -> Result<()> {
-        match (operation, value) {
-            (SET, Some(_)) => self.set(name, value),
-            (DELETE, _) => self.set(name, None),
-            (APPEND, Some(value)) if name == POLICY => {
-                self.0.entry(POLICY).or_default().extend([",", value]);
-                Ok(())
-            }
-            (SUBTRACT, Some(value)) if name == POLICY => {
-                let kept = ["compact", "delete"]
-                    .into_iter()
-                    .filter(|policy| self.get(POLICY).contains(policy) && !value.contains(policy));
-                self.set(name, Some(&Vec::from_iter(kept).join(",")))
-            }
-            _ => Err(bad_config(format!(
-                "operation {operation} needs a value, or does not apply to {name}"
-            ))),
+fn apply_change(config: &mut TopicConfig, name: &str, operation: i8, value: Option<&str>) -> Result<()> {
+    match (operation, value) {
+        (SET, Some(_)) => config.set(name, value),
+        (DELETE, _) => config.set(name, None),
+        (APPEND | SUBTRACT, Some(value)) if name == POLICY => {
+            let is_named = |policy: &str| value.split(',').any(|named| named.trim() == policy);
+            let mut policies = Vec::from_iter(config.policies().filter(|policy| !is_named(policy)));
+            policies.extend((operation == APPEND).then_some(value));
+            let policies = policies.join(",");
+            config.set(name, Some(&policies))
         }
+        _ => Err(bad_config(format!(
+            "operation {operation} needs a value, or does not apply to {name}"
+        ))),
     }
 }
 
 impl Request<'_> {
+    pub fn topic_config(&self, spec: &v1::StreamSpec) -> TopicConfig {
+        TopicConfig::of(spec, self.config_context())
+    }
+
+    pub fn config_context(&self) -> Context {
+        Context {
+            default_retention: self.kafka.options.retention,
+            feature_level: self.service.feature_level(),
+        }
+    }
+
     pub async fn describe_configs(&self, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
         let mut response = DescribeConfigsResponse::default();
         for resource in distinct(request.resources, |resource| {
@@ -297,7 +129,7 @@ impl Request<'_> {
         match kind {
             TOPIC => {
                 self.catch_up().await?;
-                Ok(TopicConfig::of(&self.topic(name).await?.spec).describe())
+                Ok(describe(&self.topic_config(&self.topic(name).await?.spec)))
             }
             // The empty name stands for the dynamic defaults of all brokers.
             BROKER if name.is_empty() => Ok(Vec::new()),
@@ -310,6 +142,7 @@ impl Request<'_> {
                     ("broker.id", name.to_owned()),
                     ("default.replication.factor", self.default_replicas().to_string()),
                     ("delete.topic.enable", true.to_string()),
+                    ("log.retention.ms", options.retention.as_millis().to_string()),
                     ("message.max.bytes", MESSAGE_BYTES_MAX.to_string()),
                     ("num.partitions", options.partitions.to_string()),
                 ];
@@ -326,7 +159,7 @@ impl Request<'_> {
         let mut response = AlterConfigsResponse::default();
         for resource in request.resources {
             let replace = |config: &mut TopicConfig| {
-                config.0.clear();
+                config.clear();
                 resource
                     .configs
                     .iter()
@@ -360,7 +193,7 @@ impl Request<'_> {
         for resource in request.resources {
             let edit = |config: &mut TopicConfig| {
                 resource.configs.iter().try_for_each(|change| {
-                    config.change(&change.name, change.config_operation, change.value.as_deref())
+                    apply_change(config, &change.name, change.config_operation, change.value.as_deref())
                 })
             };
             let mut result = incremental_alter_configs_response::AlterConfigsResourceResponse::default();
@@ -393,40 +226,61 @@ impl Request<'_> {
         if kind != TOPIC {
             return Err(invalid("only the configuration of a topic can be altered"));
         }
+        let edit = |mut config: TopicConfig, spec| {
+            edit(&mut config)?;
+            config.apply(spec)
+        };
+        self.edit_topic(name, validate_only, &edit).await
+    }
+
+    /// Applies `edit` to the latest settings of a topic.
+    pub async fn edit_topic(&self, name: &str, validate_only: bool, edit: Edit<'_>) -> Result<()> {
         self.catch_up().await?;
-        let stream = self.topic(name).await?;
-        let mut config = TopicConfig::of(&stream.spec);
+        let mut retries = 1..EDIT_ATTEMPTS;
+        loop {
+            let stream = self.topic(name).await?;
+            let request = self.update_request(&stream, edit)?;
+            let Some(request) = request.filter(|_| !validate_only) else {
+                let manage = Permission::stream(v1::Action::Manage, self.namespace, &stream.spec.name);
+                return Ok(self.context.require(manage)?);
+            };
+            match self.service.streams.update_stream(self.context, request).await {
+                Err(error) if error.reason == reason::REVISION_MISMATCH && retries.next().is_some() => {
+                    self.service.catch_up().await?;
+                }
+                result => return Ok(result.map(drop)?),
+            }
+        }
+    }
+
+    /// Returns `None` if there is nothing to change or to wait for.
+    fn update_request(&self, stream: &Arc<StreamView>, edit: Edit<'_>) -> Result<Option<v1::UpdateStreamRequest>> {
+        let config = self.topic_config(&stream.spec);
         // Comparing two converted specs leaves alone the settings that the conversion rounds.
         let before = config.apply(stream.spec.clone())?;
-        edit(&mut config)?;
-        let after = config.apply(stream.spec.clone())?;
+        let after = edit(config, stream.spec.clone())?;
         if before.compact_after_us.is_none() && after.compact_after_us.is_some() {
             return Err(bad_config(
                 "cleanup.policy: compaction can be enabled only when a topic is created".into(),
             ));
         }
-        let pairs = options::texts(STREAM, &before)
-            .into_iter()
-            .zip(options::texts(STREAM, &after));
-        let paths = Vec::from_iter(
-            pairs
-                .filter(|(old, new)| old != new)
-                .map(|((path, _), _)| path.to_owned()),
-        );
-        if validate_only || paths.is_empty() {
-            return Ok(self.context.require(Permission::stream(
-                v1::Action::Manage,
-                self.namespace,
-                &stream.spec.name,
-            ))?);
+        let (mut spec, mut paths) = (stream.spec.clone(), Vec::new());
+        for option in STREAM {
+            if option.value(&before).to_string() != option.value(&after).to_string() {
+                option.copy(&after, &mut spec);
+                paths.push(option.path.to_owned());
+            }
         }
-        let request = v1::UpdateStreamRequest {
-            spec: Some(after),
+        // A request without an effect may repeat one that the standby has not received, so it must wait too.
+        if stream.awaits_standby() {
+            paths.push("limits".to_owned());
+        }
+        Ok((!paths.is_empty()).then(|| v1::UpdateStreamRequest {
+            spec: Some(spec),
             update_mask: Some(prost_types::FieldMask { paths }),
+            expected_revision: Some(stream.revision.get()),
             stream_id: stream.id.to_string(),
             ..Default::default()
-        };
-        self.service.streams.update_stream(self.context, request).await?;
-        Ok(())
+        }))
     }
 }

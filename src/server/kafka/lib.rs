@@ -3,6 +3,7 @@
 // Computing the layout of deeply nested futures exceeds the default limit.
 #![recursion_limit = "256"]
 
+mod acls;
 mod api;
 mod configs;
 mod connection;
@@ -19,7 +20,9 @@ mod parser;
 mod partitions;
 mod produce;
 mod records;
+mod replication;
 mod request;
+mod topic_config;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -54,6 +57,8 @@ pub struct Options {
     pub auto_create: bool,
     /// The number of partitions of a topic that specifies none.
     pub partitions: u32,
+    /// The age limit of a topic that specifies none.
+    pub retention: std::time::Duration,
 }
 
 /// The state that a node's Kafka connections share.
@@ -64,6 +69,7 @@ struct Kafka {
     draining: watch::Receiver<bool>,
     request_memory: ByteBudget,
     groups: groups::Loaded,
+    group_index: groups::Index,
     /// The last advertised address of each broker that has been reachable.
     addresses: parking_lot::Mutex<BTreeMap<u64, String>>,
 }
@@ -84,6 +90,7 @@ pub async fn listen(
         draining: draining.clone(),
         request_memory: ByteBudget::new("kafka_requests", REQUEST_MEMORY),
         groups: groups::Loaded::default(),
+        group_index: groups::Index::default(),
         addresses: Default::default(),
     });
     loop {

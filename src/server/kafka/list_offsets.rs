@@ -49,12 +49,15 @@ impl Request<'_> {
     /// Shards index append times, so the search starts there and skips older timestamps. If it reaches its limit, the
     /// result is too early, which loses no record.
     async fn offset_at(&self, (stream, shard): (&Arc<StreamView>, u32), time_ms: i64) -> Result<(i64, i64)> {
+        if time_ms == LATEST {
+            let tail = self.service.read.visible_tail(self.context, stream, shard).await?;
+            return Ok((offset_of(tail), -1));
+        }
         let since = u64::try_from(time_ms)
             .ok()
             .map(|ms| TimeUs::new(ms.saturating_mul(1_000)));
         let retained = self.service.read.retained(self.context, stream, shard, since).await?;
         match time_ms {
-            LATEST => return Ok((offset_of(retained.end), -1)),
             EARLIEST => return Ok((offset_of(retained.start), -1)),
             0.. => {}
             _ => {

@@ -2,19 +2,18 @@
 
 use std::borrow::Cow;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
 
 use crate::error::{Code, Error, Result};
 use crate::model::batch::{BuildError, RecordError, RecordFields};
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON, is_removal};
-use crate::model::limits::{BATCH_BYTES_MAX, SHORT_SUBJECT_BYTES_MAX};
+use crate::model::limits::BATCH_BYTES_MAX;
 use crate::model::subject::validate_subject;
 use crate::model::{BatchBuilder, Codec, RecordView, Sequence, TimeUs};
-use crate::records::{Batch, Compression, Record};
+use crate::records::{Batch, Compression, Record, TimestampType};
 use crate::service::StreamView;
+use crate::topic_config::uses_append_time;
+use crate::wire::kafka::{key_prefix, keyed_subject};
 
 /// The subject of a record, if it is not the default.
 const SUBJECT: &str = "Mainstem-Subject";
@@ -25,8 +24,6 @@ const EMPTY_KEY: &str = "k";
 const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
 /// Replaces the wildcards of a filter, if the stream accepts no literal subject.
 const WILDCARD_VALUE: &str = "kafka";
-/// Starts the token that stands for a key which is not a valid subject.
-const DIGEST_MARK: char = '~';
 
 pub fn offset_of(sequence: Sequence) -> i64 {
     sequence.get() as i64 - 1
@@ -41,19 +38,6 @@ pub fn timestamp_ms(message: &RecordView<'_>, append_time: TimeUs) -> i64 {
     (message.event_time.unwrap_or(append_time).get() / 1_000) as i64
 }
 
-/// Returns `PREFIX.KEY`, with a digest in place of a key that is too long or has other characters than a subject.
-pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
-    let is_plain = |key: &&str| {
-        prefix.len() + key.len() < SHORT_SUBJECT_BYTES_MAX
-            && !key.starts_with(DIGEST_MARK)
-            && validate_subject(key).is_ok()
-    };
-    match str::from_utf8(key).ok().filter(is_plain) {
-        Some(key) => [prefix, key].join("."),
-        None => format!("{prefix}.{DIGEST_MARK}{}", URL_SAFE_NO_PAD.encode(Sha256::digest(key))),
-    }
-}
-
 /// Removes the last matching header. Others can follow it, because sources append their own.
 fn remove_last<T>(headers: &mut Vec<T>, matches: impl FnMut(&T) -> bool) -> Option<T> {
     headers.iter().rposition(matches).map(|at| headers.remove(at))
@@ -66,23 +50,18 @@ pub struct Mapping<'a> {
     subject: Cow<'a, str>,
     /// Whether a message replaces those of the same subject, which must therefore contain the key.
     is_keyed: bool,
+    uses_append_time: bool,
 }
 
 impl<'a> Mapping<'a> {
     pub fn new(stream: &'a StreamView) -> Self {
         let spec = &stream.spec;
         let is_keyed = spec.compact_after_us.is_some() || spec.max_per_subject > 0;
-        let candidates = spec.subjects.iter().filter_map(|filter| {
-            if is_keyed {
-                filter.strip_suffix(".>")
-            } else {
-                Some(filter.as_str())
-            }
-        });
-        let mut candidates = candidates.filter(|subject| validate_subject(subject).is_ok());
-        let subject = match (candidates.next(), candidates.next()) {
+        let mut literals = spec.subjects.iter().filter(|subject| validate_subject(subject).is_ok());
+        let subject = match (literals.next(), literals.next()) {
+            _ if is_keyed => key_prefix(spec).into(),
             (Some(only), None) => only.into(),
-            _ if is_keyed || stream.subjects.matches(&spec.name) => spec.name.as_str().into(),
+            _ if stream.subjects.matches(&spec.name) => spec.name.as_str().into(),
             (Some(first), _) => first.into(),
             (None, _) => {
                 let first = spec.subjects.first().unwrap_or(&spec.name).split('.');
@@ -100,6 +79,7 @@ impl<'a> Mapping<'a> {
             stream,
             subject,
             is_keyed,
+            uses_append_time: uses_append_time(spec),
         }
     }
 
@@ -178,7 +158,7 @@ impl<'a> Mapping<'a> {
             subject: &subject,
             key: record.key.filter(|key| !key.is_empty()),
             message_id: None,
-            event_time,
+            event_time: event_time.filter(|_| !self.uses_append_time),
             headers: &headers,
             payload: record.value.unwrap_or_default(),
         };
@@ -202,6 +182,12 @@ impl<'a> Mapping<'a> {
     pub fn to_record<'m>(&self, message: &RecordView<'m>, append_time: TimeUs) -> Record<'m> {
         let mut record = Record {
             timestamp_ms: timestamp_ms(message, append_time),
+            // As in Kafka, a change of the setting does not affect the timestamps of stored records.
+            timestamp_type: if self.uses_append_time && message.event_time.is_none() {
+                TimestampType::Append
+            } else {
+                TimestampType::Create
+            },
             key: message.key,
             value: Some(message.payload),
             headers: Vec::new(),

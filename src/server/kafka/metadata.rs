@@ -12,6 +12,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::error::{Code, Result};
+use crate::replication::{factor_of, list_two_replicas};
 use crate::request::{Request, distinct, each, text, topic_id};
 use crate::service::StreamView;
 use crate::wire::kafka::topic_name;
@@ -166,6 +167,26 @@ impl Request<'_> {
     }
 
     pub fn describe_topic(&self, stream: &StreamView, brokers: &Brokers) -> MetadataResponseTopic {
+        let mut partitions = self.describe_partitions(stream, brokers);
+        if factor_of(&stream.spec) < stream.spec.replicas {
+            partitions.iter_mut().for_each(list_two_replicas);
+        }
+        MetadataResponseTopic::default()
+            .with_name(Some(text(topic_name(&stream.spec))))
+            .with_topic_id(topic_id(stream))
+            .with_partitions(partitions)
+    }
+
+    /// Returns whether a shard has no quorum of reachable replicas.
+    pub fn is_offline(&self, stream: &StreamView, shard: usize, brokers: &Brokers) -> bool {
+        let (_, replicas) = self.service.replicas_of(stream, shard);
+        let is_unreachable = |node: &&u64| brokers.unreachable.contains(&broker_id(**node));
+        let unreachable = replicas.iter().filter(is_unreachable).count();
+        unreachable > 0 && unreachable * 2 >= replicas.len()
+    }
+
+    /// Describes the partitions with all their replicas.
+    pub fn describe_partitions(&self, stream: &StreamView, brokers: &Brokers) -> Vec<MetadataResponsePartition> {
         let partitions = (0..stream.shards.len()).map(|shard| {
             let (leader, replicas) = self.service.replicas_of(stream, shard);
             let replicas = Vec::from_iter(replicas.into_iter().map(broker_id));
@@ -183,9 +204,6 @@ impl Request<'_> {
                 .with_isr_nodes(online)
                 .with_offline_replicas(offline)
         });
-        MetadataResponseTopic::default()
-            .with_name(Some(text(topic_name(&stream.spec))))
-            .with_topic_id(topic_id(stream))
-            .with_partitions(partitions.collect())
+        partitions.collect()
     }
 }

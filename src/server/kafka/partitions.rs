@@ -146,7 +146,7 @@ impl Request<'_> {
             let topic = self.topic(&name).await;
             let described = topic
                 .as_ref()
-                .map(|stream| self.describe_topic(stream, &brokers).partitions)
+                .map(|stream| self.describe_partitions(stream, &brokers))
                 .unwrap_or_default();
             let results = indexes.into_iter().map(|index| {
                 let code = match partition(&topic, index).map(|(_, shard)| &described[shard as usize]) {

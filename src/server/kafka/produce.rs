@@ -18,6 +18,7 @@ use crate::records::Batch;
 use crate::request::{Request, partition, text};
 use crate::service::kafka::PartitionBatch;
 use crate::service::{Permission, StreamView};
+use crate::topic_config::uses_append_time;
 use crate::wire::kafka::{SEQUENCES, stamp};
 use crate::wire::{internal as pb, v1};
 
@@ -96,12 +97,12 @@ impl Request<'_> {
             for (name, pending) in topics {
                 let mut topic = TopicProduceResponse::default().with_name(name);
                 for (index, submitted) in pending {
-                    let offset = async { submitted?.await }.await;
+                    let stored = async { submitted?.await }.await;
                     let ack = PartitionProduceResponse::default()
                         .with_index(index)
-                        .with_error_code(code(&offset));
-                    topic.partition_responses.push(match offset {
-                        Ok(offset) => ack.with_base_offset(offset),
+                        .with_error_code(code(&stored));
+                    topic.partition_responses.push(match stored {
+                        Ok((offset, time_ms)) => ack.with_base_offset(offset).with_log_append_time_ms(time_ms),
                         Err(error) => ack.with_base_offset(-1).with_error_message(Some(text(&error.message))),
                     });
                 }
@@ -139,14 +140,14 @@ impl Request<'_> {
         Ok(stream)
     }
 
-    /// Queues one batch. The returned future yields its first offset.
+    /// Queues one batch. The returned future yields its first offset, and its append time or -1.
     async fn submit(
         &self,
         topic: &Result<Arc<StreamView>>,
         (name, index): (&str, i32),
         records: &[u8],
         pipelines: &mut Pipelines,
-    ) -> Result<BoxFuture<'static, Result<i64>>> {
+    ) -> Result<BoxFuture<'static, Result<(i64, i64)>>> {
         let batch = Batch::parse(records)?;
         let producer = batch.producer.map(|(id, epoch, sequence)| stamp(id, epoch, sequence));
         let is_retry = producer.is_some_and(|stamp| pipelines.is_retry((name, index), &stamp));
@@ -164,12 +165,15 @@ impl Request<'_> {
         };
         let stored = self.service.publish.submit(self.context, stream, sent).await;
         let stored = stored.map_err(|error| self.write_error(error))?;
+        let reports_time = uses_append_time(&stream.spec);
         Ok(Box::pin(stored.map(move |stored| match stored.map_err(Error::from) {
             // Some clients treat this error as fatal, even if they are about to retry the preceding batch.
             Err(error) if error.code == Code::OutOfOrderSequenceNumber && !is_retry => {
                 Err(Code::RequestTimedOut.into())
             }
-            stored => stored.map(offset_of),
+            Err(error) => Err(error),
+            Ok((first, time)) if reports_time => Ok((offset_of(first), (time.get() / 1_000) as i64)),
+            Ok((first, _)) => Ok((offset_of(first), -1)),
         })))
     }
 }

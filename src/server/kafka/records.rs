@@ -106,9 +106,19 @@ pub enum Compression {
     Zstd,
 }
 
+/// The source of a timestamp. The values are the attributes of a batch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum TimestampType {
+    #[default]
+    Create = 0,
+    /// All records of the batch have the same timestamp.
+    Append = 1 << 3,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Record<'a> {
     pub timestamp_ms: i64,
+    pub timestamp_type: TimestampType,
     pub key: Option<&'a [u8]>,
     pub value: Option<&'a [u8]>,
     pub headers: Vec<(&'a str, Option<&'a [u8]>)>,
@@ -258,6 +268,14 @@ struct OpenBatch {
     count: i32,
     first_timestamp_ms: i64,
     max_timestamp_ms: i64,
+    timestamp_type: TimestampType,
+}
+
+impl OpenBatch {
+    fn has_timestamp_of(&self, record: &Record<'_>) -> bool {
+        self.timestamp_type == record.timestamp_type
+            && (self.timestamp_type == TimestampType::Create || self.max_timestamp_ms == record.timestamp_ms)
+    }
 }
 
 impl Encoder {
@@ -272,7 +290,11 @@ impl Encoder {
     /// Returns the number of added bytes.
     pub fn push(&mut self, offset: i64, record: &Record<'_>) -> usize {
         let before = self.out.len();
+        if self.open.as_ref().is_some_and(|open| !open.has_timestamp_of(record)) {
+            self.close();
+        }
         let batch = self.extend_to(offset, record.timestamp_ms);
+        batch.timestamp_type = record.timestamp_type;
         batch.count += 1;
         batch.max_timestamp_ms = batch.max_timestamp_ms.max(record.timestamp_ms);
         let (time_delta, offset_delta) = (record.timestamp_ms - batch.first_timestamp_ms, batch.last_delta.into());
@@ -322,6 +344,7 @@ impl Encoder {
                 count: 0,
                 first_timestamp_ms: timestamp_ms,
                 max_timestamp_ms: timestamp_ms,
+                timestamp_type: TimestampType::Create,
             }
         });
         open.last_delta = (offset - open.offset) as i32;
@@ -331,12 +354,13 @@ impl Encoder {
     fn close(&mut self) {
         let Some(open) = self.open.take() else { return };
         let batch = &mut self.out[open.start..];
-        let header: [&[u8]; 10] = [
+        let header: [&[u8]; 11] = [
             &open.offset.to_be_bytes(),
             &((batch.len() - LENGTH_FROM) as i32).to_be_bytes(),
             &[0xff; 4], // No leader epoch.
             &[FORMAT],
-            &[0; 6], // The checksum and the attributes.
+            &[0; 4], // The checksum.
+            &(open.timestamp_type as i16).to_be_bytes(),
             &open.last_delta.to_be_bytes(),
             &open.first_timestamp_ms.to_be_bytes(),
             &open.max_timestamp_ms.to_be_bytes(),
@@ -452,6 +476,7 @@ mod tests {
         ) {
             let records = Vec::from_iter(fields.iter().map(|(time, key, value, headers)| Record {
                 timestamp_ms: *time,
+                timestamp_type: TimestampType::Create,
                 key: key.as_deref(),
                 value: value.as_deref(),
                 headers: headers.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect(),

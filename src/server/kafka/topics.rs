@@ -13,12 +13,14 @@ use kafka_protocol::messages::{
 use mainstem_core::machine::placement::Settings;
 use uuid::Uuid;
 
-use crate::configs::TopicConfig;
+use crate::configs::describe;
 use crate::error::{Code, Error, Result, code, status};
 use crate::message::{offset_of, sequence_of};
-use crate::model::limits::{REPLICAS_MAX, SHARDS_MAX};
+use crate::model::limits::SHARDS_MAX;
+use crate::replication::factor_of;
 use crate::request::{Request, distinct, each, partition, text};
 use crate::service::{Permission, StreamView};
+use crate::topic_config::TopicConfig;
 use crate::wire::kafka::{stream_name, topic_name};
 use crate::wire::v1;
 
@@ -72,20 +74,15 @@ impl Request<'_> {
                 "manual replica assignments are not supported",
             ));
         }
-        let count = |value: i32, default, max: u32, code, what| match value {
-            -1 => Ok(default),
-            _ if (1..=max as i32).contains(&value) => Ok(value as u32),
-            _ => Err(Error::new(
-                code,
-                format!("the {what} must be between 1 and {max}, not {value}"),
-            )),
+        let shards = match topic.num_partitions {
+            -1 => self.kafka.options.partitions,
+            count if (1..=SHARDS_MAX as i32).contains(&count) => count as u32,
+            count => {
+                let why = format!("the number of partitions must be between 1 and {SHARDS_MAX}, not {count}");
+                return Err(Error::new(Code::InvalidPartitions, why));
+            }
         };
-        let replicas_max = REPLICAS_MAX.min(self.service.nodes().len() as u32);
-        let mut config = TopicConfig::default();
-        for setting in &topic.configs {
-            config.set(&setting.name, setting.value.as_deref())?;
-        }
-        let spec = config.apply(v1::StreamSpec {
+        let mut spec = v1::StreamSpec {
             namespace: self.namespace.to_owned(),
             kafka_topic: if name == wanted {
                 String::new()
@@ -93,24 +90,20 @@ impl Request<'_> {
                 wanted.to_owned()
             },
             name,
-            shards: count(
-                topic.num_partitions,
-                self.kafka.options.partitions,
-                SHARDS_MAX,
-                Code::InvalidPartitions,
-                "number of partitions",
-            )?,
-            replicas: count(
-                topic.replication_factor.into(),
-                self.default_replicas(),
-                replicas_max,
-                Code::InvalidReplicationFactor,
-                "replication factor",
-            )?,
+            shards,
+            replicas: self.default_replicas(),
             explicit_shards: true,
             ..Default::default()
-        })?;
-        let configs = TopicConfig::of(&spec).describe().into_iter().map(|entry| {
+        };
+        if topic.replication_factor != -1 {
+            self.set_factor(&mut spec, topic.replication_factor.into())?;
+        }
+        let mut config = TopicConfig::new(&spec, self.config_context());
+        for setting in &topic.configs {
+            config.set(&setting.name, setting.value.as_deref())?;
+        }
+        let spec = config.apply(spec)?;
+        let configs = describe(&self.topic_config(&spec)).into_iter().map(|entry| {
             CreatableTopicConfigs::default()
                 .with_name(entry.name)
                 .with_value(entry.value)
@@ -118,7 +111,7 @@ impl Request<'_> {
         });
         let result = CreatableTopicResult::default()
             .with_num_partitions(spec.shards as i32)
-            .with_replication_factor(spec.replicas as i16)
+            .with_replication_factor(factor_of(&spec) as i16)
             .with_configs(Some(configs.collect()));
         if validate_only {
             self.context
@@ -200,7 +193,7 @@ impl Request<'_> {
 
     /// Returns the new first offset. The `offset` -1 means the end of the partition.
     async fn delete_before(&self, (stream, shard): (&Arc<StreamView>, u32), offset: i64) -> Result<i64> {
-        if TopicConfig::of(&stream.spec).is_only_compacted() {
+        if self.topic_config(&stream.spec).is_only_compacted() {
             return Err(Error::new(
                 Code::PolicyViolation,
                 "records cannot be deleted if cleanup.policy is only compact",

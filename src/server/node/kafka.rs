@@ -63,6 +63,7 @@ pub(super) fn serve(context: &Context, service: Arc<Service>, bus: Arc<Bus>, wor
             .map(super::nats::tls_upgrade),
         auto_create: context.config.kafka.auto_create,
         partitions: context.config.kafka.partitions,
+        retention: context.config.kafka.retention,
     };
     let tasks = (work.clone(), sessions.clone());
     let listen = mainstem_kafka::listen(

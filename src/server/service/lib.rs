@@ -232,6 +232,7 @@ impl Service {
             dead_letters: Arc::new(DeadLetterHandler {
                 broker: broker.clone(),
                 admission: admission.clone(),
+                resolver: resolver.clone(),
                 directory: directory.clone(),
                 audit: audit.clone(),
             }),

@@ -198,6 +198,9 @@ impl StreamResolver {
 
     /// Waits until a failover would keep a committed change, if the stream's acks wait for a standby.
     pub async fn await_standby(&self, stream: &StreamView, need: StandbyNeed<'_>) -> Result<(), ServiceError> {
+        // The level may have been restored since the request began.
+        let latest = self.broker.view().stream_by_id(stream.id);
+        let stream = latest.as_deref().filter(|_| !stream.awaits_standby()).unwrap_or(stream);
         if !stream.awaits_standby() {
             return Ok(());
         }

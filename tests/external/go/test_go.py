@@ -34,11 +34,11 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = gopath / "src/example"
     directory.mkdir(parents=True)
     env = {**os.environ, "SOURCE": str(ROOT), "GO111MODULE": "off", "GOPATH": f"{gopath}:/usr/share/gocode"}
-    command = [
-        "bash",
-        "-ec",
-        GENERATE + 'go build -trimpath; cp -r "$SOURCE/docs/examples/go/worker" .; cd worker; go build -trimpath',
-    ]
+    # Most of the test's time is spent compiling gRPC and the standard library, so make that cheap.
+    env["GOGC"] = "800"
+    build = "go build -trimpath -ldflags=-w -gcflags='all=-N -l -dwarf=false'"
+    worker = 'cp -r "$SOURCE/docs/examples/go/worker" .; cd worker'
+    command = ["bash", "-ec", f"{GENERATE}{build}; {worker}; {build}"]
     subprocess.run(command, cwd=directory, env=env, check=True, timeout=BUILD_TIMEOUT_SECONDS)
     return directory / "example"
 

@@ -5,7 +5,14 @@ import subprocess
 import kafka
 import pytest
 from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka.admin import (
+    AclBinding,
+    AclBindingFilter,
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+)
 
 from servers import cli, program, until
 from support import TIMEOUT, Members, admin, commit, committed, config, create, error_of, listener, produce, read
@@ -30,7 +37,11 @@ def test_topic_lifecycle(node, stream):
     before = describe(conf, topic)
     assert (before["retention.ms"], before["retention.bytes"]) == ("604800000", "1000000")
     alter(conf, topic, "retention.ms", "-1")
-    for name, value in [("preallocate", "true"), ("cleanup.policy", "compact"), ("min.insync.replicas", "2")]:
+    for name, value in [
+        ("message.timestamp.after.max.ms", "1"),
+        ("cleanup.policy", "compact"),
+        ("min.insync.replicas", "2"),
+    ]:
         assert name in error_of(alter, conf, topic, name, value)
     assert describe(conf, topic) == {**before, "retention.ms": "-1"}
     admin(conf, "delete_topics", topic)
@@ -50,12 +61,13 @@ def test_partitions_are_paged_and_measured(node, stream):
     client.close()
 
 
-def test_policy_survives_unlimited_retention(node, stream):
-    settings = {"cleanup.policy": "compact,delete", "retention.ms": "-1"}
-    create(config(node), stream, settings=settings)
-    assert settings.items() <= describe(config(node), stream).items()
-    alter(config(node), stream, "retention.ms", "60000")
-    assert describe(config(node), stream)["retention.ms"] == "60000"
+def test_acl_calls_report_that_there_is_no_authorizer(node):
+    acl = ("topic", "orders", "literal", "User:a", "*", "read", "allow")
+    assert "SECURITY_DISABLED" in error_of(admin, config(node), "create_acls", AclBinding(*acl))
+    assert "SECURITY_DISABLED" in error_of(admin, config(node), "delete_acls", AclBindingFilter(*acl))
+    # librdkafka reports this error of DescribeAcls as an empty list.
+    client = AdminClient(config(node))
+    assert client.describe_acls(AclBindingFilter(*acl)).result(TIMEOUT) == []
 
 
 @pytest.fixture(scope="module")

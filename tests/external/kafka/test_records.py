@@ -93,8 +93,12 @@ def test_compaction_is_delayed_and_readers_pass_its_gaps(node, stream):
     assert [(one.key(), one.value()) for one in read(conf, stream)] == updates
     assert "INVALID_RECORD" in error_of(produce, conf, stream, [b"no key"])
     cli(node.address, "stream", "edit", stream, "--compact-after=1s", "--yes")
-    until(lambda: [(one.offset(), one.value()) for one in read(conf, stream)] == [(2, b"3")])
-    assert read(conf, stream, 3) == []
+    until(lambda: [(one.offset(), one.value()) for one in read(conf, stream)] == [(2, b"3"), (3, None)])
+    produce(conf, stream, [{"key": b"b", "value": b"4"}])
+    until(lambda: [one.offset() for one in read(conf, stream)] == [2, 4])
+    assert [one.offset() for one in read(conf, stream, 3)] == [4]
+    with consumer(conf) as client:
+        assert client.get_watermark_offsets(TopicPartition(stream, 0), TIMEOUT) == (0, 5)
 
 
 def test_native_keys_cannot_replace_each_other_in_a_compacted_topic(node, stream):
@@ -201,7 +205,19 @@ def test_versions_that_sarama_sends(node, stream):
     commit = name + struct.pack(">ihi", -1, 0, 1) + name + struct.pack(">iiqqh", 1, 0, 5, -1, 0)
     describe = struct.pack(">ib", 1, 2) + name + struct.pack(">i", -1)
     with socket.create_connection((host, int(port)), TIMEOUT) as connection, connection.makefile("rb") as responses:
-        for sent, end in [(request(8, 1, commit), bytes(6)), (request(32, 0, describe), b"\0\5false\0\1\0")]:
+        for sent, end in [(request(8, 1, commit), bytes(6)), (request(32, 0, describe), b"\x00\x09604800000\0\1\0")]:
             connection.sendall(sent)
             assert responses.read(int.from_bytes(responses.read(4), "big")).endswith(end)
     assert committed(config(node), stream, stream).offset == 5
+
+
+def test_compacted_copy_of_a_topic_keeps_each_key(node, stream):
+    conf, copy = config(node), f"{stream}-copy"
+    create(conf, stream)
+    produce(conf, stream, [{"key": key, "value": value} for value in (b"old", b"new") for key in (b"a", b"b c", b"d")])
+    cli(node.address, "stream", "create", copy, "--compact-after=1s", f"--source={stream}", f"--subject={copy}.>")
+    until(lambda: [one.offset() for one in read(conf, copy)][-1:] == [5])
+    # A producer's record replaces the copied one of its key.
+    produce(conf, copy, [{"key": b"a", "value": None}])
+    until(lambda: len(read(conf, copy)) <= 3)
+    assert [(one.key(), one.value()) for one in read(conf, copy)] == [(b"b c", b"new"), (b"d", b"new"), (b"a", None)]

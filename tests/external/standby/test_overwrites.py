@@ -181,3 +181,23 @@ def test_job_is_delivered_if_its_replacement_is_lost(deployment, regions, durabi
     us.fail_over(eu)
 
     assert sorted(us.finish_jobs("orders", "worker", 2)) == ["first", "second"]
+
+
+def test_paused_standby_keeps_what_a_purge_has_not_selected(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", max_messages=2)
+    for key in "ab":
+        eu.client.publish(f"orders.{key}", key)
+    deployment.cut(eu, us)
+    for key in "cd":
+        assert eu.store_without_ack("orders", f"/v1/pub/orders.{key}", b"unconfirmed")
+    eu.run("stream purge orders --filter orders.nothing --yes")
+    eu.run("stream purge orders --keep 100 --yes")
+    eu.call("StreamService/PurgeStream", name="orders", beforeSequence=2)
+    us.kill()
+    us.nodes[0].arguments += ("--storage-min-free", "1TiB")
+    deployment.heal(eu, us)
+    us.start()
+
+    eventually(lambda: us.client.stream("orders").shards[0].first_sequence > 1)
+    assert us.payloads("orders") == ["b"]

@@ -175,3 +175,19 @@ def test_third_region_regains_ids_that_the_old_region_has_purged(deployment, reg
     ap.client.promote_mirror("orders", force=True)
 
     assert all(ack.duplicate for ack in publish_jobs(ap))
+
+
+def test_rejoined_region_can_be_promoted_after_its_first_confirmation(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders")
+    deployment.cut(eu, us)
+    us.client.promote_mirror("orders", force=True)
+    deployment.heal(eu, us)
+    eu.wait_for_takeover("orders")
+    eu.run("mirror rejoin orders --yes")
+    eventually(lambda: us.client.publish("orders", "later").mirrored, interval=0.02)
+    tail = us.tail("orders")
+    deployment.lose(us)
+
+    eu.client.promote_mirror("orders", force=True)
+    assert eu.tail("orders") == tail

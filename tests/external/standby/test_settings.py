@@ -136,3 +136,34 @@ def test_standby_keeps_ids_if_the_window_was_raised_during_its_outage(deployment
     us.client.promote_mirror("orders")
 
     assert us.client.publish("orders", id="one").duplicate
+
+
+@pytest.mark.parametrize("edit", ["--compression zstd", "--subject refunds", "--metadata nats.config={}"])
+def test_edit_waits_for_the_standby(deployment, regions, edit):
+    eu, us = regions
+    create_stream(eu, us, "orders")
+    eu.client.publish("orders", "a")
+    deployment.cut(eu, us)
+    assert "NOT_SETTLED" in eu.run(f"stream edit orders {edit}", succeeds=False)
+
+
+def test_mirrors_follow_an_exchange_of_subjects(deployment, regions):
+    eu, us = regions
+    for name in "ab":
+        create_stream(eu, us, name, "quorum", subjects=[f"{name}.>"])
+    deployment.cut(eu, us)
+    for name, subject in [("a", "spare"), ("b", "a.>"), ("a", "b.>")]:
+        eu.client.update_stream(name, subjects=[subject])
+    deployment.heal(eu, us)
+    eventually(lambda: [list(us.spec(name).subjects) for name in "ab"] == [["b.>"], ["a.>"]])
+
+
+def test_edit_fails_if_the_standby_cannot_adopt_a_subject(regions):
+    eu, us = regions
+    create_stream(eu, us, "orders")
+    us.client.create_stream("refunds")
+    assert "has other subjects" in eu.run("stream edit orders --subject refunds", succeeds=False)
+    assert eu.client.publish("refunds", "a").mirrored
+    us.client.delete_stream("refunds", grace=0)
+    eu.run("stream edit orders --subject refunds")
+    assert list(us.spec("orders").subjects) == ["refunds"]

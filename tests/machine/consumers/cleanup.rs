@@ -136,3 +136,52 @@ fn forced_promotion_keeps_messages_for_a_consumer_that_arrives_late() {
         assert_eq!(replica.shard().messages(), kept, "level {level}");
     }
 }
+
+/// Returns where a consumer with the recorded start 4 begins, in a shard that has stored six messages in each writer
+/// epoch from `first_epoch` to 8.
+fn start_after_promotions(starts_before_epoch: u64, starts_in_epoch: Option<u64>, first_epoch: u64) -> u64 {
+    let mut replica = Replica::new(pb::ShardConfig {
+        shard_index: 1,
+        follows: true,
+        ..pb::ShardConfig::default()
+    });
+    for epoch_mark in first_epoch..=8 {
+        replica.apply(Op::UpdateShard(pb::UpdateShard {
+            shard_id: SHARD.get(),
+            revision: epoch_mark,
+            config: Some(pb::ShardConfig {
+                follows: false,
+                epoch_mark,
+                ..replica.shard().config().clone()
+            }),
+            ..pb::UpdateShard::default()
+        }));
+        replica.publish(6, 1_000);
+    }
+    let consumer = pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(spec("late")),
+        starts_before_epoch,
+        starts_in_epoch,
+        ..pb::ConsumerRecord::default()
+    };
+    replica.apply(Op::SetConsumer(pb::SetConsumer {
+        shard_id: SHARD.get(),
+        consumer: Some(consumer),
+        next: 4,
+        undoes_lost_changes: true,
+        ..pb::SetConsumer::default()
+    }));
+    replica.shard().consumer(1).unwrap().status().next
+}
+
+#[test]
+fn consumer_starts_at_the_promotion_if_the_shard_missed_an_epoch() {
+    assert_eq!(start_after_promotions(7, None, 8), 1);
+}
+
+#[test]
+fn consumer_starts_at_the_promotion_that_the_first_shard_missed() {
+    assert_eq!(start_after_promotions(8, Some(0), 7), 1);
+}

@@ -108,3 +108,49 @@ fn work_queue_revisits_skipped_messages() {
     );
     assert_eq!(replica.shard().messages(), 9);
 }
+
+#[test]
+fn kafka_group_returns_to_its_offset_before_a_lost_reset() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    let set = |replica: &mut Replica, record: &pb::ConsumerRecord, next| {
+        replica.apply(Op::SetConsumer(pb::SetConsumer {
+            shard_id: SHARD.get(),
+            consumer: Some(record.clone()),
+            next,
+            undoes_lost_changes: true,
+            ..pb::SetConsumer::default()
+        }))
+    };
+    let mut record = pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(ConsumerSpec {
+            kafka_group: "group".into(),
+            ..spec("group")
+        }),
+        ..pb::ConsumerRecord::default()
+    };
+    replica.publish(9, 1);
+    set(&mut replica, &record, 10);
+    let offset = pb::CommittedOffset {
+        next: 4,
+        ..pb::CommittedOffset::default()
+    };
+    replica.consume(pb::Consume {
+        consumer: 1,
+        commit: Some(pb::OffsetCommit {
+            offset: Some(offset.clone()),
+            ..pb::OffsetCommit::default()
+        }),
+        ..pb::Consume::default()
+    });
+    let mut lost = record.clone();
+    lost.list_edit(7);
+    (lost.revision, lost.reset_revision) = (2, 2);
+    set(&mut replica, &lost, 10);
+    assert_eq!(status(&mut replica).next, 10);
+
+    record.revision = 3;
+    set(&mut replica, &record, 10);
+    assert_eq!(status(&mut replica).committed, Some(offset));
+}

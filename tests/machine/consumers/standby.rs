@@ -541,6 +541,17 @@ fn promotion_deletes_no_message_to_meet_the_limits() {
         assert_eq!(retained(&copy), (6, 6), "deletions use up the surplus");
 
         let mut copy = promoted();
+        let raised = Limits {
+            max_messages: max_messages.map(|max| max + 1),
+            max_bytes: max_bytes.map(|max| max + 1),
+            max_message_bytes: Some(1_000),
+            ..limits
+        };
+        copy.level = mainstem::machine::FEATURE_LEVEL;
+        promote_in_epoch(&mut copy, 7, raised);
+        assert_eq!(retained(&copy), (1, 10), "only a lowered limit deletes messages");
+
+        let mut copy = promoted();
         let lowered = Limits {
             max_messages: Some(5),
             ..limits

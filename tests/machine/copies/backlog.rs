@@ -1,12 +1,26 @@
 //! Backlogs that are too large for the random histories.
 
-use mainstem::gateway::copying::Entries;
-use mainstem::machine::shard::KEPT_GAP_MAX;
-use mainstem::machine::{FEATURE_LEVEL, MirrorOutcome};
-use mainstem::model::Sequence;
-use mainstem_core::wire::internal::v1 as pb;
-use mainstem_core::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
 
+use mainstem::broker::publish::instructions::for_accepted_batch;
+use mainstem::control::view::StreamView;
+use mainstem::gateway::copying::{Entries, reused_frame};
+use mainstem::machine::shard::KEPT_GAP_MAX;
+use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, PublishRejection};
+use mainstem::model::Sequence;
+use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
+use mainstem::model::limits::TRIM_BATCHES_MAX;
+use mainstem::model::schedule::{SCHEDULE, TARGET};
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::spec::{normalise, shard_config};
+use mainstem_core::wire::v1::{ConsumerSpec, CopyCompleteness, Limits, RetentionPolicy, StreamSpec};
+
+use super::link::{Applied, Link, SharedCopy, Source};
+use super::workload::Kind;
+use super::world::view_of;
+use crate::consumers::{claim, settled};
 use crate::support::copies::{Copy, item};
 
 /// Returns a mirror of a bucket with the keys `a` and `b`, and a batch that overwrites `a`.
@@ -108,6 +122,106 @@ fn kafka_group_has_an_offset_while_its_position_is_withheld() {
 }
 
 #[test]
+fn replay_reaches_a_consumer_whose_position_is_withheld() {
+    let mut origin = Copy::unchecked(pb::ShardConfig::default());
+    origin.publish(1, vec![item(&[None, None], None)]);
+    origin.set_consumer(pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(ConsumerSpec {
+            name: "billing".into(),
+            ack_wait_us: Some(1_000_000),
+            ..Default::default()
+        }),
+        ..Default::default()
+    });
+    let (mut mirror, _) = mirrored_bucket();
+    let steps = [
+        (pb::SettledKind::Dead, (1, 2), false, 2),
+        (pb::SettledKind::Revived, (2, 1), true, 1),
+    ];
+    let first = pb::Consume {
+        consumer: 1,
+        claims: vec![claim(0, 0, 2)],
+        ..Default::default()
+    };
+    origin.apply(|m, v, s| m.apply_consume(v, s, FEATURE_LEVEL, &first).unwrap());
+    for (kind, range, settings_only, dead) in steps {
+        let consume = pb::Consume {
+            consumer: 1,
+            settled: vec![settled(kind, range)],
+            ..Default::default()
+        };
+        origin.apply(|m, v, s| m.apply_consume(v, s, FEATURE_LEVEL, &consume).unwrap());
+        mirror.import_consumers(pb::ConsumerChanges {
+            checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
+            settings_only,
+            existing: None,
+        });
+        assert_eq!(mirror.statuses()[0].dead, dead, "{kind:?}");
+    }
+}
+
+#[test]
+fn revision_of_a_replay_arrives_with_the_last_part_of_its_checkpoint() {
+    let record = |revision| pb::ConsumerRecord {
+        id: 1,
+        revision,
+        spec: Some(ConsumerSpec {
+            name: "billing".into(),
+            ack_wait_us: Some(1_000_000),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let consume = |origin: &mut Copy, claims, settled| {
+        let consume = pb::Consume {
+            consumer: 1,
+            claims,
+            settled,
+            ..Default::default()
+        };
+        origin.apply(|m, v, s| m.apply_consume(v, s, FEATURE_LEVEL, &consume).unwrap());
+    };
+    let mut origin = Copy::unchecked(pb::ShardConfig::default());
+    origin.publish(1, vec![item(&[None, None], None)]);
+    origin.set_consumer(record(1));
+    consume(&mut origin, vec![claim(0, 0, 2)], vec![]);
+    consume(&mut origin, vec![], vec![settled(pb::SettledKind::Dead, (1, 2))]);
+    let before = origin.machine.consumer(1).unwrap().checkpoint();
+    consume(&mut origin, vec![], vec![settled(pb::SettledKind::Revived, (2, 1))]);
+    origin.set_consumer(record(2));
+    // Each part gets one of the two runs.
+    let mut first = origin.machine.consumer(1).unwrap().checkpoint().remove(0);
+    let last = pb::ConsumerCheckpoint {
+        from: 2,
+        runs: first.runs.split_off(5),
+        ..first.clone()
+    };
+    first.upto = 2;
+
+    for settings_only in [false, true] {
+        let mut mirror = Copy::unchecked(pb::ShardConfig {
+            follows: true,
+            ..Default::default()
+        });
+        mirror.mirror(&origin.part(Sequence::FIRST, 1));
+        let mut import = |checkpoints, settings_only| {
+            mirror.import_consumers(pb::ConsumerChanges {
+                checkpoints,
+                settings_only,
+                existing: None,
+            });
+            let status = &mirror.statuses()[0];
+            (status.consumer.revision, status.dead)
+        };
+        assert_eq!(import(before.clone(), false), (1, 2));
+        assert_eq!(import(vec![first.clone()], settings_only), (1, 2));
+        assert_eq!(import(vec![last.clone()], settings_only), (2, 1));
+    }
+}
+
+#[test]
 fn size_limit_of_a_promoted_work_queue_waits_for_the_first_shard() {
     let config = |follows, epoch_mark| pb::ShardConfig {
         shard_index: 1,
@@ -141,4 +255,289 @@ fn size_limit_of_a_promoted_work_queue_waits_for_the_first_shard() {
     mirror.reconcile(&mirror.statuses());
     mirror.expire(3);
     assert_eq!(Vec::from_iter(mirror.contents().into_keys()), [1, 4]);
+}
+
+#[test]
+fn unwanted_messages_displace_nothing_while_an_interest_stream_waits_for_the_first_shard() {
+    let config = |follows, epoch_mark| pb::ShardConfig {
+        shard_index: 1,
+        retention: RetentionPolicy::Interest.into(),
+        limits: Some(Limits {
+            max_messages: Some(3),
+            ..Default::default()
+        }),
+        follows,
+        epoch_mark,
+        awaits_consumers: epoch_mark > 0,
+        ..Default::default()
+    };
+    let mut shard = Copy::new(config(true, 0));
+    shard.set_consumer(pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(ConsumerSpec {
+            filters: vec!["a".into()],
+            ..Default::default()
+        }),
+        ..Default::default()
+    });
+    shard.configure(config(false, 1));
+    // Only the first message of each batch has the subject `a`.
+    let publish = |shard: &mut Copy| shard.publish(1, vec![item(&[None, None, None], None)]);
+    publish(&mut shard);
+    publish(&mut shard);
+    shard.expire(1);
+    shard.reconcile(&shard.statuses());
+    publish(&mut shard);
+    shard.expire(1);
+    assert_eq!(Vec::from_iter(shard.contents().into_keys()), [1, 4, 7]);
+
+    publish(&mut shard);
+    assert_eq!(Vec::from_iter(shard.contents().into_keys()), [4, 7, 10]);
+}
+
+/// Returns a mirror that was promoted after it had received `lost` as deleted and then `later` sequences.
+fn promoted_without_replacement(lost: &pb::PublishItem, later: u64) -> Copy {
+    let config = |follows, epoch_mark| pb::ShardConfig {
+        max_per_subject: 1,
+        duplicate_window_us: 1_000_000,
+        duplicate_ids_max: 10,
+        producers_max: 10,
+        producer_idle_us: 1_000_000,
+        follows,
+        epoch_mark,
+        ..Default::default()
+    };
+    let mut origin = Copy::unchecked(config(false, 0));
+    let mut mirror = Copy::unchecked(config(true, 0));
+    origin.publish(1, vec![item(&[None, None], None)]);
+    mirror.mirror(&origin.part(Sequence::FIRST, 1));
+    origin.publish(2, vec![lost.clone()]);
+    let mut part = origin.part(Sequence::new(3), 1);
+    part.batches[0].deleted = vec![0];
+    part.complete_at = 5 + later;
+    mirror.mirror(&part);
+    part.batches.clear();
+    (part.floor, part.is_empty) = (4 + later, true);
+    mirror.mirror(&part);
+    assert_eq!(mirror.machine.tail().get(), 4 + later);
+    mirror.configure(config(false, 1));
+    mirror
+}
+
+#[test]
+fn old_id_of_a_lost_backlog_is_not_a_duplicate() {
+    let lost = item(&[Some("x".into())], None);
+    let outcomes = promoted_without_replacement(&lost, 150_000).publish(3, vec![lost]);
+    assert!(
+        matches!(outcomes[..], [ItemOutcome::Rejected(PublishRejection::UncertainId)]),
+        "{outcomes:?}"
+    );
+}
+
+#[test]
+fn mirror_of_a_promoted_copy_does_not_acknowledge_a_lost_batch() {
+    let lost = item(&[None], Some((7, 1)));
+    let origin = Rc::new(RefCell::new(promoted_without_replacement(&lost, 1)));
+    let config = origin.borrow().machine.config().clone();
+    let mut mirror = Copy::unchecked(pb::ShardConfig {
+        follows: true,
+        ..config.clone()
+    });
+    let source = Source {
+        shard: origin.clone(),
+        next: Sequence::FIRST,
+        is_for_standby: true,
+        page_size: 10,
+    };
+    let mut link = Link::open(source, &mirror);
+    link.read(40);
+    while link.apply(&mut mirror, &view_of(Kind::Bucket.spec()), usize::MAX) == Applied::Entry {}
+    assert_eq!(mirror.machine.tail(), origin.borrow().machine.tail());
+    mirror.configure(pb::ShardConfig {
+        epoch_mark: 2,
+        ..config
+    });
+
+    let outcomes = mirror.publish(3, vec![lost]);
+    assert!(
+        matches!(
+            outcomes[..],
+            [ItemOutcome::Rejected(PublishRejection::ResponseEvicted { .. })]
+        ),
+        "{outcomes:?}"
+    );
+}
+
+#[test]
+fn reused_batches_keep_their_ttls_and_do_not_complete_a_mirror() {
+    let mut former = Copy::unchecked(pb::ShardConfig::default());
+    for time_us in 1..=3 {
+        former.publish(time_us, vec![item(&[None], None)]);
+    }
+    let mut chunk = former.chunk(Sequence::FIRST, 1);
+    chunk.at.has_ttls = true;
+    let frame = reused_frame(chunk, Sequence::FIRST, former.machine.tail()).unwrap();
+    assert!(frame.has_ttls);
+
+    let mut mirror = Copy::unchecked(pb::ShardConfig {
+        follows: true,
+        ..Default::default()
+    });
+    let entry = Entries::new(frame, None, usize::MAX).next(&mirror.positions(), &[]);
+    mirror.mirror(&entry.unwrap());
+    let completeness = mirror.machine.confirmations().completeness(None, FEATURE_LEVEL);
+    assert_eq!(completeness, CopyCompleteness::NeverComplete);
+}
+
+/// A writer and its standby, with the real feed between them.
+struct Pair {
+    stream: Arc<StreamView>,
+    origin: SharedCopy,
+    mirror: Copy,
+}
+
+impl Pair {
+    fn new(spec: StreamSpec) -> Self {
+        let stream = view_of(normalise(&spec).unwrap());
+        let config = shard_config(&stream.spec, "", 1, 0);
+        Self {
+            origin: Rc::new(RefCell::new(Copy::unchecked(config.clone()))),
+            mirror: Copy::unchecked(pb::ShardConfig {
+                follows: true,
+                ..config
+            }),
+            stream,
+        }
+    }
+
+    /// Publishes a batch with one message.
+    fn publish(&self, subject: &str, headers: &[(&str, &[u8])], source: Option<pb::SourceStamp>) {
+        let mut builder = BatchBuilder::new();
+        let fields = RecordFields {
+            subject,
+            headers,
+            ..Default::default()
+        };
+        builder.push(&fields).unwrap();
+        let batch = builder.build(Codec::None).unwrap();
+        let item = pb::PublishItem {
+            instructions: for_accepted_batch(&self.stream, &batch, true),
+            batch,
+            source,
+            ..Default::default()
+        };
+        let outcomes = self.origin.borrow_mut().publish(1, vec![item]);
+        assert!(matches!(outcomes[..], [ItemOutcome::Stored(_)]), "{outcomes:?}");
+    }
+
+    /// Opens a feed, and calls `check` after each of its log entries.
+    fn catch_up(&mut self, page_size: usize, mut check: impl FnMut(&Copy)) {
+        let source = Source {
+            shard: self.origin.clone(),
+            next: self.mirror.machine.tail(),
+            is_for_standby: true,
+            page_size,
+        };
+        let mut link = Link::open(source, &self.mirror);
+        link.read(400);
+        while link.apply(&mut self.mirror, &self.stream, usize::MAX) == Applied::Entry {
+            self.mirror = self.mirror.snapshot();
+            check(&self.mirror);
+        }
+        let tail = self.origin.borrow().machine.tail();
+        assert_eq!(self.mirror.machine.confirmations().complete_tail, tail);
+    }
+}
+
+#[test]
+fn message_is_confirmed_only_after_the_schedules_of_deleted_deliveries_are_deleted() {
+    let mut pair = Pair::new(StreamSpec {
+        name: "s".into(),
+        allow_schedules: true,
+        max_per_subject: 1,
+        ..Default::default()
+    });
+    // This message keeps the floor in place, so that the schedules need several pages of deletions.
+    pair.publish("s.first", &[], None);
+    for job in 0..150 {
+        let headers = [(SCHEDULE, &b"in 1s"[..]), (TARGET, &b"s.key"[..])];
+        pair.publish(&format!("s.job{job}"), &headers, None);
+    }
+    pair.catch_up(200, |_| {});
+    pair.origin.borrow_mut().expire(2_000_000);
+    pair.publish("s.key", &[], None);
+    let tail = pair.origin.borrow().machine.tail();
+
+    let mut was_held = false;
+    pair.catch_up(200, |mirror| {
+        let is_confirmed = mirror.machine.confirmations().complete_tail == tail;
+        let has_schedules = mirror.contents().values().any(|content| content.is_scheduled);
+        assert!(!(is_confirmed && has_schedules));
+        was_held |= mirror.machine.tail() == tail && !is_confirmed;
+    });
+    assert!(was_held);
+}
+
+#[test]
+fn promoted_copy_does_not_deliver_a_displaced_schedule() {
+    let mut pair = Pair::new(StreamSpec {
+        name: "s".into(),
+        allow_schedules: true,
+        max_per_subject: 1,
+        ..Default::default()
+    });
+    // The scan for displaced messages needs several log entries to pass these.
+    for other in 0..2 * TRIM_BATCHES_MAX + 1 {
+        pair.publish(&format!("s.other{other}"), &[], None);
+    }
+    pair.publish("s.key", &[(SCHEDULE, &b"in 1s"[..])], None);
+    pair.catch_up(TRIM_BATCHES_MAX, |_| {});
+    pair.publish("s.key", &[], None);
+    let origin = pair.origin.borrow();
+    pair.mirror.mirror(&origin.part(pair.mirror.machine.tail(), 1));
+    pair.mirror.configure(pb::ShardConfig {
+        epoch_mark: 7,
+        awaits_consumers: true,
+        ..origin.machine.config().clone()
+    });
+
+    pair.mirror.expire(2_000_000);
+    assert_eq!(pair.mirror.machine.tail(), origin.machine.tail());
+    assert_eq!(pair.mirror.machine.messages(), origin.machine.messages());
+}
+
+#[test]
+fn replay_resets_the_attempts_of_a_message_that_died_during_a_lag() {
+    let mut origin = Copy::unchecked(pb::ShardConfig::default());
+    origin.publish(1, vec![item(&[None], None)]);
+    origin.set_consumer(pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(ConsumerSpec {
+            name: "billing".into(),
+            ack_wait_us: Some(1_000_000),
+            ..Default::default()
+        }),
+        ..Default::default()
+    });
+    let (mut mirror, _) = mirrored_bucket();
+    let mut step = |claims, settled, settings_only| {
+        let consume = pb::Consume {
+            consumer: 1,
+            claims,
+            settled,
+            ..Default::default()
+        };
+        origin.apply(|m, v, s| m.apply_consume(v, s, FEATURE_LEVEL, &consume).unwrap());
+        mirror.import_consumers(pb::ConsumerChanges {
+            checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
+            settings_only,
+            existing: None,
+        });
+        mirror.statuses()[0].new_messages
+    };
+    assert_eq!(step(vec![claim(0, 0, 1)], vec![], false), 0);
+    let replay = [pb::SettledKind::Dead, pb::SettledKind::Revived].map(|kind| settled(kind, (1, 1)));
+    assert_eq!(step(vec![], replay.to_vec(), true), 1);
 }

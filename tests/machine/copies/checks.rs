@@ -83,10 +83,12 @@ impl Model {
     }
 
     pub fn check_deliveries(&self, promoted: &mut Copy, contents: &Contents, time_us: u64) {
-        for consumer in promoted.consumer_ids() {
+        let shard = promoted.machine.config().shard_index as usize;
+        for status in promoted.statuses() {
+            let consumer = status.consumer.id;
             let delivered = promoted.fetch(consumer, 1_000, time_us + LATER_US);
             for sequence in contents.keys().filter(|sequence| !delivered.contains(sequence)) {
-                let is_done = self.may_skip(consumer, *sequence);
+                let is_done = self.may_skip(&status.consumer, shard, *sequence);
                 assert!(is_done, "a message is not delivered: {sequence} to consumer {consumer}");
             }
         }

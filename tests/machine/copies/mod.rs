@@ -17,6 +17,8 @@ macro_rules! trace {
 mod backlog;
 mod backup;
 mod checks;
+mod edits;
+mod expiry;
 mod link;
 mod model;
 mod shard;
@@ -83,4 +85,9 @@ fn ids_of_a_placeholder_span_several_pages() {
 #[test]
 fn schedule_outlives_its_deleted_delivery() {
     World::new(Kind::Timed, 233).run();
+}
+
+#[test]
+fn purged_message_can_expire_before_the_kept_ones_arrive() {
+    World::new(Kind::Stream, 167).run();
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use mainstem::machine::consumer::ConsumerState;
 use mainstem_core::wire::internal::v1 as pb;
 
 use super::shard::{Content, Contents};
@@ -38,6 +39,9 @@ pub struct Message {
     /// In an interest stream, the consumers for which the message was stored.
     pub interest: Option<Vec<u64>>,
     pub fate: Fate,
+    /// The oldest message that the purge of this one has kept.
+    pub purged_for: Option<u64>,
+    pub time_us: u64,
 }
 
 #[derive(Default)]
@@ -46,9 +50,13 @@ pub struct Model {
     /// The batches of the current producer, with the sequences of their messages.
     pub batches: Vec<(pb::PublishItem, Range<u64>)>,
     /// Pairs of a consumer and a sequence that it has acknowledged.
-    pub acks: BTreeSet<(u64, u64)>,
+    acks: BTreeSet<(u64, u64)>,
+    /// Pairs of the token of a filter edit and a sequence that its filters have skipped.
+    unmatched: BTreeSet<(u64, u64)>,
     /// The messages that a former writer had deleted. A third region can have a checkpoint that has passed them.
     deleted_earlier: BTreeSet<u64>,
+    /// Set once the stream has had an age limit. A mirror may delete the messages up to this time without their replacements.
+    pub expired_until_us: Option<u64>,
 }
 
 impl Model {
@@ -61,6 +69,8 @@ impl Model {
                 has_ttl: false,
                 interest: None,
                 fate: Fate::Retained,
+                purged_for: None,
+                time_us: 0,
             });
         }
         let retained = self
@@ -113,13 +123,35 @@ impl Model {
                     .is_some_and(|all| all.iter().all(has_acknowledged)),
                 Fate::OverwrittenBy(successor) => has_later_value() || self.is_accounted_for(successor, contents),
                 Fate::ReplacedBy(successor) => self.is_accounted_for(successor, contents),
-                Fate::Removed | Fate::Purged => true,
+                Fate::Purged => {
+                    has_later_value()
+                        || Some(message.time_us) <= self.expired_until_us
+                        || message
+                            .purged_for
+                            .is_none_or(|kept| self.is_accounted_for(kept, contents))
+                }
+                Fate::Removed => true,
             }
     }
 
-    /// Returns whether a writer has ever relieved a consumer of a message.
-    pub fn may_skip(&self, consumer: u64, sequence: u64) -> bool {
-        self.acks.contains(&(consumer, sequence))
+    /// Records that a consumer has acknowledged a message, or has skipped it because of its filters.
+    pub fn finish(&mut self, consumer: &ConsumerState, sequence: u64) {
+        let record = consumer.consumer();
+        let message = self.messages.get(&sequence);
+        if message.is_none_or(|message| consumer.wants(&message.content.subject)) {
+            self.acks.insert((record.id, sequence));
+        } else {
+            let edit = record.edit_at(record.filter_revision).unwrap();
+            self.unmatched.insert((edit.token, sequence));
+        }
+    }
+
+    /// Returns whether a writer has ever relieved a consumer of a message. Only the edits in its record count.
+    pub fn may_skip(&self, consumer: &pb::ConsumerRecord, shard: usize, sequence: u64) -> bool {
+        let has_skipped = |edit: &pb::ConsumerEdit| self.unmatched.contains(&(edit.token, sequence));
+        self.acks.contains(&(consumer.id, sequence))
+            || consumer.edits.iter().any(has_skipped)
+            || consumer.starts.get(shard).is_some_and(|start| sequence < *start)
             || self.messages[&sequence].fate != Fate::Retained
             || self.deleted_earlier.contains(&sequence)
     }
@@ -130,6 +162,7 @@ impl Model {
         let tail = promoted.machine.tail().get();
         self.messages.split_off(&tail);
         self.acks.retain(|(_, sequence)| *sequence < tail);
+        self.unmatched.retain(|(_, sequence)| *sequence < tail);
         self.deleted_earlier.split_off(&tail);
         self.batches.clear();
         for (sequence, message) in &mut self.messages {

@@ -137,18 +137,19 @@ impl Copy {
     }
 
     pub fn consumer_summary(&self) -> pb::ConsumerSummary {
-        pb::ConsumerSummary {
-            ids: self.consumer_ids(),
-            revisions: Vec::from_iter(self.statuses().iter().map(|status| status.consumer.revision)),
-            filter_revisions: Vec::from_iter(self.statuses().iter().map(|status| status.consumer.filter_revision)),
-            ..Default::default()
+        let mut summary = pb::ConsumerSummary::default();
+        for status in self.statuses() {
+            summary.push(status.consumer.version());
         }
+        summary
     }
 
     pub fn set_consumer(&mut self, record: pb::ConsumerRecord) {
+        let shard = self.machine.config().shard_index as usize;
         let set = pb::SetConsumer {
+            next: record.starts.get(shard).copied().unwrap_or(1),
             consumer: Some(record),
-            next: 1,
+            undoes_lost_changes: true,
             ..Default::default()
         };
         self.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().unwrap());
@@ -164,7 +165,9 @@ impl Copy {
                 .consumers()
                 .flat_map(|(_, state)| state.checkpoint())
                 .collect(),
-            settings_only: false,
+            // The feed withholds positions that may have passed messages whose replacements are missing.
+            settings_only: self.machine.confirmations().complete_tail
+                < origin.machine.tail().min(origin.machine.confirmations().replaced_below),
         };
         self.import_consumers(changes);
     }
@@ -182,7 +185,13 @@ impl Copy {
     pub fn reconcile(&mut self, first: &[Arc<ConsumerStatus>]) {
         let mut own = self.consumer_ids();
         for status in first {
-            self.set_consumer(status.consumer.clone());
+            let mut record = status.consumer.clone();
+            if let Some(own) = self.machine.consumer(record.id).map(|own| own.consumer())
+                && own.revision > record.revision
+            {
+                record.revision = own.revision + 1;
+            }
+            self.set_consumer(record);
             own.retain(|id| *id != status.consumer.id);
         }
         for id in own {

@@ -13,6 +13,8 @@ use super::model::{Cause, Fate, Message};
 use super::shard::Content;
 use super::world::{SHARDS, World};
 
+const MAX_AGE_US: u64 = 2_500_000;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Stream,
@@ -72,6 +74,17 @@ impl World {
     }
 
     pub fn observe(&mut self, shard: usize, cause: Cause) {
+        let has_age_limit = self
+            .writer()
+            .stream
+            .spec
+            .limits
+            .unwrap_or_default()
+            .max_age_us
+            .is_some();
+        if has_age_limit || self.models[shard].expired_until_us.is_some() {
+            self.models[shard].expired_until_us = Some(self.time_us.saturating_sub(MAX_AGE_US));
+        }
         let contents = self.writer().shards[shard].borrow().contents();
         trace!(
             "writer {shard} has {:?} for consumers {:?}",
@@ -96,6 +109,8 @@ impl World {
             has_ttl: !is_scheduled && self.writer().stream.spec.allow_ttl && self.rng.random_bool(0.7),
             interest: (self.kind == Kind::Interest).then(|| self.writer().shards[0].borrow().consumer_ids()),
             fate: Fate::Retained,
+            purged_for: None,
+            time_us: self.time_us,
         }
     }
 
@@ -150,8 +165,9 @@ impl World {
     }
 
     fn purge(&mut self, shard: usize) {
+        let filter = if self.rng.random_bool(0.7) { "s.1" } else { "" };
         let mut next = Some(pb::Purge {
-            filter: if self.rng.random_bool(0.7) { "s.1" } else { "" }.into(),
+            filter: filter.into(),
             keep: Some(self.rng.random_range(0..3)),
             ..Default::default()
         });
@@ -165,12 +181,17 @@ impl World {
         drop(copy);
         // A purge also forgets the IDs of messages that were deleted earlier.
         let ids = self.writer().shards[shard].borrow().ids();
-        for message in self.models[shard].messages.values_mut() {
+        let contents = self.writer().shards[shard].borrow().contents();
+        let kept = contents.iter().find(|(_, kept)| kept.subject.starts_with(filter));
+        for (sequence, message) in &mut self.models[shard].messages {
             message.id.take_if(|id| !ids.contains_key(id));
+            if message.fate == Fate::Retained && !contents.contains_key(sequence) {
+                message.purged_for = kept.map(|(kept, _)| *kept);
+            }
         }
     }
 
-    fn consume(&mut self, shard: usize) {
+    pub fn consume(&mut self, shard: usize) {
         let copy = self.writer().shards[shard].clone();
         let mut copy = copy.borrow_mut();
         let Some(&consumer) = copy.consumer_ids().choose(&mut self.rng) else {
@@ -180,12 +201,13 @@ impl World {
         let mut sequences = copy.fetch(consumer, 6, self.time_us);
         sequences.retain(|_| self.rng.random_bool(0.9));
         copy.acknowledge(consumer, &sequences, self.time_us);
-        self.models[shard]
-            .acks
-            .extend(sequences.iter().map(|sequence| (consumer, *sequence)));
+        let state = copy.machine.consumer(consumer).unwrap();
+        for sequence in sequences {
+            self.models[shard].finish(state, sequence);
+        }
     }
 
-    fn create_consumer(&mut self) {
+    pub fn create_consumer(&mut self) {
         let record = pb::ConsumerRecord {
             id: self.time_us,
             revision: 1,
@@ -205,7 +227,7 @@ impl World {
         let mut spec = self.writer().stream.spec.clone();
         match self.kind {
             Kind::Stream => {
-                spec.limits.get_or_insert_default().max_age_us = self.rng.random_bool(0.5).then_some(2_500_000)
+                spec.limits.get_or_insert_default().max_age_us = self.rng.random_bool(0.5).then_some(MAX_AGE_US)
             }
             Kind::Bucket => spec.max_per_subject = self.rng.random_range(0..3),
             Kind::Rollups => spec.allow_rollup ^= true,

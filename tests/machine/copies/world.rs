@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use mainstem::control::view::StreamView;
 use mainstem::gateway::copying::{
-    MissingInterest, confirmed_by, first_missing, reused_frame, settings_report, surviving_consumers,
+    MissingInterest, confirmed_by, first_missing, reused_frame, settings_report, surviving_consumers, trim_of,
 };
 use mainstem::machine::FEATURE_LEVEL;
 use mainstem::model::Sequence;
@@ -30,7 +30,7 @@ const THIRD: usize = 2;
 const STEPS_PER_EPOCH: usize = 45;
 const STEPS_PER_BACKUP: usize = 15;
 
-fn view_of(spec: StreamSpec) -> Arc<StreamView> {
+pub fn view_of(spec: StreamSpec) -> Arc<StreamView> {
     let record = pb::StreamRecord {
         stream_id: "01".repeat(16),
         map: Some((&mainstem::model::partition::ShardMap::even(1).unwrap()).into()),
@@ -133,6 +133,8 @@ pub struct World {
     regions: [Region; 3],
     /// Whether acks wait for the standby.
     is_mirrored: bool,
+    /// Whether the history has full disks and edits of consumers. Those of the regression tests have none.
+    has_rare_events: bool,
     /// The sequences below which the current standby has confirmed the messages.
     confirmed: [u64; SHARDS],
     interest: [MissingInterest; SHARDS],
@@ -149,6 +151,7 @@ impl World {
             models: Default::default(),
             regions: std::array::from_fn(|_| Region::new(stream.clone())),
             is_mirrored: !seed.is_multiple_of(3),
+            has_rare_events: seed.is_multiple_of(2),
             confirmed: [0; SHARDS],
             interest: Default::default(),
         }
@@ -177,6 +180,9 @@ impl World {
     fn step(&mut self) {
         let shard = usize::from(self.rng.random_bool(0.8));
         let region = if self.rng.random_bool(0.75) { STANDBY } else { THIRD };
+        if self.has_rare_events && self.rng.random_bool(0.2) {
+            return self.rare_event(region, shard);
+        }
         match self.rng.random_range(0..40) {
             0..13 => (0..self.rng.random_range(1..4)).for_each(|_| self.use_writer(shard)),
             13..31 => {
@@ -194,6 +200,35 @@ impl World {
                 self.configure_writer();
             }
         }
+    }
+
+    fn rare_event(&mut self, region: usize, shard: usize) {
+        if self.kind != Kind::Stream || self.rng.random_bool(0.15) {
+            return self.fill_disk(region, shard);
+        }
+        self.edit_consumer();
+        self.consume(shard);
+        self.copy_consumers(region, shard);
+    }
+
+    /// Lets a mirror apply only the floor of its next frame.
+    fn fill_disk(&mut self, region: usize, shard: usize) {
+        while self.apply(region, shard) != Applied::Nothing {}
+        let mirror = &self.regions[region];
+        let (tail, stream) = (mirror.shards[shard].borrow().machine.tail(), mirror.stream.clone());
+        let link = self.link(region, shard);
+        link.read(20);
+        let frame = std::mem::take(&mut link.in_flight).pop_front();
+        let frame = frame.filter(|frame| !frame.batches.is_empty());
+        // A purge deliberately frees a full disk before the kept messages arrive.
+        let frame = frame.map(|frame| pb::FollowFrame {
+            purged_below: 0,
+            ..frame
+        });
+        link.in_flight
+            .extend(frame.and_then(|frame| trim_of(frame, tail, Some(&stream))));
+        while self.apply(region, shard) != Applied::Nothing {}
+        self.regions[region].links[shard] = None;
     }
 
     pub fn edit_writer(&mut self, spec: StreamSpec) {
@@ -369,6 +404,7 @@ impl World {
             standby.shards[shard].replace(promoted);
         }
         self.regions.swap(WRITER, STANDBY);
+        self.raise_revisions();
         self.confirmed = [0; SHARDS];
         self.interest = Default::default();
         self.configure_writer();

@@ -102,8 +102,12 @@ impl World {
                 self.saw("requested");
                 return self.send(at, number_of(&cluster), Message::HandOver { ticket, request });
             }
-            Operation::Probe { cluster, .. } if self.links.joins(at, number_of(&cluster)) => Outcome::Done,
-            Operation::Probe { .. } => Outcome::Refused("unreachable".into()),
+            Operation::Probe { cluster } | Operation::CheckCandidate { cluster }
+                if self.links.joins(at, number_of(&cluster)) =>
+            {
+                Outcome::Done
+            }
+            Operation::Probe { .. } | Operation::CheckCandidate { .. } => Outcome::Refused("unreachable".into()),
             Operation::ApplySettings { .. } | Operation::CheckRetention { .. } => {
                 self.random_refusal(5).unwrap_or(Outcome::Done)
             }
@@ -140,6 +144,7 @@ impl World {
             | Operation::Commit(_)
             | Operation::Send { .. }
             | Operation::Probe { .. }
+            | Operation::CheckCandidate { .. }
             | Operation::ApplySettings { .. }
             | Operation::ReadPosition
             | Operation::CheckRetention { .. } => false,

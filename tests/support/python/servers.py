@@ -47,6 +47,19 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(min(0.02 + 5 * (_child_cpu_seconds() - before), 0.5))
 
 
+def leaders(address: str, stream: str) -> list[int]:
+    """Returns the node that leads each shard. The leaders of a new stream may not have reported yet."""
+    nodes: list[int] = []
+
+    def are_known() -> bool:
+        shards = json.loads(cli(address, "stream", "info", stream, "--json"))["shards"]
+        nodes[:] = [shard["leader_node"] for shard in shards]
+        return all(nodes)
+
+    until(are_known)
+    return nodes
+
+
 def _child_cpu_seconds() -> float:
     times = os.times()
     return times.children_user + times.children_system
@@ -70,6 +83,7 @@ class Server:
         self.kafka = ""
         self.nats = ""
         self.nats_monitor = ""
+        self.monitor = ""
         self.process: subprocess.Popen[bytes] | None = None
 
     def _reserve_address(self) -> str:
@@ -107,6 +121,7 @@ class Server:
                 self.address, self.peer = bound["client"], bound.get("peer", self.peer)
                 self.gateway, self.kafka = bound.get("gateway", ""), bound.get("kafka", "")
                 self.nats, self.nats_monitor = bound.get("nats", ""), bound.get("nats_monitor", "")
+                self.monitor = bound.get("monitor", "")
                 return
             time.sleep(0.05)
         self.stop()

@@ -2,7 +2,8 @@
 //!
 //! A checkpoint is split into parts that cover consecutive ranges of sequences. An import applies the parts in order,
 //! and moves `next` no further than the parts that it has applied. An interrupted import therefore leaves a state that
-//! may redeliver messages but skips none.
+//! may redeliver messages but skips none. The settings arrive with the last part, because the origin takes their revision
+//! as proof that its replays of dead letters have arrived.
 
 use mainstem_protocol::feature::Feature;
 
@@ -233,7 +234,7 @@ impl ConsumerState {
 
     /// Imports a part that the consumer [`expects`](Self::expects), and makes the consumer a standby consumer. Returns
     /// whether the position was capped at `tail`, the shard's next sequence.
-    pub fn import(&mut self, part: &CheckpointPart<'_>, tail: Sequence) -> bool {
+    pub fn import(&mut self, part: &CheckpointPart<'_>, tail: Sequence, level: u32) -> bool {
         let (source, tail) = (part.encoded, tail.get());
         if source.from != 0 && source.from < self.imported.upto {
             // The part is repeated, or the import has ended at the shard's tail.
@@ -264,11 +265,10 @@ impl ConsumerState {
         deferred.cap(self.next);
         self.deferred = deferred;
         self.committed = super::offsets::imported(source, self.next);
-        if self.runs.take_dead_changed() {
-            self.refresh_dead_letters();
+        self.forget_settled_dead_letters();
+        if is_last || !Feature::CompleteCopies.is_active(level) {
+            self.consumer = part.consumer.clone();
         }
-        self.reasons.retain(|sequence| self.runs.is_dead(sequence));
-        self.consumer = part.consumer.clone();
         (self.delivered, self.acknowledged, self.skipped) = (source.delivered, source.acknowledged, source.skipped);
         self.time = TimeUs::new(source.time_us);
         self.has_imported_time = true;
@@ -287,8 +287,19 @@ impl ConsumerState {
     /// Imports a part without its position, and makes the consumer a standby consumer. `floor` is the shard's first
     /// retained sequence.
     pub fn import_settings(&mut self, part: &CheckpointPart<'_>, floor: Sequence) {
-        self.update(part.consumer.clone());
+        if part.encoded.upto == 0 {
+            self.update(part.consumer.clone());
+        }
         self.set_standby(true);
+        for (first, run) in part.runs.iter().filter(|(_, run)| run.state != RunState::Dead) {
+            let replay = |_, own: Run| {
+                // The message may have become a dead letter at the origin after this state was imported.
+                let was_replayed = own.state == RunState::Dead || own.attempt > run.attempt;
+                Some(if was_replayed { own.revived() } else { own })
+            };
+            self.runs.change(*first..first + run.count, replay);
+        }
+        self.forget_settled_dead_letters();
         // Kafka clients skip the backlog of a partition without an offset, by default.
         if self.committed.is_none()
             && let Some(offset) = super::offsets::imported(part.encoded, floor.get())
@@ -296,6 +307,13 @@ impl ConsumerState {
             self.next = part.encoded.next.min(floor.get());
             self.committed = Some(offset);
         }
+    }
+
+    fn forget_settled_dead_letters(&mut self) {
+        if self.runs.take_dead_changed() {
+            self.refresh_dead_letters();
+        }
+        self.reasons.retain(|sequence| self.runs.is_dead(sequence));
     }
 
     /// Returns whether the consumer only follows a consumer in another cluster, and serves no clients.
@@ -306,6 +324,9 @@ impl ConsumerState {
     /// Stops or resumes serving clients. Sessions keep their messages until the ack wait expires, because a session that
     /// outlives an aborted promotion may still send them.
     pub fn set_standby(&mut self, standby: bool) {
+        if self.standby && !standby {
+            self.cap_edit_positions();
+        }
         self.standby = standby;
         self.shadowed = None;
         self.imported = ImportProgress::default();

@@ -14,7 +14,12 @@ use crate::wire::internal::v1::{self as pb, SettledKind};
 impl ConsumerStatus {
     /// Identifies the consumer together with its current filters. Consumer IDs are random, so the sum is unique too.
     pub fn filter_id(&self) -> u64 {
-        self.consumer.id.wrapping_add(self.consumer.filter_revision)
+        let record = &self.consumer;
+        // A forced promotion can cause a revision to be reused.
+        let edit = record.edit_at(record.filter_revision);
+        record
+            .id
+            .wrapping_add(edit.map_or(record.filter_revision, |edit| edit.token))
     }
 }
 

@@ -20,6 +20,7 @@ mod runs;
 mod settle;
 mod skipped;
 mod status;
+mod undo;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -43,6 +44,7 @@ use runs::{Run, RunState, Runs};
 pub use ack_times::AckTimes;
 pub use checkpoint::{BadCheckpoint, CheckpointPart};
 pub use status::ConsumerStatus;
+pub(crate) use undo::set_own_positions;
 
 /// The number of a consumer's main storage record. A consumer is stored as several numbered records, and the main
 /// record holds everything except per-message state and dead letter reasons.

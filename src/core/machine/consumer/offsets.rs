@@ -34,10 +34,14 @@ impl ConsumerState {
 
 /// Returns the offset of a new state. A reset commits its position, but a creation commits nothing.
 pub(super) fn initial(consumer: &pb::ConsumerRecord, next: Sequence) -> Option<pb::CommittedOffset> {
-    (consumer.reset_revision > 0 && !super::spec_of(consumer).kafka_group.is_empty()).then(|| pb::CommittedOffset {
+    (consumer.reset_revision > 0 && !super::spec_of(consumer).kafka_group.is_empty()).then(|| at(next))
+}
+
+pub(super) fn at(next: Sequence) -> pb::CommittedOffset {
+    pb::CommittedOffset {
         next: next.get(),
         metadata: String::new(),
-    })
+    }
 }
 
 /// Returns the offset of an imported checkpoint, whose position may have been capped at `next`.

@@ -68,6 +68,14 @@ impl Run {
         (u64::from(self.unconfirmed) << UNCONFIRMED_BIT) | (u64::from(self.losses) << LOSSES_SHIFT)
     }
 
+    /// Returns the state of these dead letters after a replay.
+    pub(super) fn revived(self) -> Self {
+        Self {
+            key: self.key,
+            ..Self::NEW
+        }
+    }
+
     /// Returns whether these messages have never been delivered.
     pub fn is_new(&self) -> bool {
         self.attempt == 0 && matches!(self.state, RunState::Waiting { .. })

@@ -159,10 +159,7 @@ impl ConsumerState {
                         ..run
                     })
                 }
-                SettledKind::Revived if is_dead => Some(Run {
-                    key: run.key,
-                    ..Run::NEW
-                }),
+                SettledKind::Revived if is_dead => Some(run.revived()),
                 // This kind of settlement does not apply to message ranges, or the message is not in the state that the
                 // settlement requires.
                 SettledKind::Unspecified

@@ -67,6 +67,16 @@ impl ConsumerStatus {
         self.consumer.spec.as_ref().map_or("", |spec| &spec.name)
     }
 
+    /// Returns the sequence at which the backlog starts. A Kafka group without an offset has no known position, so every
+    /// message counts.
+    pub fn first_unread(&self) -> Sequence {
+        let is_kafka_group = !super::spec_of(&self.consumer).kafka_group.is_empty();
+        if is_kafka_group && self.committed.is_none() {
+            return Sequence::FIRST;
+        }
+        Sequence::new(self.next)
+    }
+
     pub fn filters(&self) -> &[String] {
         self.consumer.spec.as_ref().map_or(&[], |spec| &spec.filters)
     }

@@ -10,10 +10,12 @@ pub(super) fn lowered_after(stream: &pb::StreamRecord, new: &StreamSpec, update:
     let old = spec_of(stream);
     if !new.is_mirrored() || update.restore_durability {
         None
+    } else if !old.is_mirrored() {
+        Some(0)
     } else if old.standby != new.standby && update.standby_change.is_some() {
         // The new standby has caught up, so a lowered level need not be held any longer.
         stream.lowered_until_us.and(Some(0))
-    } else if !old.is_mirrored() || old.standby != new.standby {
+    } else if old.standby != new.standby {
         Some(0)
     } else {
         update.lower_until_us.or(stream.lowered_until_us)
@@ -27,7 +29,7 @@ pub(super) fn change_after(
     update: &pb::UpdateStream,
 ) -> Option<pb::StandbyChange> {
     let change = update.standby_change.as_ref().or(stream.standby_change.as_ref())?;
-    let is_pending = !change.next.is_empty() || !change.former.is_empty();
+    let is_pending = !change.next.is_empty() || !change.former.is_empty() || change.is_unverified;
     (new.is_mirrored() && is_pending).then(|| change.clone())
 }
 
@@ -77,6 +79,16 @@ impl RequiredStandbys {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns whether another cluster requires the level for a stream that `cluster` requires it for.
+    pub fn is_contested(&self, cluster: &str) -> bool {
+        let Some((_, own)) = self.0.iter().find(|(name, _)| name == cluster) else {
+            return false;
+        };
+        self.0
+            .iter()
+            .any(|(name, other)| name != cluster && own.overlaps(other))
     }
 
     /// Returns the first cluster that requires the level for a stream.

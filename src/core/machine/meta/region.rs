@@ -114,6 +114,22 @@ impl StreamSelector {
         self.exclusions.iter().any(|pattern| pattern.matches(namespace, name))
     }
 
+    /// Returns whether a stream can match both selectors.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        // Two prefixes have only the longer one in common, so the patterns themselves supply the names to try.
+        let is_shared = |one: &StreamPattern, two: &StreamPattern| {
+            let namespace = [&one.namespace, &two.namespace].map(NamePattern::as_str);
+            let name = [&one.stream, &two.stream].map(NamePattern::as_str);
+            let is_match = |namespace, name| self.matches(namespace, name) && other.matches(namespace, name);
+            namespace
+                .into_iter()
+                .any(|namespace| name.into_iter().any(|name| is_match(namespace, name)))
+        };
+        self.patterns
+            .iter()
+            .any(|one| other.patterns.iter().any(|two| is_shared(one, two)))
+    }
+
     fn protect(&mut self, added: Self) -> Result<(), PolicyError> {
         self.exclusions.retain(|exclusion| !added.patterns.contains(exclusion));
         self.exclusions.extend(added.exclusions);

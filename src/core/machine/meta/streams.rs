@@ -226,6 +226,10 @@ impl MetaMachine {
                 state: LOST,
             });
         }
+        // Acks wait until the standby has the next revision, from which it knows that a delayed removal notice is outdated.
+        let awaits_standby = self.cluster.has(Feature::CompleteCopies)
+            && spec_of(&stream).is_mirrored()
+            && accepts_publishes(stream.copy.as_ref());
         // The stream returns to the "creating" state, because it may have been removed before all its shards existed.
         // The proposing node checks the shards and then activates the stream.
         let stream = self.streams.put(
@@ -237,6 +241,7 @@ impl MetaMachine {
                 shared_with: self.cluster.shared_with(stream.copy.as_ref()),
                 removed_us: None,
                 removed_until_us: 0,
+                settings_revision: stream.settings_revision.wrapping_add(u64::from(awaits_standby)),
                 ..pb::StreamRecord::clone(&stream)
             },
         );

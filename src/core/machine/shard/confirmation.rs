@@ -19,12 +19,16 @@ pub struct Confirmations {
     pub complete_tail: Sequence,
     /// The tail that covers the replacements that this mirror is waiting for, or 0 if there are none.
     pub complete_at: Sequence,
-    /// A deleted message below this sequence may have been replaced by a later one.
+    /// A message below this sequence may have been deleted, or passed by a consumer, in favour of a later one.
     pub replaced_below: Sequence,
+    /// A purge has selected every message below this sequence. The floor can be higher for other reasons.
+    pub purged_below: Sequence,
     /// The tail at which a mirror has finished its first copy.
     pub initial_tail: Sequence,
     /// A mirror's latest comparison with its origin.
     pub check: Option<pb::CopyCheck>,
+    /// The sequences whose deleted messages may have lost their replacements in a forced promotion.
+    pub lost_backlog: Option<pb::Backlog>,
 }
 
 impl Confirmations {
@@ -34,8 +38,10 @@ impl Confirmations {
         complete_tail: Sequence::new(0),
         complete_at: Sequence::new(0),
         replaced_below: Sequence::new(0),
+        purged_below: Sequence::new(0),
         initial_tail: Sequence::new(0),
         check: None,
+        lost_backlog: None,
     };
 
     /// Returns the result of comparing a mirror with the writer of `epoch`.
@@ -97,20 +103,33 @@ impl ShardMachine {
         let mut current = Confirmations {
             confirmed: Sequence::new(state.confirmed),
             required_from: state.required_from.map(Sequence::new),
-            complete_tail: self.tail(),
+            complete_tail: self.replaced_tail(),
             complete_at: Sequence::new(0),
             replaced_below: Sequence::new(state.replaced_below),
+            purged_below: Sequence::new(state.purged_below),
             initial_tail: Sequence::new(state.initial_tail),
             check: state.check,
+            lost_backlog: state.lost_backlog,
         };
         if self.tail().get() < state.complete_at {
-            current.complete_tail = Sequence::new(state.last_complete);
             current.complete_at = Sequence::new(state.complete_at);
+        }
+        if state.held_from < state.held_upto {
+            current.complete_tail = current.complete_tail.min(Sequence::new(state.held_from));
         }
         if replaces_messages(&self.config) {
             current.replaced_below = Sequence::new(u64::MAX);
         }
         current
+    }
+
+    /// Returns the sequence below which this copy has every message or its replacement.
+    pub(super) fn replaced_tail(&self) -> Sequence {
+        if self.tail().get() < self.confirmation.complete_at {
+            Sequence::new(self.confirmation.last_complete)
+        } else {
+            self.tail()
+        }
     }
 
     /// Remembers that messages may have been replaced, if the settings `new` would no longer show it. A promoted mirror
@@ -120,6 +139,11 @@ impl ShardMachine {
         if is_promoted || (replaces_messages(&self.config) && !replaces_messages(new)) {
             self.confirmation.replaced_below = self.tail().get();
         }
+    }
+
+    /// Records that messages below `tail` may have replaced earlier ones.
+    pub(super) fn note_replacements(&mut self, tail: u64) {
+        self.confirmation.replaced_below = self.confirmation.replaced_below.max(tail);
     }
 
     /// Records that the standby has the messages below `tail`.
@@ -151,6 +175,36 @@ impl ShardMachine {
             self.confirmation.complete_at = 0;
             self.confirmation.initial_tail = 0;
             self.confirmation.check = None;
+            self.release_hold(u64::MAX);
+        }
+    }
+
+    /// Withholds confirmations from a delivery that arrives as deleted, until the feed has deleted its schedule. After a
+    /// promotion, that schedule would be delivered again, and could overwrite an acknowledged value.
+    pub(super) fn hold_for_schedules(&mut self, mirror: &pb::Mirror) {
+        let tail = self.tail().get();
+        for batch in mirror.batches.iter().filter(|batch| batch.base >= tail) {
+            if mirror.replaced_below == 0 {
+                // The origin runs an earlier release, which does not report when it has sent the deletions.
+                self.release_hold(u64::MAX);
+            } else if batch.has_deleted_deliveries() {
+                let state = &mut self.confirmation;
+                if state.held_from == state.held_upto {
+                    state.held_from = batch.base;
+                }
+                state.held_upto = batch.base + 1;
+            }
+        }
+    }
+
+    /// Ends the hold for the deliveries below `tail`.
+    pub(super) fn release_hold(&mut self, tail: u64) {
+        let state = &mut self.confirmation;
+        if tail < state.held_upto {
+            state.held_from = state.held_from.max(tail);
+        } else {
+            state.held_from = 0;
+            state.held_upto = 0;
         }
     }
 
@@ -159,7 +213,7 @@ impl ShardMachine {
         // After a failover, the new origin may never reach the tail that the previous one named.
         let may_lower = Feature::CompleteCopies.is_active(level) && complete_at > 0;
         if may_lower || complete_at > self.confirmation.complete_at {
-            self.confirmation.last_complete = self.confirmations().complete_tail.get();
+            self.confirmation.last_complete = self.replaced_tail().get();
             self.confirmation.complete_at = complete_at;
         }
     }

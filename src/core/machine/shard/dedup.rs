@@ -37,8 +37,8 @@ pub(super) struct Deduplication {
     /// On a mirror, the length of the origin's deduplication window. It arrives with the messages, before the settings.
     origin_window_us: u64,
     ids: IdWindow,
-    /// The number of message IDs that purges have removed from the deduplication window. A block that becomes uncertain also
-    /// counts, because mirrors learn of both changes in the same way.
+    /// The number of message IDs that purges have removed from the deduplication window. A block that becomes uncertain and a
+    /// longer window also count, because mirrors learn of these changes in the same way.
     ids_purged: u64,
     producers: Producers,
 }
@@ -99,6 +99,12 @@ impl Deduplication {
         }
         // If the window has become longer, a reload would otherwise bring back the expired IDs that are still on disk.
         self.forget_ids(sink, config);
+    }
+
+    /// Makes the mirrors compare their IDs with this writer's. An idle mirror does not expire IDs, so a longer window would
+    /// extend some that the writer has already forgotten.
+    pub fn note_longer_window(&mut self) {
+        self.ids_purged += 1;
     }
 
     pub fn ids(&self) -> &IdWindow {
@@ -271,14 +277,13 @@ impl Deduplication {
         self.ids_purged += (before - self.ids.len()) as u64;
     }
 
-    /// Ensures that no retry of the messages in the ascending ranges `lost` is acknowledged as a duplicate.
+    /// Ensures that the IDs of the messages in the ascending ranges `lost` are not reported as duplicates.
     pub fn forget_messages(&mut self, sink: &mut dyn ShardSink, config: &pb::ShardConfig, lost: &[Range<u64>]) {
         if config.counters {
             lost.iter().for_each(|range| self.mark_uncertain(sink, range.clone()));
         } else {
             self.purge_ids(sink, |window, rewrite| window.purge_ranges(lost, rewrite));
         }
-        self.producers.forget_responses_in(lost);
     }
 
     fn mark_uncertain(&mut self, sink: &mut dyn ShardSink, range: Range<u64>) {

@@ -131,6 +131,9 @@ impl ShardMachine {
                     .retention
                     .compact(view, sink, &mut shard.store, TimeUs::new(expire.due_us))
             })?;
+        if Feature::CompleteCopies.is_active(level) && self.config.allow_rollup {
+            emptied.finish_rollups(view, sink, &mut self.store, epoch_start)?;
+        }
         self.retention
             .finish_markers(view, sink, &mut self.store, level, &emptied)?;
         let over = self
@@ -141,7 +144,13 @@ impl ShardMachine {
         }
         let messages = aged.messages + before - self.store.messages();
         let mut new = emptied.into_markers(view, &self.store, &self.config)?;
+        // An inherited schedule that the origin has displaced could overwrite the message that displaced it.
+        let is_inheriting =
+            self.retention.is_trimming_history(&self.store) && self.store.excess.end <= epoch_start.get();
         let delivery = self.at_level(level, |shard| {
+            if is_inheriting && Feature::CompleteCopies.is_active(level) {
+                return Ok(Default::default());
+            }
             shard
                 .schedules
                 .take_due(view, sink, &mut shard.store, &shard.config, expire, &mut work)

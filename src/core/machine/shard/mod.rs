@@ -46,12 +46,12 @@ use schedules::Schedules;
 use store::{MessageStore, first_sequence};
 
 pub use confirmation::Confirmations;
-pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX};
+pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX, yielding_consumers};
 pub use epochs::Epochs;
 pub use expire::ExpiryDeadlines;
 pub use ids::deleted::{dedup_page, is_valid_id_page, select_ids};
 pub use ids::mirrored::{PurgesSent, has_ids_of, known_ids};
-pub use ids::uncertain::mark_uncertain_from;
+pub use ids::uncertain::report_uncertain;
 pub use lookup::history::{last_of_subject_now, messages_of_subject};
 pub use lookup::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
 pub use mirror::KEPT_GAP_MAX;
@@ -265,6 +265,11 @@ impl ShardMachine {
         self.config.allow_schedules || self.schedules.has_timers()
     }
 
+    /// Returns a time up to which every repeating schedule has been delivered.
+    pub fn repeated_until(&self) -> TimeUs {
+        self.schedules.repeated_until(self.last_time().unwrap_or_default())
+    }
+
     /// Returns whether the shard may contain messages with a TTL, even if their expiry is suspended.
     pub fn has_ttls(&self) -> bool {
         self.config.allow_ttl || self.retention.has_ttl_timers()
@@ -292,10 +297,13 @@ impl ShardMachine {
         if Feature::CompleteCopies.is_active(level) {
             self.remember_replacements(&config);
             if !config.follows {
-                self.forget_unreplaced(view, sink, level)?;
+                self.forget_unreplaced(view, sink)?;
+                if config.duplicate_window_us > self.config.duplicate_window_us {
+                    self.dedup.note_longer_window();
+                }
             }
         }
-        self.retention.configure(&self.config, &config);
+        self.retention.configure(&self.config, &config, level);
         self.store.configure(&config);
         if Feature::HistoryEdits.is_active(level) {
             self.retention
@@ -314,12 +322,17 @@ impl ShardMachine {
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
         self.set_awaits_consumers(did_await || (is_forced && self.may_miss_consumers(level)));
+        if is_promoted && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
+            // The first shard may have imported a consumer that this cluster had removed as an earlier writer.
+            self.consumers.forget_removals();
+            self.retention.suspend_limits();
+        }
         self.switch_consumers(sink, level, did_follow, new_epoch);
         if new_epoch.is_some() {
             self.retention.inherit_surplus(&self.store, epoch_start);
         }
-        if is_promoted {
-            self.schedules.take_over(self.clock);
+        if is_promoted && !Feature::CopiedTimers.is_active(level) {
+            self.schedules.assume_delivered(self.clock);
         }
         self.dedup.configure(sink, &self.config);
         self.retention.trim_history(view, sink, &mut self.store, level)?;

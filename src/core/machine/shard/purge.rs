@@ -61,6 +61,10 @@ impl ShardMachine {
                 }
             },
         };
+        if purge.keep.is_some_and(|keep| keep > 0) && Feature::CompleteCopies.is_active(level) {
+            // The kept messages take the place of the purged ones.
+            self.note_replacements(self.store.tail().get());
+        }
         let before = self.store.messages();
         let deletes_values = Feature::WatchResync.is_active(level) && self.begin_purge(view, filter.as_ref(), below)?;
         let next = match filter {
@@ -68,8 +72,11 @@ impl ShardMachine {
                 // Nothing is purged if `keep` covers all messages.
                 let purges_any = purge.keep.is_none() || below > self.store.floor();
                 let trimmed = self.store.trim(view, sink, Rule::Below(below), &mut work)?;
+                let gone = below.min(self.store.floor());
+                if Feature::CompleteCopies.is_active(level) && purges_any {
+                    self.confirmation.purged_below = self.confirmation.purged_below.max(gone.get());
+                }
                 if Feature::PurgeForgetsIds.is_active(level) && purges_any {
-                    let gone = below.min(self.store.floor());
                     self.dedup
                         .purge_ids(sink, |ids, rewrite| ids.purge_below(gone, rewrite));
                     self.dedup.forget_ids(sink, &self.config);

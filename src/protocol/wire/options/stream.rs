@@ -148,7 +148,7 @@ pub const STREAM: &[Row] = &[
         .help("Linked cluster for which mirrored acks wait [default: the first one that mirrors the stream]")
         .slot(|s| Slot::Text(&mut s.standby))
         .lines(&[line(ConsolePublishing, 9, "Durability", "mirrored to {}")]),
-    option!(compression, |s| choice(s.compression, s.compression().as_str_name(), CODECS)).mirror(Followed)
+    option!(compression, |s| choice(s.compression, s.compression().as_str_name(), CODECS)).mirror(Confirmed)
         .since(Feature::StreamCompression).editable().flag("compression")
         .help("Compress the batches that nodes build from unary, HTTP and NATS publishes and from sources. Publish \
                sessions, such as `mainstem pub`, keep their own codec")
@@ -186,6 +186,8 @@ pub const STREAM: &[Row] = &[
         .help("Name for Kafka clients, which has dots in place of some underscores [default: the stream's name]")
         .slot(|s| Slot::Text(&mut s.kafka_topic))
         .lines(&[line(InfoFeatures, 15, "Kafka topic", "{}"), line(ConsolePublishing, 12, "Kafka topic", "{}")]),
+    // Set through the Kafka listener.
+    option!(kafka_config, |s| Value::Pairs(&s.kafka_config)).mirror(Confirmed).since(Feature::KafkaConfig).editable(),
 ];
 
 impl StreamSpec {

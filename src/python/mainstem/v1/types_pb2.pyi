@@ -107,8 +107,15 @@ class Limits(_message.Message):
     def __init__(self, max_age_us: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_messages: _Optional[int] = ..., max_message_bytes: _Optional[int] = ..., discard: _Optional[_Union[DiscardPolicy, str]] = ...) -> None: ...
 
 class StreamSpec(_message.Message):
-    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish", "standby", "compression", "local_age_us", "local_bytes", "explicit_shards", "compact_after_us", "tombstone_ttl_us", "kafka_topic")
+    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish", "standby", "compression", "local_age_us", "local_bytes", "explicit_shards", "compact_after_us", "tombstone_ttl_us", "kafka_topic", "kafka_config")
     class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class KafkaConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +160,7 @@ class StreamSpec(_message.Message):
     COMPACT_AFTER_US_FIELD_NUMBER: _ClassVar[int]
     TOMBSTONE_TTL_US_FIELD_NUMBER: _ClassVar[int]
     KAFKA_TOPIC_FIELD_NUMBER: _ClassVar[int]
+    KAFKA_CONFIG_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     description: str
@@ -191,7 +199,8 @@ class StreamSpec(_message.Message):
     compact_after_us: int
     tombstone_ttl_us: int
     kafka_topic: str
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ..., standby: _Optional[str] = ..., compression: _Optional[_Union[Compression, str]] = ..., local_age_us: _Optional[int] = ..., local_bytes: _Optional[int] = ..., explicit_shards: bool = ..., compact_after_us: _Optional[int] = ..., tombstone_ttl_us: _Optional[int] = ..., kafka_topic: _Optional[str] = ...) -> None: ...
+    kafka_config: _containers.ScalarMap[str, str]
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ..., standby: _Optional[str] = ..., compression: _Optional[_Union[Compression, str]] = ..., local_age_us: _Optional[int] = ..., local_bytes: _Optional[int] = ..., explicit_shards: bool = ..., compact_after_us: _Optional[int] = ..., tombstone_ttl_us: _Optional[int] = ..., kafka_topic: _Optional[str] = ..., kafka_config: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class JetStreamSettings(_message.Message):
     __slots__ = ("mirror", "starts")

@@ -70,7 +70,7 @@ impl Counter {
 /// Returns the first sequence that has not been assigned to any of the consumer's sessions and that may match its
 /// filters.
 pub(super) fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> Sequence {
-    let next = Sequence::new(status.next).max(at.floor);
+    let next = status.first_unread().max(at.floor);
     shard.subscriptions.first_candidate(status.filter_id(), next, at.tail)
 }
 

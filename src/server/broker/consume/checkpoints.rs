@@ -126,15 +126,21 @@ impl Consumers {
         group: &Group,
         mut import: pb::ImportConsumers,
     ) -> Result<PendingImport, ProposeError> {
-        if !Feature::ConsumerFilterEdits.is_active(self.view.feature_level()) {
-            // Older nodes would not store the field, so the replicas would differ.
-            let parts = import.changes.iter_mut().flat_map(|changes| &mut changes.checkpoints);
-            for consumer in parts.filter_map(|part| part.consumer.as_mut()) {
+        let level = self.view.feature_level();
+        let parts = import.changes.iter_mut().flat_map(|changes| &mut changes.checkpoints);
+        for consumer in parts.filter_map(|part| part.consumer.as_mut()) {
+            // Older nodes would not store these fields, so the replicas would differ.
+            if !Feature::ConsumerFilterEdits.is_active(level) {
                 consumer.filter_revision = 0;
+            }
+            if !Feature::CompleteCopies.is_active(level) {
+                consumer.edits.clear();
+                consumer.starts_in_epoch = None;
+                consumer.change_token = 0;
             }
         }
         let op = pb::group_command::Op::ImportConsumers(import);
-        let pending = group.submit(self.view.feature_level(), op).await?;
+        let pending = group.submit(level, op).await?;
         Ok(PendingImport(group.id, pending))
     }
 

@@ -358,7 +358,7 @@ impl Dispatcher {
             let is_repeated = call.consume.claim.is_some_and(|claim| status.has_applied(&claim));
             let mut claims = call.consume.claim.map_or(0, |claim| claim.max);
             let allowed = match &call.consume.claim {
-                // The rate limit allows no delivery now, so the session would have to give any messages back.
+                // No delivery is allowed now, so the session would have to give any messages back.
                 Some(_) if supply.is_paused && !is_repeated => 0,
                 Some(claim) if !is_repeated => self.allowance(claim, status, load),
                 Some(_) | None => u64::MAX,

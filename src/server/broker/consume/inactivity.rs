@@ -84,7 +84,7 @@ impl Consumers {
         shards.iter().map(|shared| shared.shard).collect()
     }
 
-    /// Returns the locally led shards that have suspended interest retention, with the revisions of their settings.
+    /// Returns the locally led shards that await the first shard's consumers, with the revisions of their settings.
     pub fn shards_awaiting_consumers(&self) -> Vec<(ShardId, u64)> {
         let shards = self.groups.directory().with_consumers().into_iter();
         let awaiting = shards.filter_map(|shared| Some((shared.shard, shared.awaits_consumers()?)));

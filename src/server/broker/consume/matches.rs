@@ -38,7 +38,8 @@ pub(super) struct Matches {
     /// Reports new messages that match the consumer's filters. `None` if the consumer has no filters.
     subscription: Option<Subscription>,
     counted: Option<Counted>,
-    /// The consumer's `filter_revision` when the dispatcher last checked it.
+    /// The consumer's `filter_id` and `filter_revision` when the dispatcher last checked them.
+    filter_id: u64,
     pub filter_revision: u64,
 }
 
@@ -62,9 +63,10 @@ impl Dispatcher {
     /// Returns the first sequence that is not assigned to a session yet and may match the consumer's filters. The first
     /// call, and the first call after an edit of the filters, subscribe to matching messages.
     pub(super) fn first_candidate(&mut self, status: &ConsumerStatus, at: &Positions) -> Sequence {
-        if self.matches.filter_revision != status.consumer.filter_revision {
+        if self.matches.filter_id != status.filter_id() {
             self.keys = None;
             self.matches = Matches {
+                filter_id: status.filter_id(),
                 filter_revision: status.consumer.filter_revision,
                 ..Matches::default()
             };
@@ -86,6 +88,9 @@ impl Dispatcher {
     /// that range.
     pub(super) fn unmatched(&self) -> Option<pb::Unmatched> {
         if self.matches.subscription.is_none() || !Feature::SkipUnmatched.is_active(self.view.feature_level()) {
+            return None;
+        }
+        if self.shared.awaits_consumers().is_some() {
             return None;
         }
         let (status, at) = (self.shared.consumer(self.consumer)?, self.shared.positions());

@@ -18,6 +18,8 @@ use crate::wire::v1::ReplayPolicy;
 
 /// Interval at which a waiting dispatcher rechecks its consumer, which may have been changed.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same interval while the shard awaits the first shard's consumers.
+const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Supply {
     /// The sequence that the shard's next message will get.
@@ -41,7 +43,7 @@ pub(super) struct Supply {
     pub claimed: u64,
     /// Number of publishes that the shard had proposed when this struct was computed.
     pub proposed: u64,
-    /// The rate limit currently allows no delivery.
+    /// The rate limit currently allows no delivery, or the shard awaits the first shard's consumers.
     pub is_paused: bool,
     /// Time after which more messages may become deliverable without a new publish.
     pub recheck_after: Duration,
@@ -99,13 +101,20 @@ impl Dispatcher {
 
     pub(super) async fn supply(&mut self, status: &ConsumerStatus) -> Supply {
         let proposed = self.shared.in_flight.started();
-        let at = self.shared.positions().visible();
+        let mut at = self.shared.positions();
+        at.tail = at.visible_tail().max(at.floor);
         let (tail, first) = (at.tail, self.first_candidate(status, &at));
         let counted = self.counted_backlog(status, &at).await;
         let now = Instant::now();
         let limit = self.bytes_per_second(status);
         RateLimiter::set_limit(&mut self.pace.rate, limit, now);
-        let pause = self.pace.rate.as_mut().and_then(|rate| rate.pause(now));
+        // After a forced promotion, the shard may have missed an edit. Its outdated filters would skip messages.
+        let awaits_consumers = self.shared.awaits_consumers().is_some();
+        let pause = if awaits_consumers {
+            Some(ADOPTION_POLL_INTERVAL)
+        } else {
+            self.pace.rate.as_mut().and_then(|rate| rate.pause(now))
+        };
         let (until, due) = match self.replay(status, now).await {
             Ok(Some((until, due))) => (until.min(tail), due),
             Ok(None) => (tail, None),
@@ -119,6 +128,7 @@ impl Dispatcher {
         let frees_slots = status.is_blocked_by_trimmed(at.floor, time);
         let has_any = pause.is_none() && (status.has_any(first, until, time) || (first < until && frees_slots));
         let is_coming = self.is_simple(status)
+            && !awaits_consumers
             && at.standby.required_from.is_none()
             && status.takes_new(time)
             && self.expects_match()

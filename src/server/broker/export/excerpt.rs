@@ -1,5 +1,7 @@
 //! Reads the parts of a shard that a backup needs, from a snapshot or from the live shard.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -8,13 +10,14 @@ use crate::base::boxed;
 use crate::consume::checkpoints::{EXPORT_BYTES, pack};
 use crate::error::ReadError;
 use crate::machine::consumer::ConsumerState;
-use crate::machine::shard::{dedup_page, known_ids, mark_uncertain_from, select_ids};
+use crate::machine::shard::{dedup_page, known_ids, report_uncertain, select_ids, yielding_consumers};
 use crate::mirror::stored_count;
 use crate::model::Sequence;
 use crate::read::reader::{FILL_BYTES, damaged, storage};
 use crate::storage::StoredShard;
 use crate::wire::internal as pb;
 use crate::wire::outline;
+use crate::wire::v1::RetentionPolicy;
 use crate::{Broker, Consistency, ShardAccess};
 
 /// Maximum number of batches and of records whose deletions are in one excerpt.
@@ -42,7 +45,7 @@ pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb
     };
     match part {
         None | Some(Part::Release(_)) => {}
-        Some(Part::ConsumersAfter(after)) => excerpt.consumers = Some(consumers(snapshot, after)?),
+        Some(Part::ConsumersAfter(after)) => excerpt.consumers = Some(consumers(snapshot, &record, after)?),
         Some(Part::DeletedFrom(from)) => {
             let found = snapshot.deletions(Sequence::new(from), DELETED_BATCHES_MAX, DELETED_RECORDS_MAX);
             for (base, offsets) in found.map_err(storage)? {
@@ -52,13 +55,16 @@ pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb
         }
         Some(Part::State(_)) => {
             let state = excerpt.state.insert(pb::PieceState::default());
-            let backlog = record.confirmation.filter(|mirror| record.tail < mirror.complete_at);
-            if record.ids_purged > 0 || backlog.is_some() {
+            let confirmation = record.confirmation.unwrap_or_default();
+            let lost = confirmation.lost_backlog.unwrap_or_default().unexamined();
+            // The restored stream will never receive the replacements that a mirror awaits.
+            let is_incomplete = record.tail < confirmation.complete_at;
+            if record.ids_purged > 0 || is_incomplete || !lost.is_empty() {
                 let blocks = snapshot.id_blocks().map_err(storage)?;
                 let mut ids = known_ids(&blocks, Sequence::new(record.tail), record.ids_purged).map_err(damaged)?;
-                if let Some(backlog) = backlog {
-                    // The restored stream will never receive the replacements that this mirror awaits.
-                    mark_uncertain_from(&mut ids, backlog.last_complete);
+                report_uncertain(&mut ids, lost.start..lost.end.min(record.tail));
+                if is_incomplete {
+                    report_uncertain(&mut ids, confirmation.last_complete..record.tail);
                 }
                 state.ids = Some(ids);
             }
@@ -162,7 +168,43 @@ fn trimmed_ids(snapshot: &dyn StoredShard, from: u64, floor: u64) -> Result<Opti
     Ok((page.upto > from).then_some(page))
 }
 
-fn consumers(snapshot: &dyn StoredShard, after: u64) -> Result<pb::ConsumerExport, ReadError> {
+fn load_consumer(snapshot: &dyn StoredShard, id: u64) -> Result<ConsumerState, ReadError> {
+    let records = snapshot.consumer(id).map_err(storage)?;
+    let records = records.iter().map(|(part, record)| (*part, record.as_ref()));
+    ConsumerState::load(id, records).map_err(|e| ReadError::Storage(e.to_string()))
+}
+
+fn all_consumers(snapshot: &dyn StoredShard) -> Result<Vec<ConsumerState>, ReadError> {
+    let (mut all, mut after) = (Vec::new(), 0);
+    while let Some(id) = snapshot.consumer_after(after).map_err(storage)? {
+        all.push(load_consumer(snapshot, id)?);
+        after = id;
+    }
+    Ok(all)
+}
+
+/// Returns one page of consumers. Those of a mirror are exported as a forced promotion would leave them, because a restore
+/// cannot tell the local ones from those of the origin.
+fn consumers(
+    snapshot: &dyn StoredShard,
+    record: &pb::ShardRecord,
+    after: u64,
+) -> Result<pb::ConsumerExport, ReadError> {
+    let may_have_conflicts = |config: &&pb::ShardConfig| {
+        config.follows
+            && matches!(
+                config.retention(),
+                RetentionPolicy::Interest | RetentionPolicy::WorkQueue
+            )
+    };
+    let mut yielding = match record.config.as_ref().filter(may_have_conflicts) {
+        Some(config) => yielding_consumers(
+            all_consumers(snapshot)?,
+            config.retention(),
+            Sequence::new(record.floor),
+        ),
+        None => BTreeMap::new(),
+    };
     let mut page = pb::ConsumerExport {
         last_id: after,
         ..pb::ConsumerExport::default()
@@ -171,10 +213,11 @@ fn consumers(snapshot: &dyn StoredShard, after: u64) -> Result<pb::ConsumerExpor
     while !page.more
         && let Some(id) = snapshot.consumer_after(page.last_id).map_err(storage)?
     {
-        let records = snapshot.consumer(id).map_err(storage)?;
-        let records = records.iter().map(|(part, record)| (*part, record.as_ref()));
-        let state = ConsumerState::load(id, records).map_err(|e| ReadError::Storage(e.to_string()))?;
-        for part in state.checkpoint() {
+        let state = match yielding.remove(&id) {
+            Some(original) => original,
+            None => Some(load_consumer(snapshot, id)?),
+        };
+        for part in state.iter().flat_map(ConsumerState::checkpoint) {
             total_bytes += part.encoded_len();
             pack(&mut page.changes, &mut last_bytes, part);
         }

@@ -14,7 +14,7 @@ use crate::control::view::StreamView;
 use crate::error::PublishError;
 use crate::machine::Timing;
 use crate::model::batch::{BatchView, RecordView};
-use crate::model::instruction::{TTL, may_ask, span_text, span_us};
+use crate::model::instruction::{TTL, TTL_IGNORED, may_ask, span_text, span_us};
 use crate::model::limits::MAX_AGE_MIN_US;
 use crate::model::schedule::{SCHEDULE, value_of, waits};
 use crate::wire::internal as pb;
@@ -45,6 +45,9 @@ fn ttl_of(record: &RecordView<'_>) -> Result<Option<u64>, PublishError> {
     let Some(value) = value_of(record.headers, TTL) else {
         return Ok(None);
     };
+    if record.headers.get(TTL_IGNORED).is_some() {
+        return Ok(None);
+    }
     let text = std::str::from_utf8(value).unwrap_or_default();
     match span_us(text) {
         Some(ttl) if ttl >= MAX_AGE_MIN_US => Ok(Some(ttl)),

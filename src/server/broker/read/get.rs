@@ -348,12 +348,21 @@ impl PointReads {
         filter: Option<FilterSet>,
         consistency: Consistency,
     ) -> Result<Option<FoundMessage>, ReadError> {
-        let reader = self
+        let mut reader = self
             .replicas
             .reader(access, from, filter)
             .with_consistency(consistency)
             .share_read_ahead(READ_AHEAD_DIVISOR);
-        let found = self.next_of(reader).await?;
+        let found = self.next_of(&mut reader).await?;
+        // The caller may continue after the result, and so pass a message that was replaced.
+        let may_replace = self
+            .lookups
+            .view
+            .stream_of(access.place.shard)
+            .is_some_and(|stream| stream.spec.replaces_messages());
+        if may_replace && let Some(confirmation) = reader.confirmation().await {
+            confirmation.await?;
+        }
         Ok(found.map(|(sequence, append_time, record)| FoundMessage {
             shard: access.place.index,
             sequence,
@@ -363,7 +372,7 @@ impl PointReads {
     }
 
     /// Returns the next message from `reader`.
-    async fn next_of(&self, mut reader: ShardReader) -> Result<Option<StoredMessage>, ReadError> {
+    async fn next_of(&self, reader: &mut ShardReader) -> Result<Option<StoredMessage>, ReadError> {
         let (shard, mut attempts) = (reader.shard(), 0);
         loop {
             match reader

@@ -1,5 +1,5 @@
 //! Finds the sequence at which the last N messages of a shard start. Deleted messages do not count, so the search scans
-//! backwards from the tail.
+//! backwards from the tail. Messages that wait for the standby do not count either, because a failover can discard them.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ impl Lookups {
             ShardSource::Local { shared, .. } => self.last_local(shared, n).await?,
             // Nodes of cluster version 1 do not support this request.
             ShardSource::Remote(_) if !Feature::RemoteLastN.is_active(self.view.feature_level()) => {
-                Sequence::new(at.tail.get().saturating_sub(n))
+                Sequence::new(at.visible_tail().get().saturating_sub(n))
             }
             ShardSource::Remote(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::Last(n)).await?;
@@ -51,7 +51,7 @@ impl Lookups {
         let found = self
             .groups
             .read_disk(shared.group(), move || {
-                scan_backwards(&state, shard, at.tail, n, SCAN_TIMEOUT)
+                scan_backwards(&state, shard, at.visible_tail(), n, SCAN_TIMEOUT)
             })
             .await?
             .map_err(damaged)?;
@@ -67,7 +67,7 @@ fn start_from_positions(at: &Positions, n: u64) -> Option<Sequence> {
         return Some(at.floor);
     }
     let is_dense = at.messages == at.tail.since(at.floor);
-    is_dense.then(|| Sequence::new(at.tail.get() - n))
+    is_dense.then(|| Sequence::new(at.visible_tail().get().saturating_sub(n)).max(at.floor))
 }
 
 /// Scans backwards from `tail` until it has passed `n` messages or the timeout expires.

@@ -76,7 +76,7 @@ impl Lookups {
         let at = access.positions();
         Ok(match start {
             Start::Beginning => at.floor,
-            Start::New => at.visible().tail,
+            Start::New => at.visible_tail().max(at.floor),
             // After a read barrier the tail is current, so clamp the start to it. A later start would skip future
             // messages. With local consistency, do not clamp: this replica may not have applied the messages that the
             // client read elsewhere.

@@ -169,8 +169,8 @@ pub struct ShardReader {
     consistency: Consistency,
     watch: Option<Box<Watch>>,
     hides_unconfirmed: bool,
-    /// The reader's position after its last delivery.
-    delivered_to: Sequence,
+    /// The standby must have the messages below this sequence before a client receives the reader's results.
+    required_tail: Sequence,
 }
 
 impl ShardReader {
@@ -203,7 +203,7 @@ impl ShardReader {
             consistency: Consistency::Linearizable,
             watch: None,
             hides_unconfirmed: false,
-            delivered_to: Sequence::FIRST,
+            required_tail: Sequence::FIRST,
         }
     }
 
@@ -421,7 +421,8 @@ impl ShardReader {
                 }
                 Found::Trimmed(to) => return Ok(self.truncated(to)),
                 Found::Delivery(delivery, next) => {
-                    (self.next, self.delivered_to) = (next, next);
+                    self.next = next;
+                    self.depend_on(next);
                     self.misses = 0;
                     self.drop_passed();
                     return Ok(Step::Deliver(delivery));
@@ -476,6 +477,7 @@ impl ShardReader {
 
     /// Moves the reader past messages that retention has removed, and returns the step that reports the gap.
     fn truncated(&mut self, to: Sequence) -> Step {
+        let to = self.without_unconfirmed(to);
         let from = std::mem::replace(&mut self.next, to);
         self.skipped_deleted = true;
         self.drop_passed();
@@ -522,6 +524,9 @@ impl ShardReader {
             return;
         }
         self.wait_for_apply().await;
+        if self.may_have_passed_replaced() {
+            Box::pin(self.depend_on_replacements()).await;
+        }
         if self.end.is_some() {
             Box::pin(self.include_replacements()).await;
         }

@@ -213,6 +213,12 @@ impl RemoteShard {
                 (*known, known.removed || at.removed)
             };
             let configured = if at.revision >= known.revision { *at } else { *known };
+            // A purge raises this without a new revision.
+            let replaced_below = if at.revision == known.revision {
+                at.standby.replaced_below.max(known.standby.replaced_below)
+            } else {
+                configured.standby.replaced_below
+            };
             *known = Positions {
                 revision: configured.revision,
                 duplicate_window_us: configured.duplicate_window_us,
@@ -220,7 +226,7 @@ impl RemoteShard {
                     confirmed: known.standby.confirmed.max(at.standby.confirmed),
                     required_from: configured.standby.required_from,
                     complete_tail: known.standby.complete_tail.max(at.standby.complete_tail),
-                    replaced_below: configured.standby.replaced_below,
+                    replaced_below,
                     ..newest.standby
                 },
                 floor,

@@ -33,10 +33,7 @@ pub(super) fn start(context: &Context<'_>, announced: Box<Announcement>) -> Next
     let is_mirror = own.role() == CopyRole::Mirror;
     match on_remote_state(own, &cluster, &announced.state, context.may_take_over) {
         Some(next) if is_mirror && next.cluster != own.cluster => {
-            let probe = Operation::Probe {
-                cluster: next.cluster,
-                reconnect: false,
-            };
+            let probe = Operation::Probe { cluster: next.cluster };
             wait(AnnouncementFlow::Probing(announced), probe)
         }
         // The announcing cluster needs the right even if it names a third cluster as the writer, because it may have

@@ -75,7 +75,11 @@ pub enum Operation {
     /// Checks that `cluster` allows this cluster to mirror the stream. Yields `Done` or `Refused`.
     Probe {
         cluster: String,
-        reconnect: bool,
+    },
+    /// Like `Probe`, for a cluster that requests a planned promotion. Also checks that the stream's standby has not taken
+    /// over, if that is another cluster. Fails until the shards agree about the consumers.
+    CheckCandidate {
+        cluster: String,
     },
     /// Applies the settings that the stream has in `cluster`. Yields `Done` or `Refused`.
     ApplySettings {

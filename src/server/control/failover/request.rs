@@ -50,17 +50,13 @@ impl InboundRequest {
                 "the rescue of cluster {own} may have rolled back the stream's settings: check its limits there and \
                  confirm them with `mainstem stream edit`"
             ))),
-            // After the failover, this cluster mirrors the candidate, so check that the candidate allows that.
             (PromotionDecision::Seal(_), Stage::Received, _) => {
-                let probe = Operation::Probe {
-                    cluster: self.candidate.cluster.clone(),
-                    reconnect: true,
-                };
-                self.wait(Stage::Probing, probe)
+                let cluster = self.candidate.cluster.clone();
+                self.wait(Stage::Probing, Operation::CheckCandidate { cluster })
             }
-            (PromotionDecision::Seal(_), Stage::Probing, Outcome::Refused(why)) => respond(HandOverResult::Refused(
-                format!("cluster {own} would be unable to mirror the stream after the failover: {why}"),
-            )),
+            (PromotionDecision::Seal(_), Stage::Probing, Outcome::Refused(why)) => {
+                respond(HandOverResult::Refused(why))
+            }
             (PromotionDecision::Seal(_), Stage::Probing, Outcome::Done) => {
                 let seal = Change::Seal {
                     candidate: self.candidate.clone(),

@@ -31,7 +31,12 @@ pub enum StandbyNeed<'a> {
     Role,
     /// The mirror has the options for which acks wait.
     Settings,
+    /// The first shard has this change of a consumer. That shard decides after a promotion.
     Consumer(&'a pb::ConsumerRecord),
+    /// Every shard has this revision of a consumer, and so the earlier replays of its dead letters.
+    Replay(&'a pb::ConsumerRecord),
+    /// The mirror has all acknowledged messages, settings and consumers.
+    Everything,
 }
 
 impl Operations {
@@ -117,7 +122,7 @@ impl Operations {
         let links = self.links().map_err(|error| error.to_string())?;
         let timeout = match need {
             StandbyNeed::Role | StandbyNeed::Consumer(_) => STANDBY_TIMEOUT,
-            StandbyNeed::Settings => SETTINGS_TIMEOUT,
+            StandbyNeed::Settings | StandbyNeed::Replay(_) | StandbyNeed::Everything => SETTINGS_TIMEOUT,
         };
         let deadline = Instant::now() + timeout;
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
@@ -151,10 +156,7 @@ impl Operations {
                 let name = format!("{namespace}/{name}");
                 response.streams.push(name.clone());
                 updates.push(async move {
-                    let lowered = self
-                        .control
-                        .streams()
-                        .set_lowered(&stream, Some(until_us), origin.clone());
+                    let lowered = self.control.streams().lower(&stream, until_us, origin.clone());
                     lowered.await.err().map(|error| (name, error.to_string()))
                 });
             }

@@ -10,7 +10,7 @@ use super::{OperationError, Operations};
 use crate::base::boxed;
 use crate::machine::meta::{PolicyError, StreamSelector, changed_policy};
 use crate::model::StreamId;
-use crate::region::{Coverage, MirrorRule, RemoteFailover, RemoteStreams};
+use crate::region::{Coverage, MirrorRule, Protection, RemoteFailover, RemoteStreams};
 use crate::view::StreamView;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::internal::update_region_policy::Change;
@@ -189,11 +189,15 @@ impl Operations {
         let regions = clusters.iter().zip(lists).map(|(cluster, (remote, protection))| {
             let failover = RemoteFailover::new(self.view(), protection);
             let policy = record.region_policy(cluster).and_then(|record| record.policy.as_ref());
+            let mut streams = self.region_streams(cluster, &record, (&remote, &failover), &selector, &progress);
+            if !request.offline {
+                correct_by_writer(&mut streams, &remote, &failover.protection);
+            }
             v1::RegionStatus {
                 cluster: (*cluster).to_owned(),
                 policy: policy.cloned(),
                 enforces_durability: policy.and_then(|policy| failover.protection.enforces(policy)),
-                streams: self.region_streams(cluster, &record, (&remote, &failover), &selector, &progress),
+                streams,
                 outdated_clusters: self.outdated_clusters(&record.cluster_name, cluster, &failover.protection.report),
                 listed_us: remote.listed_us,
                 problem: remote.problem.or(failover.protection.problem).unwrap_or_default(),
@@ -291,6 +295,17 @@ impl Operations {
             }
         };
         streams.into_iter().map(describe).collect()
+    }
+}
+
+/// Clears `has_acknowledged` where the writer's current report contradicts the last frame of a feed, which can be old.
+fn correct_by_writer(streams: &mut [v1::RegionStream], remote: &RemoteStreams, writer: &Protection) {
+    let (None, Some(protected)) = (&writer.problem, &writer.report.standby_of) else {
+        return;
+    };
+    for stream in streams.iter_mut().filter(|stream| stream.has_acknowledged) {
+        let id = remote.streams.get(&(stream.namespace.clone(), stream.name.clone()));
+        stream.has_acknowledged = id.is_some_and(|id| protected.ids.binary_search(id).is_ok());
     }
 }
 

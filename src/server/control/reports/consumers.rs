@@ -50,7 +50,7 @@ impl ReportBudget {
 }
 
 fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> Sequence {
-    let next = Sequence::new(status.next).max(at.floor);
+    let next = status.first_unread().max(at.floor);
     shard.subscriptions.first_candidate(status.filter_id(), next, at.tail)
 }
 

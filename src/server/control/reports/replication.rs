@@ -133,9 +133,14 @@ fn of_streams(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<Findin
             let text = format!("mirror {name} cannot follow cluster {}: {reason}", copy.cluster);
             findings.push(Cause::StalledMirror.finding(&copy.cluster, text, see_status()));
         } else if stream.is_lowered() {
+            let effect = if stream.awaits_standby() {
+                format!("cluster {standby} may be missing recent changes")
+            } else {
+                format!("its acks do not wait for cluster {standby}")
+            };
             findings.push(Cause::Lowered.finding(
                 standby,
-                format!("the durability of stream {name} is lowered, so its acks do not wait for cluster {standby}"),
+                format!("the durability of stream {name} is lowered, so {effect}"),
                 format!(
                     "the level is restored when {standby} has caught up; if it has no mirror any more, run `mainstem stream \
                      edit {name}` with `--standby` or `--durability quorum`"

@@ -99,6 +99,7 @@ fn entry_of(record: &pb::StreamRecord) -> Option<DirectoryEntry> {
         failing_over,
         shared_with: record.shared_with.clone(),
         digest: 0,
+        settings_revision: None,
     };
     Some(entry.with_digest())
 }

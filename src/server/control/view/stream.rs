@@ -203,6 +203,17 @@ impl StreamView {
         Some(&copy.cluster)
     }
 
+    /// Returns whether this copy follows a stream with mirrored durability, and cannot tell that `own_cluster` is the standby.
+    pub fn names_other_standby(&self, own_cluster: &str) -> bool {
+        let (Some(copy), Some(origin)) = (&self.copy, self.lags_behind()) else {
+            return false;
+        };
+        // The settings of the previous writer can still name its successor.
+        let was_writer = copy.role() == pb::CopyRole::Fenced || (copy.granted.is_some() && copy.granted == copy.epoch);
+        let is_standby = self.spec.standby == own_cluster || (was_writer && self.spec.standby == origin);
+        self.spec.is_mirrored() && !is_standby
+    }
+
     /// If this stream is a mirror that is paused after a rescue (a forced recovery from quorum loss), returns a message
     /// that explains the pause.
     ///
@@ -236,9 +247,20 @@ impl StreamView {
         self.spec.is_mirrored() && self.lowered_until_us.is_none() && !self.copy.as_ref().is_some_and(follows)
     }
 
-    /// Returns true if this cluster writes the stream without the mirrored durability of its settings.
+    /// Returns true if this cluster writes the stream, and the mirrored durability of its settings is not in force.
     pub fn is_lowered(&self) -> bool {
-        self.lowered_until_us.is_some() && self.written_elsewhere().is_none()
+        (self.lowered_until_us.is_some() || self.standby_change.is_unverified) && self.written_elsewhere().is_none()
+    }
+
+    /// Returns true if the settings name a level or a standby that is still being put into force.
+    pub fn is_being_raised(&self) -> bool {
+        self.standby_change.is_unverified || !self.standby_change.former.is_empty()
+    }
+
+    /// Returns true if mirrored durability is in force with this standby, and no change of the standby is pending.
+    pub fn is_protected_by(&self, standby: &str) -> bool {
+        let is_settled = self.standby_change == pb::StandbyChange::default();
+        self.awaits_standby() && self.spec.standby == standby && is_settled
     }
 
     /// Returns true if every shard has applied the stream's latest settings.

@@ -7,15 +7,18 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::timeout;
 
 use super::exchange::RESPONSE_TIMEOUT;
+use super::mirrors_consumers;
 use crate::Gateway;
 use crate::broker::{ShardAccess, ShardSource};
 use crate::control::failover::{Change, Operation, Outcome, Position};
+use crate::control::operations::StandbyNeed;
 use crate::control::view::StreamView;
 use crate::control::{AdminError, Origin};
 use crate::error::{CallError, PromotionError};
 use crate::machine::MetaRejection;
 use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::internal as pb;
+use crate::wire::v1::StreamSpec;
 
 /// Maximum time that the writer waits for its shards to stop. It is below `RESPONSE_TIMEOUT`.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,10 +26,32 @@ const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for checking that a mirror can switch to a new writer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for checking that the standby has not taken over. It is below `RESPONSE_TIMEOUT`.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a promotion checks the standby consumers of a shard that has no replica on this node.
 const CONSUMER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Returns the writer's settings with only those subjects that the mirror has already. A stream needs a subject, so a
+/// placeholder stands in if none is left.
+fn without_former_subjects(mirror: &StreamView, mut spec: StreamSpec) -> StreamSpec {
+    spec.subjects.retain(|subject| mirror.spec.subjects.contains(subject));
+    if spec.subjects.is_empty() {
+        spec.subjects.push(format!("_mirror.{}", mirror.id));
+    }
+    spec
+}
+
 impl Gateway {
+    /// Returns whether another mirror of `writer` still has a subject that `mirror` needs. That mirror may in turn need one of
+    /// this mirror's former subjects.
+    fn is_blocked_by_sibling(&self, mirror: &StreamView, writer: &str, synced: &Result<(), AdminError>) -> bool {
+        let Err(AdminError::Refused(MetaRejection::SubjectsOverlap { stream, .. })) = synced else {
+            return false;
+        };
+        let other = self.local.control.view().stream(&mirror.spec.namespace, stream);
+        other.is_some_and(|other| other.written_elsewhere().is_some_and(|copy| copy.cluster == writer))
+    }
+
     pub(super) async fn perform(&self, id: StreamId, operation: Operation) -> Outcome {
         let Some(stream) = self.local.control.view().stream_by_id(id) else {
             return Outcome::Failed;
@@ -46,16 +71,17 @@ impl Gateway {
             }
             Operation::Commit(change) => self.commit(stream, &change).await,
             Operation::Send { cluster, request } => self.send_promotion_request(stream, &cluster, *request).await?,
-            Operation::Probe { cluster, reconnect } => {
+            Operation::Probe { cluster } => {
                 let id = stream.id.to_string();
-                let allowed = if reconnect {
-                    self.links.may_follow_after_reconnect(&cluster, &id).await
-                } else {
-                    let probe = timeout(PROBE_TIMEOUT, self.links.may_follow(&cluster, &id));
-                    probe.await.unwrap_or(Err(CallError::TimedOut))
-                };
+                let probe = timeout(PROBE_TIMEOUT, self.links.may_follow(&cluster, &id));
+                let allowed = probe.await.unwrap_or(Err(CallError::TimedOut));
                 allowed.map_or_else(|why| Outcome::Refused(why.to_string()), |()| Outcome::Done)
             }
+            Operation::CheckCandidate { cluster } => match self.obstacle_to_promotion(stream, &cluster).await {
+                Some(obstacle) => Outcome::Refused(obstacle),
+                None if self.awaits_consumers(stream, &shards()?).await? => Outcome::Failed,
+                None => Outcome::Done,
+            },
             // A former leader's response can be older than the settings that its successor has applied.
             Operation::ApplySettings { .. } if !self.local.control.leads_meta() => Outcome::Failed,
             Operation::ApplySettings {
@@ -66,7 +92,13 @@ impl Gateway {
             } => {
                 let clusters = (cluster.as_str(), self.local.cluster_name.as_str());
                 let streams = self.local.control.streams();
-                match streams.sync_mirror_spec(stream, &spec, level, revision, clusters).await {
+                let mut synced = streams.sync_mirror_spec(stream, &spec, level, revision, clusters).await;
+                // A planned promotion names no revision, and needs the exact settings.
+                if revision.is_some() && self.is_blocked_by_sibling(stream, &cluster, &synced) {
+                    let spec = without_former_subjects(stream, *spec);
+                    synced = streams.sync_mirror_spec(stream, &spec, level, revision, clusters).await;
+                }
+                match synced {
                     Ok(()) => Outcome::Done,
                     Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => Outcome::Failed,
                     Err(AdminError::Refused(why)) => {
@@ -107,6 +139,45 @@ impl Gateway {
                 conflict.map_or(Outcome::Done, Outcome::Refused)
             }
         })
+    }
+
+    /// Returns why the writer must refuse the planned promotion of `candidate`.
+    async fn obstacle_to_promotion(&self, stream: &StreamView, candidate: &str) -> Option<String> {
+        let (own, id) = (&self.local.cluster_name, stream.id.to_string());
+        if let Err(why) = self.links.may_follow_after_reconnect(candidate, &id).await {
+            return Some(format!(
+                "cluster {own} would be unable to mirror the stream after the failover: {why}"
+            ));
+        }
+        let standby = stream.announced_standby();
+        if !stream.awaits_standby() || standby == candidate {
+            return None;
+        }
+        // The promotion makes this cluster the standby, so acks would resume even if the current one has taken over.
+        let report = timeout(STANDBY_TIMEOUT, self.check_report(stream, StandbyNeed::Role)).await;
+        let why = report.unwrap_or_else(|elapsed| Err(elapsed.into())).err()?;
+        Some(format!(
+            "the promotion would replace the standby {standby:?}, which may have taken over: {why}. If it has not, run \
+             `mainstem stream edit --standby {candidate}` in cluster {own} first"
+        ))
+    }
+
+    /// Returns whether a shard has yet to adopt the first shard's consumers after a forced promotion. The next writer
+    /// would take its consumers to be complete.
+    async fn awaits_consumers(&self, stream: &StreamView, shards: &[ShardAccess]) -> Result<bool, PromotionError> {
+        let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
+        if epoch.is_none_or(|epoch| epoch.granted) || !mirrors_consumers(&self.local.broker) {
+            return Ok(false);
+        }
+        let consumers = self.local.broker.consumers();
+        let summaries = shards
+            .iter()
+            .skip(1)
+            .map(|access| consumers.consumer_summary(access, false));
+        let summaries = try_join_all(summaries).await?;
+        Ok(summaries
+            .iter()
+            .any(|summary| summary.follows || summary.awaits_consumers))
     }
 
     async fn commit(&self, stream: &StreamView, change: &Change) -> Outcome {

@@ -65,6 +65,9 @@ pub struct ChangeFeed<S> {
     floor: Sequence,
     removed: Option<PendingDeletions>,
     deletions: DeletionQueue,
+    /// The end of the deliveries that the mirror may have received as deleted. It confirms them only after a report of sent
+    /// deletions has reached this tail.
+    held_upto: Sequence,
     /// The last report of sent deletions.
     reported: pb::DeletionsSent,
     /// The next report, with the first retained sequence and the `last_deletion` that must be sent before it.
@@ -83,6 +86,7 @@ impl<S: FeedSource> ChangeFeed<S> {
         let at = part.at;
         // A mirror may hold more than it reports, because entries from its previous feed may still be in flight.
         let may_have_some = from > at.floor || !request.gathers;
+        let may_be_held = at.standby.replaced_below.get() > 0;
         let mut feed = Self {
             source,
             awaits_replacements: !request.gathers && Feature::MirroredDurability.is_active(request.feature_level),
@@ -91,6 +95,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             sent: from,
             floor: Sequence::FIRST,
             removed: None,
+            held_upto: if may_be_held { at.tail } else { Sequence::new(0) },
             reported: pb::DeletionsSent::default(),
             unreported: None,
             // Messages that the receiving cluster holds may have been deleted while it was disconnected.
@@ -243,6 +248,10 @@ impl<S: FeedSource> ChangeFeed<S> {
         if let Some(last) = batches.last() {
             self.sent = Sequence::new(last.base).plus(stored_count(last));
         }
+        if batches.iter().any(pb::MirroredBatch::has_deleted_deliveries) {
+            self.held_upto = self.held_upto.max(self.sent);
+            self.reported = pb::DeletionsSent::default();
+        }
         let is_complete = self.is_mirror_complete();
         let removed = self.removed.take_if(|removed| is_complete && removed.tail <= self.sent);
         self.floor = removed
@@ -260,10 +269,14 @@ impl<S: FeedSource> ChangeFeed<S> {
             floor: self.floor.get(),
             tail: at.tail.get(),
             complete_at: self.complete_at,
+            replaced_below: at.standby.replaced_below.get(),
+            purged_below: at.standby.purged_below.get(),
+            lost_backlog: at.standby.lost_backlog,
             acknowledged_tail: is_awaited.then(|| at.visible_tail().get()),
             messages: at.messages,
             bytes: at.bytes,
             last_time_us: at.last_time.map_or(0, |time| time.get()),
+            repeated_until_us: at.repeated_until.map(|time| time.get()),
             // The settings may have changed since `at` was sampled.
             has_schedules: at.has_schedules || self.source.positions().has_schedules,
             has_ttls: self.source.allows_ttls() || at.has_ttls || self.source.positions().has_ttls,
@@ -283,8 +296,8 @@ impl<S: FeedSource> ChangeFeed<S> {
         self.deletions.next_page(&mut self.source).await
     }
 
-    /// Reports purges and expired delete markers to a mirror once it has the resulting deletions. A watch that reloaded
-    /// earlier would still find the deleted values there.
+    /// Reports purges, expired delete markers and deleted deliveries to a mirror once it has the resulting deletions. A
+    /// watch that reloaded earlier would still find the deleted values there.
     fn deletions_sent(&mut self, expired_marker: u64) -> Option<pb::DeletionsSent> {
         if self.purges.is_none() || !Feature::WatchResync.is_active(self.source.level()) {
             return None;
@@ -293,6 +306,7 @@ impl<S: FeedSource> ChangeFeed<S> {
         let current = pb::DeletionsSent {
             watch_version: at.watch_version,
             expired_marker,
+            tail: self.held_upto.get(),
         };
         if current != self.reported {
             self.unreported.get_or_insert((current, at.floor, at.last_deletion));
@@ -369,11 +383,15 @@ impl<S: FeedSource> ChangeFeed<S> {
                 epochs: frame.epochs.clone(),
                 ids: frame.ids.clone(),
                 complete_at: frame.complete_at,
+                replaced_below: frame.replaced_below,
+                purged_below: frame.purged_below,
+                lost_backlog: frame.lost_backlog,
                 whole_tail: frame.tail,
                 acknowledged_tail: frame.acknowledged_tail,
                 floor,
                 tail,
                 last_time_us: frame.last_time_us,
+                repeated_until_us: frame.repeated_until_us,
                 has_schedules: frame.has_schedules,
                 has_ttls: frame.has_ttls,
                 duplicate_window_us: frame.duplicate_window_us,

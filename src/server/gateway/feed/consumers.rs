@@ -44,12 +44,14 @@ struct Unsent {
     more: bool,
     /// The checkpoints refer only to sequences below this one.
     tail: Sequence,
+    /// The result of [`replaced_below`] after the export.
+    replaced_below: Sequence,
     /// When the checkpoints are sent even if the mirror does not have their messages.
     withhold_until: Instant,
 }
 
 enum State {
-    Exporting(BoxFuture<'static, Result<pb::ConsumerExport, ReadError>>),
+    Exporting(BoxFuture<'static, Result<(pb::ConsumerExport, Sequence), ReadError>>),
     Sending(Unsent),
 }
 
@@ -112,7 +114,7 @@ impl SealWatch {
     }
 }
 
-/// Returns the sequence below which a publish may have deleted a message that the mirror must deliver if that publish is
+/// Returns the sequence below which a publish may have replaced a message that the mirror must deliver if that publish is
 /// lost. Earlier settings count too.
 fn replaced_below(broker: &Broker, access: &ShardAccess) -> Sequence {
     let stream = broker.view().stream_of(access.place.shard);
@@ -121,6 +123,12 @@ fn replaced_below(broker: &Broker, access: &ShardAccess) -> Sequence {
     } else {
         access.positions().standby.replaced_below
     }
+}
+
+fn has_last_per_subject(export: &pb::ConsumerExport) -> bool {
+    let parts = export.changes.iter().flat_map(|changes| &changes.checkpoints);
+    let mut specs = parts.filter_map(|part| part.consumer.as_ref()?.spec.as_ref());
+    specs.any(|spec| spec.last_per_subject)
 }
 
 fn export(
@@ -136,12 +144,14 @@ fn export(
             seal.wait(&broker, delay).await;
         }
         let mut export = broker.consumers().changed_consumers(&access, since, wait).await?;
-        let replaced_below = replaced_below(&broker, &access);
-        if (1..replaced_below.get()).contains(&export.tail) {
+        let mut replaced = replaced_below(&broker, &access);
+        // The start of such a consumer raises that sequence, which this node may not have seen yet.
+        if (1..replaced.get()).contains(&export.tail) || has_last_per_subject(&export) {
             let current = broker.replicas().ready(&access, Consistency::Linearizable).await?;
-            export.tail = export.tail.max(current.positions().tail.min(replaced_below).get());
+            replaced = replaced.max(replaced_below(&broker, &current));
+            export.tail = export.tail.max(current.positions().tail.min(replaced).get());
         }
-        Ok(export)
+        Ok((export, replaced))
     }))
 }
 
@@ -167,7 +177,7 @@ impl ConsumerFeed {
     pub(super) async fn changed(&mut self) -> Result<(), ReadError> {
         match &mut self.state {
             State::Exporting(export) => {
-                let export = export.await?;
+                let (export, replaced_below) = export.await?;
                 let now = Instant::now();
                 self.round.started.get_or_insert(now);
                 self.round.bytes += export
@@ -181,6 +191,7 @@ impl ConsumerFeed {
                     cursor: export.cursor.unwrap_or_default(),
                     more: export.more,
                     tail: Sequence::new(export.tail),
+                    replaced_below,
                     withhold_until: if self.round.is_first {
                         now
                     } else {
@@ -204,7 +215,7 @@ impl ConsumerFeed {
             if (!is_early || Instant::now() >= unsent.withhold_until)
                 && let Some(mut changes) = unsent.changes.pop_front()
             {
-                changes.settings_only = is_early && sent < replaced_below(&self.broker, &self.access);
+                changes.settings_only = is_early && sent < unsent.replaced_below;
                 update.changes.push(changes);
                 update.early = is_early;
                 self.round.was_early |= is_early;

@@ -1,9 +1,9 @@
 //! Selects the deleted messages that a feed sends with each frame.
 //!
-//! The latest deletions come first, so that they accompany the messages that caused them. A scan of the whole shard finds
-//! those that the shard does not remember. A *version* is a value of `Positions::last_deletion`.
+//! Deletions are sent in ascending order, so that the removal of a delete marker does not overtake that of the values which
+//! it hides. A scan of the whole shard finds those that the shard does not remember. A *version* is a value of `Positions::last_deletion`.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::BTreeMap;
 
 use super::source::FeedSource;
 use crate::broker::error::ReadError;
@@ -27,7 +27,8 @@ struct Scan {
 
 #[derive(Default)]
 pub(super) struct DeletionQueue {
-    batches: VecDeque<pb::DeletedRecords>,
+    /// The unsent deletions, by the first sequence of their batch.
+    batches: BTreeMap<u64, pb::DeletedRecords>,
     scan: Option<Scan>,
     /// Some deletions are neither queued nor covered by the running scan.
     needs_scan: bool,
@@ -55,22 +56,28 @@ impl DeletionQueue {
     /// Returns the next page, in ascending order. The previous one must have been sent.
     pub async fn next_page(&mut self, source: &mut impl FeedSource) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         let recent = self.read_recent(source).await?;
-        if self.batches.is_empty() {
+        let is_drained = self.batches.is_empty();
+        if is_drained {
             self.sent = self.queued;
+        }
+        let scans = is_drained && (self.scan.is_some() || self.needs_scan);
+        if scans {
             self.continue_scan(source).await?;
+        }
+        self.add_recent(recent);
+        if scans {
+            // The scan may have read deletions that followed some in earlier batches.
+            let recent = self.read_recent(source).await?;
+            self.add_recent(recent);
         }
         if self.scan.is_none() && !self.needs_scan {
             self.queued = self.seen;
         }
-        self.prepend(recent);
         if self.batches.is_empty() {
             self.sent = self.queued;
-            self.batches.shrink_to_fit();
         }
-        let count = self.batches.len().min(PAGE_BATCHES_MAX);
-        let mut page = Vec::from_iter(self.batches.drain(..count));
-        page.sort_unstable_by_key(|batch| batch.base);
-        Ok(page)
+        let lowest = std::iter::from_fn(|| self.batches.pop_first().map(|(_, batch)| batch));
+        Ok(lowest.take(PAGE_BATCHES_MAX).collect())
     }
 
     /// Returns the deletions since the previous call, and requests a scan for those that it omits.
@@ -83,7 +90,7 @@ impl DeletionQueue {
             return Ok(Vec::new());
         }
         self.seen = range.upto;
-        let messages: usize = self.batches.iter().map(|batch| batch.offsets.len()).sum();
+        let messages: usize = self.batches.values().map(|batch| batch.offsets.len()).sum();
         self.needs_scan |= self.batches.len() >= QUEUED_BATCHES_MAX || messages >= QUEUED_MESSAGES_MAX;
         if self.needs_scan {
             // Let the queue drain, so that an overloaded feed still finishes its scans.
@@ -106,9 +113,10 @@ impl DeletionQueue {
             }
             let Some(scan) = &mut self.scan else { break };
             let found = source.deleted(scan.next).await?;
-            self.batches.extend(found.into_iter().take(SCANNED_BATCHES_MAX));
-            match self.batches.back() {
-                Some(last) => scan.next = Sequence::new(last.base + 1),
+            let found = found.into_iter().take(SCANNED_BATCHES_MAX);
+            self.batches.extend(found.map(|batch| (batch.base, batch)));
+            match self.batches.last_key_value() {
+                Some((base, _)) => scan.next = Sequence::new(base + 1),
                 None => {
                     self.queued = scan.covers;
                     self.scan = None;
@@ -118,14 +126,13 @@ impl DeletionQueue {
         Ok(())
     }
 
-    fn prepend(&mut self, recent: Vec<pb::DeletedRecords>) {
-        if recent.is_empty() {
+    /// Queues the recent deletions, except those that a scan has yet to reach.
+    fn add_recent(&mut self, recent: Vec<pb::DeletedRecords>) {
+        if self.needs_scan {
             return;
         }
-        let replaced: HashSet<u64> = recent.iter().map(|batch| batch.base).collect();
-        self.batches.retain(|batch| !replaced.contains(&batch.base));
-        for batch in recent.into_iter().rev() {
-            self.batches.push_front(batch);
-        }
+        let scanned = self.scan.as_ref().map_or(u64::MAX, |scan| scan.next.get());
+        let recent = recent.into_iter().filter(|batch| batch.base < scanned);
+        self.batches.extend(recent.map(|batch| (batch.base, batch)));
     }
 }

@@ -7,12 +7,37 @@ use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
 use crate::control::view::StreamView;
 use crate::machine::shard::KEPT_GAP_MAX;
+use crate::model::Sequence;
 use crate::model::batch::erased_batch;
 use crate::raft::Positions;
 use crate::wire::internal as pb;
 
 pub(super) fn origin_tail(frame: &pb::FollowFrame) -> u64 {
     frame.tail.max(frame.whole_tail)
+}
+
+/// Returns a frame that applies only the floor of `frame` to a mirror with this `tail`. It keeps the messages whose
+/// replacements the mirror may not have, unless they were purged, because a purge is how an operator frees the disk.
+pub fn trim_of(frame: pb::FollowFrame, tail: Sequence, stream: Option<&StreamView>) -> Option<pb::FollowFrame> {
+    let floor = if frame.floor == frame.tail {
+        frame.floor
+    } else if stream.is_none_or(|stream| stream.spec.replaces_messages()) {
+        return None;
+    } else if tail.get() < frame.replaced_below.max(frame.complete_at) {
+        frame.floor.min(frame.purged_below)
+    } else {
+        frame.floor
+    };
+    Some(pb::FollowFrame {
+        floor: floor.min(tail.get()),
+        tail: frame.tail,
+        epochs: frame.epochs,
+        ids: frame.ids,
+        last_time_us: frame.last_time_us,
+        repeated_until_us: frame.repeated_until_us,
+        expired_marker: frame.expired_marker,
+        ..pb::FollowFrame::default()
+    })
 }
 
 /// Makes a batch without messages start at the mirror's tail. An origin that was a mirror has placeholders for its gaps,
@@ -94,6 +119,29 @@ impl Entries {
         for_stored_batch(stream, &batch.batch, (has_ttls, self.frame.has_schedules))
     }
 
+    /// Returns an entry that stores `batches`, without the frame's deletions.
+    pub(super) fn entry(&self, batches: Vec<pb::MirroredBatch>) -> pb::Mirror {
+        let frame = &self.frame;
+        pb::Mirror {
+            epochs: frame.epochs.clone(),
+            clock_us: frame.last_time_us,
+            repeated_until_us: frame.repeated_until_us,
+            complete_at: frame.complete_at,
+            replaced_below: frame.replaced_below,
+            lost_backlog: frame.lost_backlog,
+            origin_tail: origin_tail(frame),
+            floor: frame.floor,
+            batches,
+            gathered: frame.gathered.clone(),
+            gathered_at: frame.gathered_at,
+            ids: frame.ids.clone(),
+            dedup: frame.dedup.clone(),
+            duplicate_window_us: frame.duplicate_window_us,
+            expired_marker: frame.expired_marker,
+            ..pb::Mirror::default()
+        }
+    }
+
     /// Returns the next entry for a shard with the state `at` and the source positions `sources`, or `None` if it would
     /// change nothing. The caller sets the entry's shard and revision.
     pub fn next(&mut self, at: &Positions, sources: &[pb::SourceStamp]) -> Option<pb::Mirror> {
@@ -107,22 +155,8 @@ impl Entries {
         if batches.is_empty() && !self.changes_state(at, sources) {
             return None;
         }
+        let mut entry = self.entry(batches);
         let frame = &mut self.frame;
-        let mut entry = pb::Mirror {
-            epochs: frame.epochs.clone(),
-            clock_us: frame.last_time_us,
-            complete_at: frame.complete_at,
-            origin_tail: origin_tail(frame),
-            floor: frame.floor,
-            batches,
-            gathered: frame.gathered.clone(),
-            gathered_at: frame.gathered_at,
-            ids: frame.ids.clone(),
-            dedup: frame.dedup.clone(),
-            duplicate_window_us: frame.duplicate_window_us,
-            expired_marker: frame.expired_marker,
-            ..pb::Mirror::default()
-        };
         let start = entry
             .batches
             .first()

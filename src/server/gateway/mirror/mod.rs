@@ -294,7 +294,9 @@ impl Mirrors {
                     pipeline.finish().await?;
                 }
                 consumers.store(update).await?;
-                task.progress.lock().consumers = Some(consumers.status());
+                let (status, mut progress) = (consumers.status(), task.progress.lock());
+                progress.has_consumers |= status.behind_us.is_some();
+                progress.consumers = Some(status);
             }
             if is_upgraded || consumers.needs_resend() || (has_ignored_deletions && theirs.is_some()) {
                 return Ok(());

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::ENTRY_BYTES;
-use super::entries::{Entries, origin_tail};
+use super::entries::{Entries, trim_of};
 use super::error::MirrorError;
 use super::store::ShardWriter;
 use crate::broker::error::PublishError;
@@ -75,16 +75,7 @@ impl<'a> Pipeline<'a> {
             let mirror = pb::Mirror {
                 shard_id: shared.shard.get(),
                 revision: self.writer.wait_for_settings().await?.get(),
-                epochs: part.epochs.clone(),
-                clock_us: part.last_time_us,
-                floor: part.floor,
-                complete_at: part.complete_at,
-                origin_tail: origin_tail(&part),
-                expired_marker: part.expired_marker,
-                batches: part.batches.clone(),
-                dedup: part.dedup.clone(),
-                duplicate_window_us: part.duplicate_window_us,
-                ..pb::Mirror::default()
+                ..entries.entry(part.batches.clone())
             };
             let proposed = self.writer.local.broker.mirroring().propose_mirror(group, mirror).await;
             self.in_flight.push_back((proposed?, part, permit));
@@ -95,22 +86,11 @@ impl<'a> Pipeline<'a> {
     /// Applies the origin's floor without its new messages, so that a purge at the origin frees a full disk here.
     async fn store_only_trim(&mut self, frame: pb::FollowFrame) -> Result<(), MirrorError> {
         self.finish().await?;
-        let tail = self.writer.shard.positions().tail.get();
         let stream = self.writer.local.broker.view().stream_by_id(self.writer.origin.stream);
-        // Keep messages that the new ones may supersede, unless the origin is empty.
-        let supersedes = stream.is_none_or(|stream| stream.spec.replaces_messages());
-        if supersedes && frame.floor < frame.tail {
-            return Ok(());
+        match trim_of(frame, self.writer.shard.positions().tail, stream.as_deref()) {
+            Some(trim) => self.writer.store(trim).await,
+            None => Ok(()),
         }
-        let trim = pb::FollowFrame {
-            floor: frame.floor.min(tail),
-            tail: frame.tail,
-            epochs: frame.epochs,
-            last_time_us: frame.last_time_us,
-            expired_marker: frame.expired_marker,
-            ..pb::FollowFrame::default()
-        };
-        self.writer.store(trim).await
     }
 
     /// Waits until the per-shard and per-node limits allow another Raft log entry to be proposed.

@@ -24,7 +24,9 @@ pub fn reused_frame(chunk: ShardChunk, tail: Sequence, common: Sequence) -> Opti
         batches,
         epochs: chunk.epochs.below(common).stored().to_vec(),
         floor: Sequence::FIRST.get(),
+        whole_tail: common.get(),
         has_schedules: chunk.at.has_schedules,
+        has_ttls: chunk.at.has_ttls,
         ..pb::FollowFrame::default()
     })
 }

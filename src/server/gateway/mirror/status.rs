@@ -22,6 +22,8 @@ pub(super) struct Progress {
     pub last_frame: Option<Instant>,
     /// `None` if the feed does not carry consumers.
     pub consumers: Option<v1::MirrorConsumers>,
+    /// The shard has had all of the origin's consumers since this leader began to follow it.
+    pub has_consumers: bool,
     pub problem: String,
 }
 
@@ -51,7 +53,9 @@ pub(super) fn describe(local: &LocalCluster, shard: ShardId, task: &MirrorTask) 
             CopyCompleteness::Unchecked | CopyCompleteness::MissingMessages
         );
         let has_tail = |tail| at.standby.complete_tail.get() >= tail;
-        status.has_acknowledged = is_sound && progress.acknowledged_tail.is_some_and(has_tail);
+        // A mirror that was created again can have every message before it has the consumers.
+        let has_consumers = progress.has_consumers || status.consumers.is_none();
+        status.has_acknowledged = is_sound && has_consumers && progress.acknowledged_tail.is_some_and(has_tail);
         // The lag is unknown after an error or a timeout, and while earlier messages may be missing.
         let is_current = status.problem.is_empty() && silence.is_some_and(|silence| silence < SILENCE_TIMEOUT);
         if is_sound

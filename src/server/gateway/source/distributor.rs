@@ -7,8 +7,9 @@ use crate::broker::message_bytes_max;
 use crate::control::view::StreamView;
 use crate::machine::PublishRejection;
 use crate::model::batch::{BuildError, RecordFields, RecordView};
+use crate::model::instruction::{TTL, TTL_IGNORED};
 use crate::model::partition::PartitionError;
-use crate::model::schedule::waits;
+use crate::model::schedule::{value_of, waits};
 use crate::model::subject::SubjectError;
 use crate::model::{BatchBuilder, BatchError, BatchView};
 use crate::wire::internal::MirroredBatch;
@@ -128,6 +129,10 @@ impl<'a> Distributor<'a> {
         let Some(subject) = self.selection.subject(self.stream, record.subject)? else {
             return Ok(());
         };
+        let subject = self
+            .selection
+            .subject_of_key(&self.stream.spec, record)
+            .unwrap_or(subject);
         let own_id = self.stream.id.to_string();
         let before = record
             .headers
@@ -146,6 +151,10 @@ impl<'a> Distributor<'a> {
         let provenance;
         let is_mirror = self.selection.is_mirror;
         let mut headers: Vec<_> = record.headers.into_iter().collect();
+        headers.retain(|(name, _)| *name != TTL_IGNORED);
+        if !self.stream.spec.allow_ttl && value_of(record.headers, TTL).is_some() {
+            headers.push((TTL_IGNORED, b"1"));
+        }
         if !is_mirror {
             headers.retain(|(name, _)| *name != VIA_HEADER);
             headers.push((VIA_HEADER, via.trim_start().as_bytes()));

@@ -1,9 +1,11 @@
 //! Which messages of a source are copied, and under which subjects.
 
 use crate::control::view::StreamView;
+use crate::model::batch::RecordView;
 use crate::model::subject::SubjectError;
 use crate::model::transform::{Transform, TransformError};
 use crate::wire::jetstream;
+use crate::wire::kafka::{key_prefix, keyed_subject};
 use crate::wire::v1;
 
 pub(crate) struct Selection<'a> {
@@ -58,6 +60,14 @@ impl<'a> Selection<'a> {
             return Ok(Some(subject));
         }
         Ok(None)
+    }
+
+    /// Returns the subject for a copy in a compacted stream, if the original has a key but only the default subject.
+    /// Otherwise all such messages would replace each other.
+    pub(super) fn subject_of_key(&self, spec: &v1::StreamSpec, record: &RecordView<'_>) -> Option<String> {
+        let needs_key = spec.compact_after_us.is_some() && record.subject == self.source.stream;
+        let key = record.key.filter(|_| needs_key)?;
+        Some(keyed_subject(key_prefix(spec), key))
     }
 
     /// Returns the value of the header `Nats-Stream-Source`.

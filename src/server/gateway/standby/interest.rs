@@ -10,31 +10,19 @@ use crate::model::Sequence;
 use crate::wire::counterpart::retains_as_much;
 use crate::wire::internal as pb;
 
-/// Compares a consumer in `summary` with the given revisions. An earlier release reports only the revision of the filters.
-pub(super) fn compare(
-    summary: &pb::ConsumerSummary,
-    id: u64,
-    revision: Option<u64>,
-    filter_revision: u64,
-) -> Option<Ordering> {
-    let index = summary.ids.binary_search(&id).ok()?;
-    let filters = summary.filter_revisions.get(index)?.cmp(&filter_revision);
-    let both = summary.revisions.get(index).zip(revision);
-    Some(both.map_or(filters, |(theirs, own)| theirs.cmp(&own).then(filters)))
-}
-
 /// Returns the consumers of a mirrored shard that would survive a promotion, after which the first shard decides.
 pub fn surviving_consumers(own: &pb::ConsumerSummary, first: &pb::ConsumerSummary) -> pb::ConsumerSummary {
-    let mut surviving = own.clone();
-    surviving.ids.clear();
-    surviving.revisions.clear();
-    surviving.filter_revisions.clear();
-    for (index, (&id, &filter_revision)) in own.ids.iter().zip(&own.filter_revisions).enumerate() {
-        let revision = own.revisions.get(index).copied();
-        if compare(first, id, revision, filter_revision).is_some_and(Ordering::is_ge) {
-            surviving.ids.push(id);
-            surviving.revisions.extend(revision);
-            surviving.filter_revisions.push(filter_revision);
+    let mut surviving = pb::ConsumerSummary {
+        ids: Vec::new(),
+        revisions: Vec::new(),
+        filter_revisions: Vec::new(),
+        edit_tokens: Vec::new(),
+        change_tokens: Vec::new(),
+        ..own.clone()
+    };
+    for version in own.versions() {
+        if first.compare(version).is_some_and(Ordering::is_ge) {
+            surviving.push(version);
         }
     }
     surviving
@@ -42,7 +30,7 @@ pub fn surviving_consumers(own: &pb::ConsumerSummary, first: &pb::ConsumerSummar
 
 /// Returns whether the standby has a consumer, or a local one with its name that retains the same messages.
 pub(super) fn is_retained(own: &pb::ConsumerRecord, theirs: &pb::ConsumerSummary) -> bool {
-    if compare(theirs, own.id, Some(own.revision), own.filter_revision) == Some(Ordering::Equal) {
+    if theirs.has(own) {
         return true;
     }
     let Some(spec) = &own.spec else { return false };

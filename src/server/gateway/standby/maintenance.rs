@@ -1,17 +1,17 @@
 //! The catalog leader's work for mirrored durability: it raises the streams that a policy selects, restores lowered
 //! streams, changes standbys, and removes former copies that are no longer needed. It never lowers a level.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use mainstem_protocol::feature::Feature;
 use tokio::time::timeout;
 
-use super::interest::is_retained;
 use super::settings::has_settings;
 use super::{LAG_LIMIT, confirmed_by, reports_request};
 use crate::Gateway;
+use crate::broker::ShardAccess;
 use crate::carried_users::on_behalf_of;
 use crate::control::Origin;
 use crate::control::operations::{LinkError, Links as _, StandbyNeed};
@@ -30,6 +30,7 @@ enum Step {
     Restore,
     ReadmitStandby,
     SwitchStandby,
+    CancelSwitch,
     AnnounceStandby,
     DiscardAside,
     StartTiering,
@@ -70,13 +71,17 @@ impl Gateway {
             if stream.is_replacing_lost_standby() && self.is_up(&stream.spec.standby) {
                 steps.push((stream.clone(), Step::ReadmitStandby));
             }
-            if !stream.standby_change.next.is_empty() {
-                steps.push((stream.clone(), Step::SwitchStandby));
+            let standby = required.get(&stream.spec.namespace, &stream.spec.name);
+            match stream.standby_change.next.as_str() {
+                "" => {}
+                next if standby.is_some_and(|required| required != next) => {
+                    steps.push((stream.clone(), Step::CancelSwitch))
+                }
+                _ => steps.push((stream.clone(), Step::SwitchStandby)),
             }
             if !stream.standby_change.former.is_empty() {
                 steps.push((stream.clone(), Step::AnnounceStandby));
             }
-            let standby = required.get(&stream.spec.namespace, &stream.spec.name);
             match standby.filter(|_| !stream.spec.is_mirrored() && stream.written_elsewhere().is_none()) {
                 Some(standby) => steps.push((stream, Step::Raise(standby.to_owned()))),
                 // An unannounced standby confirms nothing, and with the level in force only the former one can permit the
@@ -128,6 +133,7 @@ impl Gateway {
             Step::Restore => self.restore(&stream).await,
             Step::ReadmitStandby => self.readmit_standby(&stream).await,
             Step::SwitchStandby => self.switch_standby(&stream).await,
+            Step::CancelSwitch => self.cancel_switch(&stream).await,
             Step::AnnounceStandby => self.announce_standby(&stream).await,
             Step::StartTiering => self
                 .local
@@ -157,37 +163,34 @@ impl Gateway {
         Ok(())
     }
 
-    /// Succeeds if the mirror in `cluster` confirms all acknowledged messages of each shard in time.
-    async fn check_caught_up(&self, stream: &StreamView, cluster: &str) -> Result<(), LinkError> {
-        let mut consumers = HashMap::new();
-        if stream.spec.retention() == v1::RetentionPolicy::Interest {
-            consumers = self
-                .retention_check()
-                .local_consumers(&self.local.broker.shard(stream, 0)?)
-                .await?;
-        }
-        let has_consumers = |theirs: &pb::ConsumerSummary| consumers.values().all(|own| is_retained(own, theirs));
-        let mut checks = Vec::new();
-        for access in self.local.broker.shards_of(stream, &[])? {
-            checks.push(async move {
-                let mut reports = self
-                    .links
-                    .open_feed(cluster, reports_request(stream, access.place.index))
-                    .await?;
-                let (epochs, at) = self.local.committed_state(&access).await?;
-                let confirms = |report: pb::FollowFrame| {
-                    has_settings(&report, stream)
-                        && report.interest.as_ref().is_none_or(has_consumers)
-                        && confirmed_by(report, stream, &epochs, at.tail) >= at.visible_tail()
-                };
-                let caught_up = async {
-                    while !confirms(reports.next().await?) {}
-                    Ok::<_, LinkError>(())
-                };
-                timeout(LAG_LIMIT / 2, caught_up).await?
-            });
-        }
+    /// Succeeds if the mirror in `cluster` confirms all acknowledged messages and consumers in time.
+    pub(super) async fn check_caught_up(&self, stream: &StreamView, cluster: &str) -> Result<(), LinkError> {
+        let shards = self.local.broker.shards_of(stream, &[])?;
+        let checks = shards.iter().map(|shard| self.check_shard(stream, shard, cluster));
         futures_util::future::try_join_all(checks).await.map(drop)
+    }
+
+    async fn check_shard(&self, stream: &StreamView, shard: &ShardAccess, cluster: &str) -> Result<(), LinkError> {
+        // The first shard's settings decide after a promotion, but each shard has its own replays of dead letters.
+        let consumers = Vec::from_iter(self.retention_check().local_consumers(shard).await?.into_values());
+        let request = pb::FollowRequest {
+            consumers: true,
+            ..reports_request(stream, shard.place.index)
+        };
+        let mut reports = self.links.open_feed(cluster, request).await?;
+        let (epochs, at) = self.local.committed_state(shard).await?;
+        let caught_up = async {
+            loop {
+                let report = reports.next().await?;
+                if has_settings(&report, stream)
+                    && self.has_consumers((stream, shard), &consumers, &report).await?
+                    && confirmed_by(report, stream, &epochs, at.tail) >= at.visible_tail()
+                {
+                    return Ok::<_, LinkError>(());
+                }
+            }
+        };
+        timeout(LAG_LIMIT / 2, caught_up).await?
     }
 
     /// Fails if the standby that is being replaced may have taken over since an operator requested the change.
@@ -208,6 +211,15 @@ impl Gateway {
         Ok(self.local.control.streams().set_standby_change(stream, change).await?)
     }
 
+    /// Ends a pending change to a standby that a later region policy forbids.
+    async fn cancel_switch(&self, stream: &StreamView) -> Result<(), LinkError> {
+        let change = pb::StandbyChange {
+            next: String::new(),
+            ..stream.standby_change.clone()
+        };
+        Ok(self.local.control.streams().set_standby_change(stream, change).await?)
+    }
+
     /// Makes acks wait for the next standby, which confirms nothing until it is announced. The former standby therefore
     /// has every acknowledged message for as long as the mirrors name it.
     async fn switch_standby(&self, stream: &StreamView) -> Result<(), LinkError> {
@@ -220,6 +232,7 @@ impl Gateway {
                 next: String::new(),
                 former: stream.announced_standby().to_owned(),
                 replaces_lost: stream.standby_change.replaces_lost,
+                is_unverified: stream.is_lowered(),
             }),
             spec: Some(v1::StreamSpec {
                 standby,
@@ -244,18 +257,30 @@ impl Gateway {
         Ok(self.local.control.streams().set_standby_change(stream, change).await?)
     }
 
-    /// Restores the level if the standby would confirm a new message in each shard in time.
+    /// Takes the next step of a restoration if the standby has caught up. The first step makes acks wait. Changes that were
+    /// acknowledged during its check did not wait, so the level is in force only after a second check.
     async fn restore(&self, stream: &StreamView) -> Result<(), LinkError> {
-        if stream.lowered_until_us > Some(self.local.clock.now_us()) {
+        let is_first_step = stream.lowered_until_us.is_some();
+        if stream.lowered_until_us > Some(self.local.clock.now_us()) || (!is_first_step && !stream.is_applied()) {
             return Ok(());
         }
+        self.check_report(stream, StandbyNeed::Role).await?;
         self.check_caught_up(stream, &stream.spec.standby).await?;
-        self.local
-            .control
-            .streams()
-            .set_lowered(stream, None, on_behalf_of(&stream.spec.standby))
-            .await?;
-        tracing::info!(stream = %stream.spec.name, standby = stream.spec.standby, "mirrored durability is in force");
+        let has_steps = Feature::StandbyChanges.is_active(self.local.control.view().feature_level());
+        let is_unverified = is_first_step && has_steps;
+        let update = pb::UpdateStream {
+            restore_durability: true,
+            standby_change: has_steps.then(|| pb::StandbyChange {
+                is_unverified,
+                ..stream.standby_change.clone()
+            }),
+            ..Default::default()
+        };
+        let origin = on_behalf_of(&stream.spec.standby);
+        self.local.control.streams().amend(stream, update, origin).await?;
+        if !is_unverified {
+            tracing::info!(stream = %stream.spec.name, standby = stream.spec.standby, "mirrored durability is in force");
+        }
         Ok(())
     }
 

@@ -22,6 +22,7 @@ use crate::leadership::Leadership;
 use crate::machine::Epochs;
 use crate::model::{Sequence, ShardId};
 use crate::policy::MAX_REPORTED_FAILURES;
+use crate::raft::ShardHandle;
 use crate::retry::retry_until_cancelled;
 use crate::wire::internal as pb;
 
@@ -109,6 +110,7 @@ impl Gateway {
         let leader = self.local.broker.replicas().local_leader(place.shard);
         let (group, shard) = leader.ok_or("the shard's leader has changed")?;
         group.read_barrier().await?;
+        self.await_consumers(stream, place, &shard).await?;
         let mut feed = self
             .links
             .open_feed(&stream.spec.standby, reports_request(stream, place.index))
@@ -134,7 +136,9 @@ impl Gateway {
             if is_outdated || current.spec.standby != stream.spec.standby {
                 return Err("the stream's settings have changed".into());
             }
-            let confirmed = if frame.names_other_standby || current.is_replacing_lost_standby() {
+            // A standby that lags can still name itself from an earlier turn.
+            let is_announced = !frame.names_other_standby && current.standby_change.former.is_empty();
+            let confirmed = if !is_announced || current.is_replacing_lost_standby() {
                 Sequence::FIRST
             } else {
                 confirmed_by(frame, &current, &epochs, tail).min(limit)
@@ -165,6 +169,38 @@ impl Gateway {
         Err("the shard has moved".into())
     }
 
+    /// Waits until the standby has the shard's consumers. A mirror that was created again receives them in parts, so it can
+    /// have every message first. Comparing IDs is enough, because each part is newer than the edits that the former mirror
+    /// has confirmed.
+    async fn await_consumers(
+        &self,
+        stream: &StreamView,
+        place: ShardPlace,
+        shard: &ShardHandle,
+    ) -> Result<(), LinkError> {
+        let mut missing = shard.consumers();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let request = pb::FollowRequest {
+            consumers: true,
+            ..reports_request(stream, place.index)
+        };
+        let mut reports = self.links.open_feed(&stream.spec.standby, request).await?;
+        while !missing.is_empty() {
+            // An earlier release reports only the consumers of an interest stream.
+            let Some(theirs) = reports.next().await?.interest else {
+                break;
+            };
+            missing.retain(|status| {
+                let id = status.consumer.id;
+                let has_namesake = theirs.conflicts.iter().any(|name| name == status.name());
+                shard.consumer(id).is_some() && theirs.ids.binary_search(&id).is_err() && !has_namesake
+            });
+        }
+        Ok(())
+    }
+
     /// Returns the streams for which this node rejects publishes because of their standby.
     pub(super) fn standby_outages(&self) -> Vec<pb::PolicyFailure> {
         let outage = |place: &ShardPlace| {
@@ -177,7 +213,12 @@ impl Gateway {
                 .outage()
         };
         let failures = self.streams_awaiting_standby().into_iter().filter_map(|stream| {
-            let (reason, (namespace, name)) = (stream.shards.iter().find_map(outage)?, stream.key());
+            let (mut reason, (namespace, name)) = (stream.shards.iter().find_map(outage)?, stream.key());
+            let former = stream.announced_standby();
+            if former != stream.spec.standby {
+                reason +=
+                    &format!("; it has not replaced {former} yet, so first make sure that {former} has not taken over");
+            }
             let (cluster, cause) = (stream.spec.standby.clone(), pb::PolicyFailureCause::Standby.into());
             Some(pb::PolicyFailure {
                 cluster,

@@ -30,6 +30,7 @@ struct Reporter {
     writer: String,
     place: ShardPlace,
     wants_consumers: bool,
+    wants_subjects: bool,
     reader: ShardReader,
     reported: pb::FollowFrame,
     /// The shard's state before the last report was built.
@@ -58,6 +59,7 @@ pub(crate) async fn follow(
         reader: replicas.reader(&access, Sequence::FIRST, None),
         place: access.place,
         wants_consumers: request.consumers,
+        wants_subjects: request.catalog_barrier,
         reported: pb::FollowFrame::default(),
         examined: Confirmations::NONE,
         polls_until: Instant::now(),
@@ -114,9 +116,10 @@ impl Reporter {
         };
         let level = local.broker.view().feature_level();
         let mut report = settings_report(&stream, level);
-        let standby = &stream.spec.standby;
-        report.names_other_standby =
-            stream.spec.is_mirrored() && ![&local.cluster_name, &self.writer].contains(&standby);
+        report.names_other_standby = stream.names_other_standby(&local.cluster_name);
+        if self.wants_subjects {
+            report.subjects.clone_from(&stream.spec.subjects);
+        }
         // Read the tail first, so that the epochs cover it.
         let state = access.positions().standby;
         let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);

@@ -14,8 +14,8 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 
 use super::classic::metadata;
+use super::index::Purpose;
 use super::membership::by_topic;
-use super::offsets::unless_deleted;
 use super::state::{Group, state_name};
 use super::{CHANGE, VIEW, for_group, store};
 use crate::error::{Code, Result, code, status};
@@ -43,7 +43,7 @@ impl Request<'_> {
         let found = self
             .with_group(id, actions, |group| Ok((group.record.clone(), group.revision)))
             .await?;
-        if !self.is_evident(&found.0) && self.all_offsets(id).await?.is_empty() {
+        if !self.is_evident(&found.0) && self.all_offsets(id, Purpose::View).await?.is_empty() {
             return Err(Code::GroupIdNotFound.into());
         }
         Ok(found)
@@ -76,20 +76,12 @@ impl Request<'_> {
         if self.coordinator().await?.node_id != crate::metadata::broker_id(self.kafka.options.node_id) {
             return Ok(groups);
         }
-        for ids in each(self.observed_topics().await?, |stream| async move {
-            self.service.consumers.kafka_groups(self.context, &stream).await
-        })
-        .await
-        {
-            groups.extend(unless_deleted(ids)?.into_iter().map(|id| {
-                (
-                    id.clone(),
-                    listed(&pb::KafkaGroup {
-                        id,
-                        ..Default::default()
-                    }),
-                )
-            }));
+        for id in self.groups_with_offsets().await? {
+            let group = pb::KafkaGroup {
+                id,
+                ..Default::default()
+            };
+            groups.insert(group.id.clone(), listed(&group));
         }
         let add = |group: pb::KafkaGroup| {
             if !group.members.is_empty() {
@@ -181,7 +173,7 @@ impl Request<'_> {
             }
         };
         self.existing_group(id, CHANGE).await?;
-        let consumers = self.all_offsets(id).await?;
+        let consumers = self.all_offsets(id, Purpose::Delete).await?;
         let may_manage = |name: &str| self.allows(&[Action::Manage], name);
         if (consumers.is_empty() && !may_manage(""))
             || !consumers.iter().all(|offsets| may_manage(&offsets.stream().spec.name))
@@ -194,7 +186,7 @@ impl Request<'_> {
         }
         for offsets in consumers {
             self.with_group(id, CHANGE, check_empty).await?;
-            offsets.delete().await.map_err(for_group)?;
+            self.delete_consumer(offsets).await.map_err(for_group)?;
         }
         let clear = |group: &mut Group| {
             check_empty(group)?;

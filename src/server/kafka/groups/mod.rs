@@ -7,6 +7,7 @@ mod admin;
 mod assignors;
 mod classic;
 mod incremental;
+mod index;
 mod membership;
 mod offsets;
 mod state;
@@ -22,6 +23,7 @@ use futures_util::FutureExt;
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::timeout;
 
+pub use self::index::Index;
 use self::state::Group;
 use crate::Kafka;
 use crate::error::{Code, Error, Result};

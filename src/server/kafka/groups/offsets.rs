@@ -1,6 +1,6 @@
 //! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
 use kafka_protocol::messages::offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
@@ -13,12 +13,12 @@ use kafka_protocol::messages::{
     OffsetFetchResponse, TopicName,
 };
 
+use super::index::Purpose;
 use super::state::{CONSUMER, Caller, topics_of};
 use super::{CHANGE, check_id};
 use crate::error::{Code, Error, Result, code};
 use crate::message::sequence_of;
 use crate::request::{Request, distinct, each, text};
-use crate::service::StreamView;
 use crate::service::kafka::GroupOffsets;
 use crate::wire::internal as pb;
 use crate::wire::kafka::topic_name;
@@ -30,7 +30,7 @@ const METADATA_BYTES_MAX: usize = 4_096;
 type Wanted = Option<Vec<(TopicName, Vec<i32>)>>;
 
 /// Maps the failure of a shard. After any other code, librdkafka never starts to read its assigned partitions.
-fn for_offsets(error: impl Into<Error>) -> Error {
+pub fn for_offsets(error: impl Into<Error>) -> Error {
     error.into().if_temporary(Code::CoordinatorLoadInProgress)
 }
 
@@ -44,38 +44,12 @@ pub fn unless_deleted<T: Default>(result: Result<T, impl Into<Error>>) -> Result
 
 impl<'a> Request<'a> {
     async fn offsets(&self, topic: &str, group: &str, create: bool) -> Result<Option<GroupOffsets<'a>>> {
-        Ok(self
-            .service
-            .consumers
-            .group_offsets(self.context, &self.topic(topic).await?, group, create)
-            .await?)
-    }
-
-    /// Returns the topics whose groups the caller may see.
-    pub(super) async fn observed_topics(&self) -> Result<Vec<Arc<StreamView>>> {
-        self.catch_up().await.map_err(for_offsets)?;
-        let mut topics = self.topics();
-        topics.retain(|stream| {
-            stream.taken_over_by().is_none() && self.context.may_see_consumer(self.namespace, &stream.spec.name, &[])
-        });
-        Ok(topics)
-    }
-
-    /// Returns a group's consumers in all topics.
-    pub(super) async fn all_offsets(&self, group: &str) -> Result<Vec<GroupOffsets<'a>>> {
-        let found = each(self.observed_topics().await?, |stream| async move {
-            match unless_deleted(
-                self.service
-                    .consumers
-                    .group_offsets(self.context, &stream, group, false)
-                    .await,
-            ) {
-                // A native consumer of this stream has the group's name.
-                Err(error) if error.code == Code::InvalidGroupId => None,
-                found => found.transpose(),
-            }
-        });
-        found.await.into_iter().flatten().collect()
+        let (stream, consumers) = (self.topic(topic).await?, &self.service.consumers);
+        let found = consumers.group_offsets(self.context, &stream, group, create).await?;
+        if create {
+            self.kafka.group_index.add(stream.id, group);
+        }
+        Ok(found)
     }
 
     pub async fn offset_commit(&self, request: OffsetCommitRequest) -> OffsetCommitResponse {
@@ -171,7 +145,7 @@ impl<'a> Request<'a> {
         let topics = async {
             check_id(id)?;
             if let Some(wanted) = wanted {
-                let mut merged = std::collections::BTreeMap::<TopicName, Vec<i32>>::new();
+                let mut merged = BTreeMap::<TopicName, Vec<i32>>::new();
                 wanted
                     .into_iter()
                     .for_each(|(name, indexes)| merged.entry(name).or_default().extend(indexes));
@@ -181,7 +155,7 @@ impl<'a> Request<'a> {
                 .await);
             }
             let mut topics = Vec::new();
-            for offsets in self.all_offsets(id).await? {
+            for offsets in self.all_offsets(id, Purpose::View).await? {
                 let (name, count) = (
                     text(topic_name(&offsets.stream().spec)),
                     offsets.stream().shards.len() as i32,
@@ -227,34 +201,43 @@ impl<'a> Request<'a> {
                 .values()
                 .flat_map(topics_of)
                 .any(|name| name == topic.name.as_str());
-            let offsets = &if is_subscribed {
-                Err(Code::GroupSubscribedToTopic.into())
+            let indexes = Vec::from_iter(topic.partitions.iter().map(|wanted| wanted.partition_index));
+            let results = if is_subscribed {
+                vec![Err(Code::GroupSubscribedToTopic.into()); indexes.len()]
             } else {
-                self.offsets(&topic.name, &group.id, false).await
+                self.delete_offsets(&topic.name, &group.id, revision, &indexes).await
             };
-            let partitions = each(topic.partitions, |wanted| async move {
-                let deleted = match offsets {
-                    Ok(Some(offsets)) => offsets
-                        .commit(
-                            wanted.partition_index as u32,
-                            pb::OffsetCommit { offset: None, revision },
-                        )
-                        .await
-                        .map_err(for_offsets),
-                    Ok(None) => Ok(()),
-                    Err(error) => Err(for_offsets(error.clone())),
-                };
+            let partitions = indexes.into_iter().zip(results).map(|(index, deleted)| {
                 OffsetDeleteResponsePartition::default()
-                    .with_partition_index(wanted.partition_index)
-                    .with_error_code(code(&deleted))
+                    .with_partition_index(index)
+                    .with_error_code(code(&deleted.map_err(for_offsets)))
             });
             response.topics.push(
                 OffsetDeleteResponseTopic::default()
                     .with_name(topic.name)
-                    .with_partitions(partitions.await),
+                    .with_partitions(partitions.collect()),
             );
         }
         response
+    }
+
+    /// Deletes a group's offsets in some partitions of a topic, and returns the result for each.
+    async fn delete_offsets(&self, topic: &str, group: &str, revision: u64, indexes: &[i32]) -> Vec<Result<()>> {
+        let offsets = match self.offsets(topic, group, false).await {
+            Ok(Some(offsets)) => offsets,
+            absent => return vec![absent.map(drop); indexes.len()],
+        };
+        let all = BTreeSet::from_iter(0..offsets.stream().shards.len() as i32);
+        // A consumer without offsets would report the whole topic as its backlog.
+        if all == indexes.iter().copied().collect() {
+            return vec![self.delete_consumer(offsets).await; indexes.len()];
+        }
+        let offsets = &offsets;
+        each(indexes.to_vec(), |index| async move {
+            let deletion = pb::OffsetCommit { offset: None, revision };
+            Ok(offsets.commit(index as u32, deletion).await?)
+        })
+        .await
     }
 }
 

@@ -5,11 +5,10 @@ use prost::Message;
 use super::state::Group;
 use crate::base::reason;
 use crate::error::{Code, Error, Result};
-use crate::message::keyed_subject;
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::instruction::TTL;
 use crate::service::{RequestContext, Service, ServiceError};
-use crate::wire::kafka::GROUPS_STREAM;
+use crate::wire::kafka::{GROUPS_STREAM, keyed_subject};
 use crate::wire::{internal as pb, v1};
 
 /// Lifetime of the record of a group without members. Its offsets do not expire.

@@ -108,6 +108,7 @@ pub struct KafkaSection {
     pub advertise: Option<Addresses>,
     pub auto_create: bool,
     pub partitions: u32,
+    pub retention: Duration,
     pub connections_max: u32,
 }
 
@@ -265,6 +266,7 @@ impl Default for Config {
                 advertise: None,
                 auto_create: false,
                 partitions: 1,
+                retention: Duration::from_secs(7 * 86_400),
                 connections_max: 10_000,
             },
             tls: TlsSection {

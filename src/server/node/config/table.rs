@@ -284,6 +284,8 @@ settings! {
         "Create an unknown topic when a client uses it. `mainstem dev` enables this.";
     kafka.partitions: u32, "kafka-partitions", "MAINSTEM_KAFKA_PARTITIONS", Some(("1", "1024")),
         "Number of partitions of a new topic that specifies none.";
+    kafka.retention: Duration, "kafka-retention", "MAINSTEM_KAFKA_RETENTION", Some(("1s", "100years")),
+        "Age limit of a new topic that specifies none. Use the same value on every node. Existing topics keep their limit.";
     kafka.connections_max: u32, "kafka-connections-max", "MAINSTEM_KAFKA_CONNECTIONS_MAX", Some(("1", "1000000")),
         "Maximum number of Kafka client connections.";
 

@@ -241,7 +241,7 @@ impl ShardHandle {
         self.consumer(consumer).is_some_and(|status| status.standby)
     }
 
-    /// Returns the revision of the shard's settings if the shard accepts publishes, but has suspended interest retention.
+    /// Returns the revision of the shard's settings if the shard accepts publishes, but awaits the first shard's consumers.
     pub fn awaits_consumers(&self) -> Option<u64> {
         let role = self.consumers.read().role;
         (role.awaits_consumers && !role.follows).then_some(role.revision)
@@ -280,6 +280,7 @@ impl ShardHandle {
         let (mut summary, mut followed) = (pb::ConsumerSummary::default(), Vec::new());
         let mut records = Vec::new();
         (summary.follows, summary.revision) = (statuses.role.follows, statuses.role.revision);
+        summary.awaits_consumers = statuses.role.awaits_consumers;
         for (id, (status, _)) in &statuses.by_id {
             if statuses.is_followed(status) {
                 summary.consumers += 1;
@@ -296,9 +297,7 @@ impl ShardHandle {
         }
         records.sort_unstable_by_key(|record| record.id);
         for record in records {
-            summary.ids.push(record.id);
-            summary.revisions.push(record.revision);
-            summary.filter_revisions.push(record.filter_revision);
+            summary.push(record.version());
         }
         summary.conflicts.sort_unstable();
         statuses.is_loaded().then_some((summary, followed))

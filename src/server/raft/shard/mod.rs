@@ -75,6 +75,8 @@ pub struct Positions {
     pub watch_version: u64,
     /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
+    /// A time up to which every repeating schedule has been delivered. Earlier releases do not report it.
+    pub repeated_until: Option<TimeUs>,
     /// Whether the shard may hold messages with a TTL.
     pub has_ttls: bool,
     /// Whether a subject may have several messages. This stays set for a while after the limit was lowered to one.
@@ -106,6 +108,7 @@ impl Positions {
             ids_purged: 0,
             watch_version: 0,
             has_schedules: false,
+            repeated_until: None,
             has_ttls: false,
             has_history: false,
             standby: Confirmations::NONE,
@@ -140,6 +143,7 @@ impl Positions {
             ids_purged: machine.ids_purged(),
             watch_version: machine.watch_version(),
             has_schedules: machine.has_schedules(),
+            repeated_until: Some(machine.repeated_until()),
             has_ttls: machine.has_ttls(),
             has_history: machine.has_history(),
             standby: machine.confirmations(),
@@ -161,11 +165,13 @@ impl Positions {
         self.bytes.saturating_sub(self.offloaded.bytes)
     }
 
-    /// Returns the state as clients see it.
+    /// Returns the state as clients see it. A failover reuses the unconfirmed sequences even if their messages were deleted, so
+    /// the floor stops before them too.
     #[must_use]
     pub fn visible(self) -> Self {
-        let tail = self.visible_tail().max(self.floor);
-        Self { tail, ..self }
+        let tail = self.visible_tail();
+        let floor = self.floor.min(tail);
+        Self { floor, tail, ..self }
     }
 
     /// Returns the number of messages trimmed or deleted so far. The count never decreases, and is equal on all

@@ -6,7 +6,6 @@ use std::time::Duration;
 use mainstem_protocol::feature::Feature;
 
 use super::streams::StreamHandler;
-use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::namespace_or_default;
 use crate::control::operations::StandbyNeed;
@@ -16,9 +15,11 @@ use crate::wire::internal as pb;
 use crate::wire::options::{self, STREAM};
 use crate::wire::spec::{UPDATABLE, changes_confirmed};
 use crate::wire::v1::{Durability, StreamSpec};
+use crate::{RequestContext, ServiceError};
 
 /// Time that an edit waits for the standby to catch up.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+const ENFORCE_RETRIES_MAX: usize = 3;
 
 /// Returns whether an update of `paths` must reach the standby before it succeeds. That includes one without effect, which
 /// may be a retry. But NATS programs repeat their whole declaration at startup, and must start during an outage.
@@ -27,9 +28,17 @@ pub(super) fn needs_standby(old: Option<&StreamSpec>, new: &StreamSpec, paths: &
         return true;
     }
     let is_declaration = UPDATABLE.iter().all(|name| paths.iter().any(|path| path == name));
-    let is_confirmed =
-        |path: &String| path == "limits" || options::find(STREAM, path).is_some_and(|option| option.is_confirmed());
+    let is_confirmed = |path: &String| {
+        path == "limits"
+            || path == "subjects"
+            || options::find(STREAM, path).is_some_and(|option| option.is_confirmed())
+    };
     !is_declaration && paths.iter().any(is_confirmed)
+}
+
+/// Returns whether an update names only the level or the standby.
+pub(super) fn is_only_durability(paths: &[String]) -> bool {
+    !paths.is_empty() && paths.iter().all(|path| path == "durability" || path == "standby")
 }
 
 impl StreamHandler {
@@ -80,10 +89,61 @@ impl StreamHandler {
         if !has_standby && spec.standby != current.spec.standby {
             paths.push("standby".to_owned());
         }
-        // The request may repeat one that has timed out. An operator's `lower-durability` sets a later time.
-        let is_pending = current.lowered_until_us == Some(0) || !current.standby_change.former.is_empty();
-        let is_only_durability = paths.iter().all(|path| path == "durability" || path == "standby");
-        Ok(spec.is_mirrored() && (spec.standby != current.spec.standby || (is_pending && is_only_durability)))
+        // The request may repeat one that has timed out.
+        let change = &current.standby_change;
+        // Only the standby itself can tell whether the announcement of a change has reached it.
+        let may_be_unannounced = has_standby && current.awaits_standby();
+        let is_pending = current.is_being_raised() || may_be_unannounced;
+        // A program that repeats its whole declaration must be able to start after a failover or during an outage.
+        let asks_for_protection = is_only_durability(paths) && (current.is_lowered() || change.next.is_empty());
+        Ok(spec.is_mirrored() && (spec.standby != current.spec.standby || is_pending || asks_for_protection))
+    }
+
+    /// Makes the acks of a restored or undeleted stream wait for the standby that a region policy requires, as they would
+    /// in a new stream.
+    pub(crate) async fn enforce_policy(
+        &self,
+        mut stream: Arc<StreamView>,
+        context: &RequestContext,
+    ) -> Result<Arc<StreamView>, ServiceError> {
+        if self
+            .broker
+            .view()
+            .cluster()
+            .is_some_and(|cluster| !cluster.remotes.is_empty())
+        {
+            self.control.catch_up().await?;
+        }
+        let mut retries = 0..ENFORCE_RETRIES_MAX;
+        loop {
+            stream = self.broker.view().stream_by_id(stream.id).unwrap_or(stream);
+            let is_held_by_operator = stream.lowered_until_us > Some(0);
+            let is_exempt = stream.awaits_standby() || is_held_by_operator || stream.written_elsewhere().is_some();
+            let Some(standby) = self.required_standby(&stream.spec).filter(|_| !is_exempt) else {
+                return Ok(stream);
+            };
+            let has_steps = Feature::StandbyChanges.is_active(self.broker.view().feature_level());
+            let update = pb::UpdateStream {
+                spec: Some(StreamSpec {
+                    durability: Durability::Mirrored.into(),
+                    standby,
+                    ..stream.spec.clone()
+                }),
+                restore_durability: true,
+                standby_change: has_steps.then(|| pb::StandbyChange {
+                    is_unverified: true,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let origin = context.origin(String::new());
+            match self.control.streams().amend(&stream, update, origin).await {
+                Ok(()) => return Ok(self.broker.view().stream_by_id(stream.id).unwrap_or(stream)),
+                Err(error) if retries.next().is_none() => return Err(error.into()),
+                // The catalog leader may have raised the level concurrently.
+                Err(_) => self.control.catch_up().await?,
+            }
+        }
     }
 
     fn required_standby(&self, spec: &StreamSpec) -> Option<String> {
@@ -130,7 +190,7 @@ impl StreamHandler {
     /// Lets a change of the standby continue without the old one, if that is unavailable already.
     async fn record_lost_standby(&self, stream: &StreamView) -> Result<(), ServiceError> {
         let change = &stream.standby_change;
-        if *change == pb::StandbyChange::default()
+        if (change.next.is_empty() && change.former.is_empty())
             || self.resolver.await_standby(stream, StandbyNeed::Role).await.is_ok()
         {
             return Ok(());
@@ -146,14 +206,29 @@ impl StreamHandler {
         Ok(self.control.streams().set_standby_change(&current, change).await?)
     }
 
-    /// Waits until every shard of a stream waits for its new standby, and that cluster knows it.
-    pub(super) async fn await_raised(&self, stream: &StreamView) -> Result<Arc<StreamView>, ServiceError> {
-        self.record_lost_standby(stream).await?;
+    /// Waits until an update has put the level or the standby that it names into force.
+    pub(super) async fn await_update(
+        &self,
+        stream: &StreamView,
+        paths: &[String],
+    ) -> Result<Arc<StreamView>, ServiceError> {
+        // Only a request for a standby permits its predecessor to be replaced without being asked.
+        if paths.iter().any(|path| path == "standby") {
+            self.record_lost_standby(stream).await?;
+        }
         let next = Some(&stream.standby_change.next).filter(|next| !next.is_empty());
-        let wanted = next.unwrap_or(&stream.spec.standby);
+        self.await_raised(stream, next.unwrap_or(&stream.spec.standby)).await
+    }
+
+    /// Waits until every shard of a stream waits for the standby `wanted`, and that cluster can take over.
+    pub(super) async fn await_raised(
+        &self,
+        stream: &StreamView,
+        wanted: &str,
+    ) -> Result<Arc<StreamView>, ServiceError> {
         let is_raised = |now: &StreamView| {
-            let is_announced = now.spec.standby == *wanted && now.standby_change.former.is_empty();
-            is_announced && now.awaits_standby() && now.is_applied()
+            let is_announced = now.spec.standby == wanted && now.standby_change.former.is_empty();
+            is_announced && now.awaits_standby() && !now.is_lowered() && now.is_applied()
         };
         let now = self
             .broker
@@ -161,7 +236,11 @@ impl StreamHandler {
             .stream_when(stream.id, RAISE_TIMEOUT, is_raised)
             .await;
         if let Some(now) = now.filter(|now| is_raised(now))
-            && self.operations.confirm_standby(&now, StandbyNeed::Role).await.is_ok()
+            && self
+                .operations
+                .confirm_standby(&now, StandbyNeed::Everything)
+                .await
+                .is_ok()
         {
             return Ok(now);
         }

@@ -252,22 +252,13 @@ impl MirrorHandler {
         let token = rand::random_range(1..=u64::MAX);
         let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
         let standby = &stream.spec.standby;
-        // The settings of the previous writer can still name its successor.
-        let was_writer = |copy: &pb::StreamCopy| {
-            copy.role() == CopyRole::Fenced || (copy.granted.is_some() && copy.granted == copy.epoch)
-        };
-        let was_writer = stream.copy.as_ref().is_some_and(was_writer);
         if request.force
             && !request.ignore_standby
-            && stream.spec.is_mirrored()
-            && stream
-                .lags_behind()
-                .is_some_and(|origin| origin != standby || !was_writer)
             && self
                 .broker
                 .view()
                 .cluster()
-                .is_some_and(|own| own.cluster_name != *standby)
+                .is_some_and(|own| stream.names_other_standby(&own.cluster_name))
         {
             return Err(cannot(&format!(
                 "only its standby {standby:?} has every acknowledged message, so fail over there. If that cluster is lost \

@@ -8,7 +8,7 @@ use mainstem_protocol::feature::Feature;
 use prost::{Message, length_delimiter_len};
 
 use super::declare::Declaration;
-use super::durability::needs_standby;
+use super::durability::{is_only_durability, needs_standby};
 use super::stream_access::{is_visible, redact};
 use crate::admission::Admission;
 use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
@@ -77,6 +77,7 @@ impl StreamHandler {
                 return Ok(v1::CreateStreamResponse { stream, existed: true });
             }
         };
+        let asks_for_standby = spec.is_mirrored();
         let spec = self.with_bucket_defaults(spec).await?;
         let spec = self.with_standby(spec).await?;
         let created = self.control.streams().create_stream(spec, origin).await;
@@ -90,6 +91,12 @@ impl StreamHandler {
             self.warn_if_duplicate(&stream);
         }
         self.announce(reservation, &stream).await;
+        // A level that an operator or a failover has lowered does not count, because programs must be able to start.
+        let stream = if asks_for_standby && stream.is_being_raised() {
+            self.await_raised(&stream, &stream.spec.standby).await?
+        } else {
+            stream
+        };
         Ok(v1::CreateStreamResponse {
             stream: Some(self.describe(&stream).await),
             existed,
@@ -192,12 +199,17 @@ impl StreamHandler {
             .map_err(|error| redact(context, &namespace, error))
             .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
         let stream = if has_new_standby {
-            self.await_raised(&stream).await?
+            self.await_update(&stream, &paths).await?
         } else {
             stream
         };
         if needs_standby(old.as_ref().map(|old| &old.spec), &stream.spec, &paths) {
-            self.resolver.await_standby(&stream, StandbyNeed::Settings).await?;
+            let need = if is_only_durability(&paths) && !has_new_standby {
+                StandbyNeed::Everything
+            } else {
+                StandbyNeed::Settings
+            };
+            self.resolver.await_standby(&stream, need).await?;
         }
         Ok(v1::UpdateStreamResponse {
             stream: Some(self.describe(&stream).await),
@@ -264,6 +276,7 @@ impl StreamHandler {
             .map_err(|error| redact(context, &request.namespace, error))?;
         self.warn_if_duplicate(&stream);
         self.announce(reservation, &stream).await;
+        let stream = self.enforce_policy(stream, context).await?;
         Ok(v1::UndeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })

@@ -88,6 +88,7 @@ impl ConsumerHandler {
                 None => {
                     let consumer = pb::ConsumerRecord {
                         starts: self.directory.starts_of(&stream, &mut shards, &spec, None).await?,
+                        starts_in_epoch: self.directory.current_epoch(&stream),
                         id: rand::random_range(1..=u64::MAX),
                         revision: 1,
                         spec: Some(consumer_spec::with_ack_wait_rule(
@@ -128,7 +129,8 @@ impl ConsumerHandler {
             record: consumer,
             is_standby,
         };
-        if !existed && spec.inactive_us.is_none() && spec.kafka_group.is_empty() {
+        // A repeated creation waits too, because the first one may still be waiting.
+        if spec.inactive_us.is_none() && spec.kafka_group.is_empty() {
             // A worker must be able to start while the standby is unavailable, so a failure only ends the wait.
             let _ = self.await_standby(&resolved).await;
         }
@@ -337,12 +339,13 @@ impl ConsumerHandler {
         if spec.filters != resolved.filters() || spec.headers_only != resolved.spec().headers_only {
             context.require_manage(&resolved.stream, &spec.filters)?;
             self.check_filter_edit(&mut resolved, &spec).await?;
+            self.directory.list_edit(&mut resolved.record);
             resolved.record.filter_revision = now + 1;
         }
         resolved.record.spec = Some(spec);
         let (target, detail) = (resolved.audit_target(), request.paths.join(", "));
         self.audit.record(context, "consumer.update", target, detail).await?;
-        resolved.record.revision += 1;
+        self.directory.next_revision(&mut resolved.record);
         Ok(v1::UpdateConsumerResponse {
             consumer: Some(self.commit_change(&resolved).await?),
         })
@@ -434,23 +437,8 @@ impl ConsumerHandler {
                 consumer: Some(self.commit_change(&resolved).await?),
             });
         }
-        let spec = resolved.spec();
-        check_start(&resolved.stream, &spec, request.start.as_ref())?;
-        if resolved.record.created_starts.is_empty() {
-            resolved.record.created_starts = resolved.record.starts.clone();
-            resolved.record.created_before_epoch = resolved.record.starts_before_epoch;
-        }
-        let created = resolved.record.created_starts.clone();
-        resolved.record.reset_start = request.start.clone();
-        resolved.record.starts = if request.start.is_none() && !spec.last_per_subject && !created.is_empty() {
-            resolved.record.starts_before_epoch = resolved.record.created_before_epoch;
-            created
-        } else {
-            resolved.record.starts_before_epoch = 0;
-            self.directory
-                .starts_of(&resolved.stream, &mut resolved.shards, &spec, request.start)
-                .await?
-        };
+        check_start(&resolved.stream, &resolved.spec(), request.start.as_ref())?;
+        self.directory.choose_reset_starts(&mut resolved, request.start).await?;
         let detail = format!(
             "to sequences {}",
             abbreviate_list(resolved.record.starts.iter().map(u64::to_string), 8)
@@ -458,7 +446,8 @@ impl ConsumerHandler {
         self.audit
             .record(context, "consumer.reset", resolved.audit_target(), detail)
             .await?;
-        resolved.record.revision += 1;
+        self.directory.list_edit(&mut resolved.record);
+        self.directory.next_revision(&mut resolved.record);
         resolved.record.reset_revision = resolved.record.revision;
         Ok(v1::ResetConsumerResponse {
             consumer: Some(self.commit_change(&resolved).await?),
@@ -564,7 +553,7 @@ impl ConsumerHandler {
     }
 }
 
-fn conflict_error(conflict: Conflict) -> ServiceError {
+pub(super) fn conflict_error(conflict: Conflict) -> ServiceError {
     match conflict {
         Conflict::Exists(other) => {
             let name = other.spec.unwrap_or_default().name;

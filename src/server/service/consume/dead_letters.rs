@@ -6,8 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
+use super::admin::conflict_error;
 use super::{ResolvedConsumer, unexpected};
 use crate::access::Rate;
 use crate::admission::Admission;
@@ -18,11 +20,13 @@ use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::broker::read::get::MessageSelector;
 use crate::consume::directory::ConsumerDirectory;
+use crate::control::operations::StandbyNeed;
 use crate::machine::Claimed;
-use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
+use crate::model::{Sequence, StreamId};
 use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::read::message_of;
+use crate::resolver::StreamResolver;
 use crate::wire::internal as pb;
 use crate::wire::v1::{self, Action};
 use crate::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
@@ -33,6 +37,8 @@ use pb::relay_consumer_answer::Result as ConsumerResponse;
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
 const NAMED_MAX: usize = 100_000;
+/// Number of times that a replay tries to raise the consumer's revision, which concurrent requests can change.
+const REVISION_ATTEMPTS: usize = 8;
 /// Upper bound on the size of a dead letter without its message.
 const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 
@@ -40,6 +46,7 @@ const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 pub struct DeadLetterHandler {
     pub(crate) broker: Arc<Broker>,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) resolver: Arc<StreamResolver>,
     pub(crate) directory: Arc<ConsumerDirectory>,
     pub(crate) audit: Arc<AuditLog>,
 }
@@ -192,10 +199,55 @@ impl DeadLetterHandler {
             context.require_consume_or_manage(&resolved.stream, resolved.filters())?;
         }
         let mut settled = 0;
-        match self.settle_letters(&resolved, &request, &mut settled).await {
+        let mut result = self.settle_letters(&resolved, &request, &mut settled).await;
+        if result.is_ok() && !request.drop {
+            result = self.mirror_replay(resolved.stream.id, &request, settled).await;
+        }
+        match result {
             Ok(()) => Ok(v1::SettleDeadLettersResponse { settled }),
             Err(error) if settled > 0 => Err(error.partly_applied()),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Makes a replay visible in the reports of mirrors, and waits for the standby if mirrored durability is in force.
+    async fn mirror_replay(
+        &self,
+        stream: StreamId,
+        request: &v1::SettleDeadLettersRequest,
+        settled: u64,
+    ) -> Result<(), ServiceError> {
+        let view = self.broker.view();
+        let awaits_standby = || view.stream_by_id(stream).is_some_and(|stream| stream.awaits_standby());
+        let has_links = view.cluster().is_some_and(|cluster| !cluster.remotes.is_empty());
+        // Any mirror can become the standby. A replay that finds nothing may repeat one that the standby does not have.
+        let may_be_missed = has_links && settled > 0 && Feature::CompleteCopies.is_active(view.feature_level());
+        if !may_be_missed && !awaits_standby() {
+            return Ok(());
+        }
+        let raised = self.raise_revision(request).await;
+        if !awaits_standby() {
+            return Ok(());
+        }
+        let resolved = raised?;
+        let need = StandbyNeed::Replay(&resolved.record);
+        self.resolver.await_standby(&resolved.stream, need).await
+    }
+
+    /// Raises the consumer's revision, which is all that a mirror reports of it.
+    async fn raise_revision(&self, request: &v1::SettleDeadLettersRequest) -> Result<ResolvedConsumer, ServiceError> {
+        let mut retries = 1..REVISION_ATTEMPTS;
+        loop {
+            let mut resolved = self
+                .directory
+                .consumer(&request.namespace, &request.stream, &request.name)
+                .await?;
+            self.directory.next_revision(&mut resolved.record);
+            match self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
+                None => return Ok(resolved),
+                Some(conflict) if retries.next().is_none() => return Err(conflict_error(conflict)),
+                Some(_) => {}
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! Reads and writes a consumer's record (its stored definition) in all shards of its stream.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -18,6 +19,7 @@ use crate::model::Sequence;
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::read::resolve_start;
 use crate::resolver::StreamResolver;
+use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::{internal as pb, v1};
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
@@ -65,6 +67,28 @@ impl ConsumerDirectory {
             | ConsumerResponse::Consumed(_)
             | ConsumerResponse::Set(_)
             | ConsumerResponse::Removed(_) => Err(unexpected()),
+        }
+    }
+
+    /// Asks a shard's leader for all of its consumers, by ID. The records have no start positions.
+    pub async fn records_of(&self, access: &ShardAccess) -> Result<BTreeMap<u64, pb::ConsumerRecord>, ServiceError> {
+        let mut all = BTreeMap::new();
+        let mut query = pb::RelayConsumerLook {
+            max: RECORDS_PER_QUERY,
+            ..pb::RelayConsumerLook::default()
+        };
+        loop {
+            let page = self.query_consumers(access, query.clone()).await?.consumers;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            for report in page {
+                let record = report.consumer.ok_or_else(unexpected)?;
+                query
+                    .after
+                    .clone_from(&record.spec.as_ref().ok_or_else(unexpected)?.name);
+                all.insert(record.id, record);
+            }
         }
     }
 
@@ -155,10 +179,28 @@ impl ConsumerDirectory {
     ) -> Result<(), ServiceError> {
         let query = query_by_name(&listed.spec.as_ref().ok_or_else(unexpected)?.name);
         let found = self.query_consumers(first, query).await?.consumers.pop();
-        if let Some(consumer) = found.and_then(|found| found.consumer) {
-            self.set_in_shard(access, &consumer).await?;
+        if let Some(consumer) = found.and_then(|found| found.consumer)
+            && self.set_in_shard(access, &consumer).await?.is_some()
+            && !self.is_removed(access, consumer.id).await?
+        {
+            return Err(not_settled(&[access.place.index]));
         }
         Ok(())
+    }
+
+    /// Lists a reset or a filter edit in the record, so that a shard can undo it if a forced promotion loses it.
+    pub fn list_edit(&self, record: &mut pb::ConsumerRecord) {
+        if Feature::CompleteCopies.is_active(self.broker.view().feature_level()) {
+            record.list_edit(rand::random_range(1..=u64::MAX));
+        }
+    }
+
+    /// Gives a changed record its next revision.
+    pub fn next_revision(&self, record: &mut pb::ConsumerRecord) {
+        record.revision += 1;
+        if Feature::CompleteCopies.is_active(self.broker.view().feature_level()) {
+            record.change_token = rand::random_range(1..=u64::MAX);
+        }
     }
 
     /// Writes a consumer's record to one shard.
@@ -187,9 +229,7 @@ impl ConsumerDirectory {
             next,
             earlier,
             earlier_keys,
-            // A Kafka group would lose its offset.
-            undoes_lost_changes: spec.kafka_group.is_empty()
-                && Feature::CompleteCopies.is_active(self.broker.view().feature_level()),
+            undoes_lost_changes: Feature::CompleteCopies.is_active(self.broker.view().feature_level()),
             ..pb::SetConsumer::default()
         };
         loop {
@@ -265,6 +305,47 @@ impl ConsumerDirectory {
         } else {
             Err(not_settled(&silent))
         }
+    }
+
+    /// Returns the value of `starts_in_epoch` for start sequences that are chosen now.
+    pub fn current_epoch(&self, stream: &StreamView) -> Option<u64> {
+        let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch).unwrap_or_default();
+        Feature::CompleteCopies
+            .is_active(self.broker.view().feature_level())
+            .then_some(epoch.mark)
+    }
+
+    /// Sets the record's start sequences for a reset to `start`, or to the consumer's original start.
+    pub async fn choose_reset_starts(
+        &self,
+        resolved: &mut ResolvedConsumer,
+        start: Option<v1::StartPosition>,
+    ) -> Result<(), ServiceError> {
+        let spec = resolved.spec();
+        if resolved.record.created_starts.is_empty() {
+            // A restored shard may have started the consumer earlier, because its copy ended before the recorded start.
+            let shards = self.report_consumer(resolved, false).await.shards;
+            let floors = shards
+                .iter()
+                .map(|shard| if shard.silent { u64::MAX } else { shard.ack_floor });
+            let starts = resolved.record.starts.iter().zip(floors);
+            resolved.record.created_starts = starts.map(|(start, floor)| floor.min(*start)).collect();
+            resolved.record.created_before_epoch = resolved.record.starts_before_epoch;
+        }
+        let record = &mut resolved.record;
+        record.reset_start.clone_from(&start);
+        if start.is_none() && !spec.last_per_subject && !record.created_starts.is_empty() {
+            record.starts.clone_from(&record.created_starts);
+            record.starts_before_epoch = record.created_before_epoch;
+            record.starts_in_epoch = None;
+        } else {
+            record.starts_before_epoch = 0;
+            record.starts_in_epoch = self.current_epoch(&resolved.stream);
+            record.starts = self
+                .starts_of(&resolved.stream, &mut resolved.shards, &spec, start)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Returns the consumer's start sequence in each shard, from `start` if given and otherwise from its settings.

@@ -67,7 +67,7 @@ impl ConsumerHandler {
                 stream: spec.name.clone(),
                 name: name.clone(),
                 kafka_group: group.to_owned(),
-                // The old messages of a shard without a commit are not a backlog.
+                // The messages that expire before the first commit do not count as skipped.
                 start: Some(v1::StartPosition {
                     at: Some(v1::start_position::At::New(v1::New {})),
                 }),

@@ -1,6 +1,6 @@
 //! Deletes inactive consumers, and reconciles consumers across a stream's shards.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,12 +10,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
-use crate::base::boxed;
+use crate::base::{boxed, reason};
 use crate::broker::{Broker, ShardAccess};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
-use crate::wire::consumer_spec::{RECORDS_PER_QUERY, is_same_change};
 use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
@@ -25,6 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECKS_PER_RECONCILE: u32 = 6;
 /// Maximum number of revisions by which one reconciliation raises a consumer in the first shard.
 const REVISION_STEPS_MAX: u64 = 64;
+/// Interval between checks for shards that await the first shard's consumers, shortly after a change of the catalog.
+const COMPLETION_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of shards that fetch their consumers from a first shard concurrently.
 const COMPLETIONS_MAX: usize = 32;
 
@@ -50,7 +51,30 @@ impl ConsumerReconciler {
     /// the unfinished work, as it does after a crash.
     #[boxed]
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
-        token.run_until_cancelled(self.run_rounds()).await;
+        let both = async { tokio::join!(self.run_rounds(), self.run_completions()) };
+        token.run_until_cancelled(both).await;
+    }
+
+    /// Gives promoted shards the first shard's consumers. They deliver no messages until then.
+    async fn run_completions(&self) {
+        let mut catalog = self.broker.view().watch();
+        let mut changed_at = Instant::now();
+        loop {
+            // A shard applies a promotion shortly after the catalog.
+            if changed_at.elapsed() >= CHECK_INTERVAL
+                && let Ok(Ok(())) = tokio::time::timeout(CHECK_INTERVAL, catalog.changed()).await
+            {
+                changed_at = Instant::now();
+            }
+            tokio::time::sleep(COMPLETION_INTERVAL).await;
+            futures_util::stream::iter(self.broker.consumers().shards_awaiting_consumers())
+                .for_each_concurrent(COMPLETIONS_MAX, |(shard, revision)| async move {
+                    if let Err(error) = self.complete_consumers(shard, revision).await {
+                        tracing::warn!(%shard, why = error.message, "cannot adopt the first shard's consumers; will retry");
+                    }
+                })
+                .await;
+        }
     }
 
     async fn run_rounds(&self) {
@@ -58,13 +82,6 @@ impl ConsumerReconciler {
         let mut standby = BTreeSet::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            futures_util::stream::iter(self.broker.consumers().shards_awaiting_consumers())
-                .for_each_concurrent(COMPLETIONS_MAX, |(shard, revision)| async move {
-                    if let Err(error) = self.complete_consumers(shard, revision).await {
-                        tracing::warn!(%shard, why = error.message, "cannot resume the deletion of acknowledged messages; will retry");
-                    }
-                })
-                .await;
             for (shard, consumer) in self.broker.consumers().unused_consumers() {
                 if let Some(stream) = self.broker.view().stream_of_first_shard(shard) {
                     self.remove_if_unused(&stream, &consumer).await;
@@ -84,7 +101,7 @@ impl ConsumerReconciler {
         }
     }
 
-    /// Gives a shard exactly the first shard's consumers after a forced promotion, and then resumes its deletions.
+    /// Gives a shard exactly the first shard's consumers after a forced promotion, and then resumes its deliveries and deletions.
     async fn complete_consumers(&self, shard: ShardId, revision: u64) -> Result<(), ServiceError> {
         let Some(stream) = self
             .broker
@@ -101,26 +118,15 @@ impl ConsumerReconciler {
         if consumers.consumer_summary(first, false).await?.follows {
             return Ok(());
         }
-        let known = consumers.consumers_of(shard).into_iter();
-        let known: BTreeMap<_, _> = known.map(|record| (record.id, record)).collect();
-        let mut query = pb::RelayConsumerLook {
-            max: RECORDS_PER_QUERY,
-            ..pb::RelayConsumerLook::default()
-        };
-        loop {
-            let page = self.directory.query_consumers(first, query.clone()).await?.consumers;
-            if page.is_empty() {
-                break;
-            }
-            for report in page {
-                let record = report.consumer.ok_or_else(unexpected)?;
-                if !known.get(&record.id).is_some_and(|own| is_same_change(own, &record)) {
-                    self.directory.copy_to_shard(first, own, &record).await?;
-                }
-                query.after = record.spec.ok_or_else(unexpected)?.name;
+        // This node may have lost the shard's leadership, and would then know none of its consumers.
+        let known = self.directory.records_of(own).await?;
+        for record in self.directory.records_of(first).await?.values() {
+            if !known.get(&record.id).is_some_and(|own| own.is_same_change(record)) {
+                self.directory.copy_to_shard(first, own, record).await?;
             }
         }
-        self.undo_extra_changes(first, own, &shards).await?;
+        self.undo_extra_changes(first, own, &shards, &Vec::from_iter(known.into_values()))
+            .await?;
         let complete = pb::SetConsumer {
             shard_id: shard.get(),
             complete_at_revision: revision,
@@ -132,29 +138,29 @@ impl ConsumerReconciler {
         Ok(())
     }
 
-    /// Undoes the creations and changes that `own` has, but the first shard does not.
+    /// Undoes the creations and changes among `consumers`, the records of `own`, that the first shard does not have.
     async fn undo_extra_changes(
         &self,
         first: &ShardAccess,
         own: &ShardAccess,
         shards: &[ShardAccess],
+        consumers: &[pb::ConsumerRecord],
     ) -> Result<(), ServiceError> {
-        let consumers = self.broker.consumers().consumers_of(own.place.shard);
         if consumers.is_empty() {
             return Ok(());
         }
-        let by_revision = revisions_query(&consumers);
+        let by_revision = revisions_query(consumers);
         let by_id = pb::RelayConsumerLook {
             revisions: Vec::new(),
             ..by_revision.clone()
         };
+        let mut outcome = Ok(());
         // A consumer is always created in the first shard before the others. If the first shard does not have it, it
         // was deleted.
         for id in self.directory.query_consumers(first, by_id).await?.missing {
-            self.directory.remove_from(own, id).await?;
+            outcome = outcome.and(self.directory.remove_from(own, id).await);
         }
         let ahead = self.directory.query_consumers(first, by_revision).await?.missing;
-        let mut outcome = Ok(());
         for consumer in consumers.iter().filter(|consumer| ahead.contains(&consumer.id)) {
             outcome = outcome.and(self.raise_revision(first, shards, consumer).await);
         }
@@ -218,7 +224,7 @@ impl ConsumerReconciler {
         };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
             // A failure is retried in the next round.
-            let _ = self.undo_extra_changes(first, access, &shards).await;
+            let _ = self.undo_extra_changes(first, access, &shards, &consumers).await;
             return;
         }
         let with_revisions = revisions_query(&consumers);
@@ -258,13 +264,16 @@ impl ConsumerReconciler {
             return Ok(());
         };
         // The first shard accepts only consecutive revisions, and rejects the record of a deleted consumer.
-        let last = (ahead.revision + 1).min(record.revision + REVISION_STEPS_MAX);
-        while record.revision < last {
-            record.revision += 1;
+        for _ in 0..REVISION_STEPS_MAX {
+            self.directory.next_revision(&mut record);
             if self.directory.set_consumer(shards, &record).await?.is_some() {
                 break;
             }
+            if record.revision > ahead.revision {
+                return Ok(());
+            }
         }
-        Ok(())
+        let why = "a shard still has a later revision of a consumer than the first shard";
+        Err(ServiceError::new(reason::NOT_SETTLED, why))
     }
 }

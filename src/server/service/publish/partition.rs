@@ -15,7 +15,7 @@ use crate::broker::error::PublishError;
 use crate::broker::publish::ingest::{Item, ReplyTo};
 use crate::broker::publish::validate::Unvalidated;
 use crate::machine::ItemOutcome;
-use crate::model::Sequence;
+use crate::model::{Sequence, TimeUs};
 use crate::wire::{internal as pb, v1};
 use crate::{Permission, RequestContext, ServiceError, StreamView};
 
@@ -32,13 +32,13 @@ pub struct PartitionBatch {
 }
 
 impl PublishHandler {
-    /// Queues a batch. The returned future yields the sequence of its first message, once the batch is durable.
+    /// Queues a batch. The returned future yields its first sequence and its append time, once the batch is durable.
     pub async fn submit(
         &self,
         context: &RequestContext,
         stream: &Arc<StreamView>,
         sent: PartitionBatch,
-    ) -> Result<impl Future<Output = Result<Sequence, ServiceError>> + use<>, ServiceError> {
+    ) -> Result<impl Future<Output = Result<(Sequence, TimeUs), ServiceError>> + use<>, ServiceError> {
         context.throttle(Rate::Publish).await;
         let stream = match stream.copy {
             Some(_) => &self.resolver.await_failover(stream).await,
@@ -88,7 +88,7 @@ impl PublishHandler {
         self.broker.publishes().submit(&access, item);
         Ok(async move {
             match outcome.recv().await.ok_or_else(lost_outcome)?.1? {
-                ItemOutcome::Stored(stored) => Ok(stored.first),
+                ItemOutcome::Stored(stored) => Ok((stored.first, stored.append_time)),
                 ItemOutcome::Rejected(rejection) => Err(PublishError::Refused(rejection).into()),
                 ItemOutcome::AllDuplicates(_) => Err(lost_outcome().into()),
             }

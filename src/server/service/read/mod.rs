@@ -207,7 +207,10 @@ impl ReadHandler {
             let again = tokio::time::timeout(READ_TIMEOUT, self.confirm(&readers)).await;
             caught_up = matches!(again, Ok(Ok(()))) && all_at_tail(&readers);
         }
-        let confirmations = Vec::from_iter(readers.iter().filter_map(|(_, reader)| reader.confirmation()));
+        let mut confirmations = Vec::new();
+        for (_, reader) in &mut readers {
+            confirmations.extend(reader.confirmation().await);
+        }
         futures_util::future::try_join_all(confirmations).await?;
         let cursor = Cursor {
             stream: stream.id,

@@ -165,7 +165,9 @@ impl ReadHandler {
             is_at_tail: false,
             is_confirmed: true,
         };
-        if !spec.last_per_subject {
+        if spec.last_per_subject {
+            reader.reader.note_omissions();
+        } else {
             reader.reader.hide_unconfirmed(&reader.stream);
         }
         reader.fill().await?;
@@ -290,7 +292,7 @@ impl OrderedReader {
             self.context.charge_session(Rate::Read, bytes);
             self.buffer.reserve(&handler.admission, bytes)?;
         }
-        if let Some(confirmation) = self.reader.confirmation() {
+        if let Some(confirmation) = self.reader.confirmation().await {
             confirmation.await?;
         }
         self.is_confirmed = true;

@@ -16,6 +16,7 @@ use crate::broker::read::lookup::{Consistency, Start};
 use crate::broker::read::reader::{ShardReader, Step};
 use crate::control::view::ShardPlace;
 use crate::model::{RecordView, Sequence, TimeUs};
+use crate::raft::Positions;
 use crate::wire::v1::Action;
 use crate::{Permission, RequestContext, ServiceError, StreamView, Subjects};
 
@@ -30,6 +31,21 @@ pub fn partition_permission<'a>(context: &RequestContext, stream: &'a StreamView
     } else {
         Action::Consume
     })
+}
+
+/// Returns the first position at which a client may resume.
+///
+/// Replacements also move the first retained sequence. Clients reset a position below the start, and would then skip the
+/// current values. A failover can also restore a replaced message. In such a stream, only a purge moves the start.
+fn start_of(stream: &StreamView, at: &Positions) -> Sequence {
+    if !stream.spec.replaces_messages() {
+        return at.floor;
+    }
+    first_sequence(stream).max(at.standby.purged_below).min(at.floor)
+}
+
+fn first_sequence(stream: &StreamView) -> Sequence {
+    Sequence::new(stream.spec.first_sequence).max(Sequence::FIRST)
 }
 
 /// A cursor over one shard.
@@ -49,6 +65,18 @@ impl ReadHandler {
         Ok(self.broker.replicas().ready(&access, Consistency::Linearizable).await?)
     }
 
+    /// Returns the end of a shard as clients see it.
+    pub async fn visible_tail(
+        &self,
+        context: &RequestContext,
+        stream: &StreamView,
+        shard: u32,
+    ) -> Result<Sequence, ServiceError> {
+        self.admission
+            .ensure_accepting(context, Permission::visible(&stream.spec.namespace, &stream.spec.name))?;
+        Ok(self.ready_shard(stream, shard).await?.positions().visible_tail())
+    }
+
     /// Returns the sequences that a shard retains, without those that were appended before `since`.
     pub async fn retained(
         &self,
@@ -60,13 +88,22 @@ impl ReadHandler {
         self.admission
             .ensure_accepting(context, Permission::visible(&stream.spec.namespace, &stream.spec.name))?;
         let access = self.ready_shard(stream, shard).await?;
-        let start = since.map_or(Start::Beginning, Start::Time);
-        let first = self
-            .broker
-            .lookups()
-            .start_of(&access, start, Consistency::Linearizable)
-            .await?;
-        let tail = access.positions().visible().tail;
+        let first = match since {
+            Some(time) => {
+                let lookups = self.broker.lookups();
+                lookups
+                    .start_of(&access, Start::Time(time), Consistency::Linearizable)
+                    .await?
+            }
+            None => start_of(stream, &access.positions()),
+        };
+        let at = access.positions();
+        // An unconfirmed message may have displaced the earlier ones, which a failover would restore.
+        let has_moved = first == at.floor && first > first_sequence(stream);
+        if has_moved && at.standby.replaced_below > at.visible_tail() {
+            self.broker.replicas().confirmed(&access, at.tail).await?;
+        }
+        let tail = access.positions().visible_tail();
         Ok(first.min(tail)..tail)
     }
 
@@ -117,7 +154,7 @@ impl PartitionReader {
     /// Returns the sequences that the shard retains.
     pub fn retained(&self) -> Range<Sequence> {
         let at = self.reader.positions().visible();
-        at.floor..at.tail.max(self.next())
+        start_of(&self.stream, &at)..at.tail.max(self.next())
     }
 
     /// Returns whether [`read`](Self::read) would make progress or fail.
@@ -128,6 +165,14 @@ impl PartitionReader {
     fn is_stale(&self) -> bool {
         let is_current = |access| !self.handler.broker.replicas().may_be_stale(&access);
         self.stream.takeover.is_cancelled() || !self.reader.access(self.place).is_ok_and(is_current)
+    }
+
+    /// Waits until the stream's standby has the messages on which the reader's position depends.
+    async fn confirmed(&mut self) -> Result<(), ReadError> {
+        match self.reader.confirmation().await {
+            Some(confirmation) => confirmation.await.map(drop),
+            None => Ok(()),
+        }
     }
 
     /// Waits until the shard changes. Cancel safe.
@@ -142,7 +187,8 @@ impl PartitionReader {
         bytes_max: usize,
         mut each: impl FnMut(Sequence, TimeUs, &RecordView<'_>) -> usize + Send,
     ) -> Result<BytePermit, ServiceError> {
-        let (admission, broker) = (&self.handler.admission, &self.handler.broker);
+        let handler = self.handler.clone();
+        let (admission, broker) = (&handler.admission, &handler.broker);
         let bytes_max = (bytes_max as u64).min(self.context.pace_read().await);
         self.read_ahead = None;
         let mut memory = admission.reserve_memory(bytes_max as usize)?;
@@ -167,15 +213,17 @@ impl PartitionReader {
                 }
                 // Replacements also move the first retained sequence. A reset would skip the current values.
                 Step::Truncated { .. } if self.stream.spec.replaces_messages() || self.stream.spec.allow_ttl => {}
-                Step::Truncated { from, .. } => return Err(not_retained(from)),
+                Step::Truncated { from, .. } => {
+                    // The client resets its position, which a failover cannot undo.
+                    self.confirmed().await?;
+                    return Err(not_retained(from));
+                }
                 Step::Skipped => tokio::task::consume_budget().await,
                 Step::AtTail(_) if messages == 0 && self.is_stale() => return Err(ReadError::ReplicaUnavailable.into()),
                 Step::AtTail(_) => break,
             }
         }
-        if let Some(confirmation) = self.reader.confirmation() {
-            confirmation.await?;
-        }
+        self.confirmed().await?;
         admission.resize_permit(&mut memory, used)?;
         // Read-ahead must not displace responses.
         if admission.read_memory.free() > admission.read_memory.limit() / 2 {

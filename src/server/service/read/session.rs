@@ -7,6 +7,7 @@ mod deliver;
 mod linger;
 mod open;
 mod resync;
+mod snapshot_end;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -214,7 +215,7 @@ impl Session {
                 if tail_check.is_confirmed() {
                     reported_caught_up = true;
                     self.resync.has_caught_up = true;
-                    send(output, Out::CaughtUp(self.caught_up())).await?;
+                    self.send_position(Out::CaughtUp(self.caught_up()), output).await?;
                     self.last_sent = Instant::now();
                     tail_check.reset();
                     if self.stop_at_tail {
@@ -292,7 +293,7 @@ impl Session {
                     ..v1::ReadBatch::default()
                 }),
             };
-            send(output, frame).await?;
+            self.send_position(frame, output).await?;
         }
         self.last_sent = Instant::now();
         Ok(())
@@ -412,7 +413,8 @@ impl Session {
     }
 
     fn go_away(&self, reason: Reason, message: &str) -> End {
-        if self.format == Format::Decoded {
+        // After an error, the client resumes at its last cursor.
+        if self.format == Format::Decoded || self.readers.iter().any(|(_, r)| r.may_depend_on_unconfirmed()) {
             return ServiceError::new(reason, message).into();
         }
         End::GoAway(v1::ReadGoAway {
@@ -525,7 +527,7 @@ impl Session {
                         to: to.get(),
                         cursor: self.cursor(),
                     };
-                    send(output, Out::Truncated(frame)).await?;
+                    self.send_position(Out::Truncated(frame), output).await?;
                     self.last_sent = Instant::now();
                 }
                 Step::AtTail(_) => {}

@@ -107,6 +107,8 @@ fn writer(dir: &Path) {
                 }
             }
             if file >= 2 {
+                // The power can fail after the removal and before its report.
+                report(&format!("removing {}", file - 2));
                 fs::remove_file(logs.join(format!("log-{}", file - 2))).unwrap();
                 report(&format!("gone {}", file - 2));
             }
@@ -152,10 +154,8 @@ fn parse_acknowledged(out: &str) -> Acknowledged {
         let n = |i: usize| words.get(i).and_then(|w| w.parse::<u64>().ok());
         match (words[0], n(1), n(2)) {
             ("log", Some(file), Some(at)) => drop(s.logs.insert(file, at)),
-            ("gone", Some(file), _) => {
-                s.gone.push(file);
-                s.logs.remove(&file);
-            }
+            ("removing", Some(file), _) => drop(s.logs.remove(&file)),
+            ("gone", Some(file), _) => s.gone.push(file),
             ("cell", Some(v), _) => s.cell = v,
             ("current", Some(v), _) => s.current = v,
             _ => {}

@@ -216,6 +216,16 @@ pub(super) fn describe(
         }
         Op::RecoverAdmin(key) => event("access.recover", "", ADMIN_USER, [("credentials", key.id.clone())]),
         Op::CreateStream(create) => stream_created(create)?,
+        // The second step of a restoration is recorded.
+        Op::UpdateStream(update)
+            if update.restore_durability
+                && update
+                    .standby_change
+                    .as_ref()
+                    .is_some_and(|change| change.is_unverified) =>
+        {
+            return None;
+        }
         Op::UpdateStream(update) if update.lower_until_us.is_some() || update.restore_durability => {
             let action = if update.restore_durability {
                 "durability.restore"

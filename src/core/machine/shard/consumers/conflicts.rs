@@ -1,44 +1,65 @@
 //! Resolves the conflicts between a mirror's local consumers and those of its origin, so that a promoted shard deletes no
 //! message that the origin retains for a consumer. An *original* is a consumer of the origin whose name a local one has.
 
+use std::collections::BTreeMap;
+
+use super::table::ConsumerTable;
 use crate::machine::consumer::ConsumerState;
 use crate::machine::port::ShardSink;
 use crate::machine::shard::ShardMachine;
+use crate::model::Sequence;
 use crate::wire::counterpart::{may_start_late, retains_as_much};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
 
-impl ShardMachine {
-    /// Removes the local consumers that must yield to those of the origin at a promotion.
-    pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink) {
-        // A restored original can overlap further local consumers.
-        loop {
-            let local = self.consumers().filter(|(_, state)| !state.is_standby());
-            let yielding = local.filter(|(_, state)| self.takes_jobs(state) || self.retains_less(state));
-            let ids = Vec::from_iter(yielding.map(|(id, _)| id));
-            if ids.is_empty() {
-                return;
+/// Returns an original as a standby consumer. It needs every retained message until its position is imported.
+fn restored(original: pb::ConsumerRecord, floor: Sequence) -> ConsumerState {
+    let mut state = ConsumerState::new(original, floor);
+    state.set_standby(true);
+    state
+}
+
+/// Returns the IDs of the local consumers that a forced promotion would remove, each with the original that replaces it.
+pub fn yielding_consumers(
+    consumers: impl IntoIterator<Item = ConsumerState>,
+    retention: RetentionPolicy,
+    floor: Sequence,
+) -> BTreeMap<u64, Option<ConsumerState>> {
+    let mut table = ConsumerTable::default();
+    consumers.into_iter().for_each(|state| table.insert(state));
+    let mut removed = BTreeMap::new();
+    loop {
+        let ids = table.yielding(retention, true);
+        if ids.is_empty() {
+            return removed;
+        }
+        for id in ids {
+            let original = table.original_of(id).cloned();
+            table.remove(id);
+            if let Some(original) = &original {
+                table.insert(restored(original.clone(), floor));
             }
-            for id in ids {
-                let original = self.original_of(id).cloned();
-                self.drop_standby(sink, id);
-                self.restore_original(sink, original);
-            }
+            removed.insert(id, original.map(|original| restored(original, floor)));
         }
     }
+}
 
-    /// Returns whether a local consumer of a work queue overlaps a standby consumer.
-    fn takes_jobs(&self, local: &ConsumerState) -> bool {
-        self.config.retention() == RetentionPolicy::WorkQueue
-            && self
-                .consumers
-                .first_overlap(local.consumer())
-                .is_some_and(ConsumerState::is_standby)
+impl ConsumerTable {
+    /// Returns the local consumers that must yield to those of the origin. A restored original can overlap further ones.
+    fn yielding(&self, retention: RetentionPolicy, is_forced: bool) -> Vec<u64> {
+        let takes_jobs = |local: &pb::ConsumerRecord| {
+            retention == RetentionPolicy::WorkQueue && self.first_overlap(local).is_some_and(ConsumerState::is_standby)
+        };
+        let local = self
+            .values()
+            .filter(|state| !state.is_standby())
+            .map(ConsumerState::consumer);
+        let yielding = local.filter(|local| takes_jobs(local) || self.retains_less(local, is_forced));
+        yielding.map(|local| local.id).collect()
     }
 
     /// Returns whether a local consumer may retain fewer messages than its original.
-    fn retains_less(&self, local: &ConsumerState) -> bool {
-        let local = local.consumer();
+    fn retains_less(&self, local: &pb::ConsumerRecord, is_forced: bool) -> bool {
         let original = self.original_of(local.id).and_then(|original| original.spec.as_ref());
         let Some((ours, theirs)) = local.spec.as_ref().zip(original) else {
             return false;
@@ -48,21 +69,35 @@ impl ShardMachine {
             return true;
         }
         // A planned promotion has already compared their positions.
-        let is_forced = self.config.awaits_consumers;
         !retains_as_much(ours, theirs) || (is_forced && may_start_late(local))
     }
 
     pub(super) fn original_of(&self, local: u64) -> Option<&pb::ConsumerRecord> {
-        self.consumers.get(local)?.shadowed()?.record.as_ref()
+        self.get(local)?.shadowed()?.record.as_ref()
+    }
+}
+
+impl ShardMachine {
+    /// Removes the local consumers that must yield to those of the origin at a promotion.
+    pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink) {
+        let is_forced = self.config.awaits_consumers;
+        loop {
+            let ids = self.consumers.yielding(self.config.retention(), is_forced);
+            if ids.is_empty() {
+                return;
+            }
+            for id in ids {
+                let original = self.consumers.original_of(id).cloned();
+                self.drop_standby(sink, id);
+                self.restore_original(sink, original);
+            }
+        }
     }
 
-    /// Makes an original a standby consumer. It needs every retained message until its position is imported.
     pub(super) fn restore_original(&mut self, sink: &mut dyn ShardSink, original: Option<pb::ConsumerRecord>) {
         let Some(original) = original else { return };
         let id = original.id;
-        let mut state = ConsumerState::new(original, self.store.floor());
-        state.set_standby(true);
-        self.consumers.insert(state);
+        self.consumers.insert(restored(original, self.store.floor()));
         self.write_consumer(sink, id);
         if self.consumers.forget_removal(id) {
             self.write(sink);

@@ -16,36 +16,49 @@ use super::ShardMachine;
 use super::budget::WorkBudget;
 use crate::machine::LoadError;
 use crate::machine::advisories::{ADVISORY_QUEUE_ID, AdvisoryQueue};
-use crate::machine::consumer::{Consumed, ConsumerState, Finished};
+use crate::machine::consumer::{Consumed, ConsumerState, Finished, set_own_positions};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
-use crate::wire::consumer_spec::is_same_change;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
+pub use conflicts::yielding_consumers;
 pub use standby::IMPORT_PARTS_MAX;
 pub use table::ConsumerConflict;
 
 /// Returns whether a shard with the consumer `own` has nothing to learn from the record `new`.
 fn is_current(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord, set: &pb::SetConsumer) -> bool {
     // After a forced promotion, the first shard reuses the revision of a change that only other shards have received.
-    let is_other_change = set.undoes_lost_changes && !is_same_change(own, new);
+    let is_other_change = set.undoes_lost_changes && !own.is_same_change(new);
     own.revision > new.revision || (own.revision == new.revision && !is_other_change)
 }
 
-/// Returns whether `own` has a reset or a filter edit that is not part of the history of `new`.
-fn has_lost_change(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord) -> bool {
-    let has_other_start = own.reset_start != new.reset_start;
-    let has_other_filters = own.spec.as_ref().map(|spec| &spec.filters) != new.spec.as_ref().map(|spec| &spec.filters);
-    own.reset_revision > new.reset_revision
-        || own.filter_revision > new.filter_revision
-        || (own.reset_revision == new.reset_revision && has_other_start)
-        || (own.filter_revision == new.filter_revision && has_other_filters)
+/// Where a consumer continues if its position is invalid under a new record.
+enum Restart {
+    /// At the record's start position.
+    Reset,
+    /// At the position before a lost edit.
+    Rewind(Sequence),
 }
 
-/// Returns whether the position of the consumer `own` is invalid under its `new` record.
-fn needs_reset(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord, set: &pb::SetConsumer) -> bool {
-    // A reset that the shard has missed can arrive with any later update. A lost change may have skipped messages.
-    own.reset_revision < new.reset_revision || (set.undoes_lost_changes && has_lost_change(own, new))
+fn restart_for(
+    own: &ConsumerState,
+    set: &pb::SetConsumer,
+    new: &pb::ConsumerRecord,
+    retention: RetentionPolicy,
+) -> Option<Restart> {
+    // A reset that the shard has missed can arrive with any later update.
+    if own.consumer().misses_reset_of(new) {
+        return Some(Restart::Reset);
+    }
+    if !set.undoes_lost_changes {
+        return None;
+    }
+    let lost = own.consumer().first_edit_missing_in(new)?;
+    // The new filters of a work queue may match jobs that the consumer had skipped before the lost edit.
+    if retention == RetentionPolicy::WorkQueue {
+        return Some(Restart::Reset);
+    }
+    Some(own.position_before(&lost).map_or(Restart::Reset, Restart::Rewind))
 }
 
 impl ShardMachine {
@@ -83,7 +96,7 @@ impl ShardMachine {
             self.resume_deletions(sink, set.complete_at_revision);
             return Ok(Ok(()));
         }
-        let consumer = set.consumer.clone().unwrap_or_default();
+        let mut consumer = set.consumer.clone().unwrap_or_default();
         if self.consumers.was_removed(consumer.id) {
             return Ok(Err(ConsumerConflict::Removed));
         }
@@ -104,29 +117,40 @@ impl ShardMachine {
             self.drop_consumer(sink, other.id);
         }
         let (id, shard) = (consumer.id, self.store.shard());
-        // If this shard was lagging at a forced promotion, the start can lie among the new writer's messages.
-        let latest = self
-            .mirror
-            .epochs()
-            .start(consumer.starts_before_epoch)
-            .unwrap_or(self.store.tail());
+        let latest = self.latest_start(&consumer, set);
         let begin = match set.next {
             0 => self.store.tail(),
             next => Sequence::new(next)
                 .min(latest)
                 .clamp(self.store.floor(), self.store.tail()),
         };
-        match self.consumers.get_mut(id) {
-            Some(state) if is_current(state.consumer(), &consumer, set) => return Ok(Ok(())),
-            Some(state) if needs_reset(state.consumer(), &consumer, set) => {
+        let own = self.consumers.get(id);
+        if own.is_some_and(|own| is_current(own.consumer(), &consumer, set)) {
+            return Ok(Ok(()));
+        }
+        let restart = own.and_then(|own| restart_for(own, set, &consumer, self.config.retention()));
+        let is_starting = own.is_none() || matches!(restart, Some(Restart::Reset));
+        let has_last_per_subject = consumer.spec.as_ref().is_some_and(|spec| spec.last_per_subject);
+        set_own_positions(&mut consumer, own);
+        if is_starting && has_last_per_subject && set.undoes_lost_changes {
+            // The consumer passes messages in favour of later ones, so a mirror needs those before it gets the position.
+            self.note_replacements(self.tail().get());
+            self.write(sink);
+        }
+        match (self.consumers.get_mut(id), restart) {
+            (Some(_), Some(restart)) => {
+                let (floor, tail) = (self.store.floor(), self.store.tail());
                 sink.drop_consumer(shard, id);
-                self.consumers.update_filters(id, |state| {
-                    state.reset(consumer, begin);
-                    state.add_earlier(set, self.store.floor());
+                self.consumers.update_filters(id, |state| match restart {
+                    Restart::Reset => {
+                        state.reset(consumer, begin);
+                        state.add_earlier(set, floor);
+                    }
+                    Restart::Rewind(position) => state.rewind(consumer, position.clamp(floor, tail)),
                 });
                 may_free = true;
             }
-            Some(state) if state.has_other_filters(&consumer) => {
+            (Some(state), None) if state.has_other_filters(&consumer) => {
                 self.consumers.update_filters(id, |state| {
                     // A work queue retains only unprocessed messages. No other consumer may take those that this
                     // consumer has skipped and now matches.
@@ -137,8 +161,8 @@ impl ShardMachine {
                 });
                 may_free = true;
             }
-            Some(state) => state.update(consumer),
-            None => {
+            (Some(state), None) => state.update(consumer),
+            (None, _) => {
                 let mut state = ConsumerState::new(consumer, begin);
                 state.add_earlier(set, self.store.floor());
                 self.consumers.insert(state);
@@ -151,6 +175,20 @@ impl ShardMachine {
         Ok(Ok(()))
     }
 
+    /// Returns the latest sequence at which a consumer may start. If this shard was lagging at a forced promotion, the
+    /// recorded start can lie among the new writer's messages.
+    fn latest_start(&self, consumer: &pb::ConsumerRecord, set: &pb::SetConsumer) -> Sequence {
+        let (epochs, mark) = (self.mirror.epochs(), consumer.starts_before_epoch);
+        let has_missed_epoch = mark != 0 && epochs.newest() != 0 && set.undoes_lost_changes;
+        let latest = match epochs.start(mark) {
+            Some(start) => start,
+            None if has_missed_epoch => epochs.newest_start(),
+            None => self.store.tail(),
+        };
+        let end = consumer.starts_in_epoch.and_then(|mark| epochs.end(mark));
+        end.map_or(latest, |end| latest.min(Sequence::new(end)))
+    }
+
     /// Removes a consumer and deletes the messages that were retained only for it.
     pub fn apply_remove_consumer(
         &mut self,
@@ -158,7 +196,7 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         id: u64,
     ) -> Result<bool, ViewError> {
-        let original = self.original_of(id).cloned();
+        let original = self.consumers.original_of(id).cloned();
         let existed = self.drop_consumer(sink, id);
         self.restore_original(sink, original);
         if existed {
@@ -265,10 +303,8 @@ impl ShardMachine {
         if self.config.retention() == RetentionPolicy::Interest {
             let epoch_start = self.mirror.epoch_start();
             // Replacing a scan of the inherited messages would enforce the size limits too early.
-            if self
-                .retention
-                .is_scanning_inherited(epoch_start, Feature::SuspendedInterest.version())
-            {
+            let level = Feature::SuspendedInterest.version();
+            if self.retention.is_scanning_inherited(epoch_start, level) && !self.retention.postpones_scan() {
                 return;
             }
             // Without local consumers, the inherited messages are kept for the consumers of the previous writer.
@@ -280,6 +316,7 @@ impl ShardMachine {
             self.retention.schedule_scan_from(&self.store, first);
         }
         self.set_awaits_consumers(false);
+        self.retention.resume_limits_if_clean();
         self.write(sink);
     }
 
@@ -340,6 +377,7 @@ impl ShardMachine {
         let gone = self
             .retention
             .continue_scan(view, &self.store, &self.consumers, epoch_start, work)?;
+        self.retention.resume_limits_if_clean();
         self.delete_unneeded(view, sink, gone)
     }
 

@@ -34,11 +34,13 @@ fn invalid(reason: impl ToString) -> pb::ConsumersImported {
     }
 }
 
-/// Returns whether two records have the same name and filters, and the same last reset. Only then does the delivery
-/// state of one apply to the other.
-fn is_continuation(one: &pb::ConsumerRecord, other: &pb::ConsumerRecord) -> bool {
-    let specs = one.spec.as_ref().zip(other.spec.as_ref());
-    one.reset_revision == other.reset_revision
+/// Returns whether the delivery state of `own` applies to the record `new`. They need the same name, filters and last reset.
+fn is_continuation(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord) -> bool {
+    let specs = own.spec.as_ref().zip(new.spec.as_ref());
+    // Only cluster version 6 lists edits, and earlier versions must not apply this rule.
+    let has_lost_edit = !own.edits.is_empty() && own.first_edit_missing_in(new).is_some();
+    own.reset_revision == new.reset_revision
+        && !has_lost_edit
         && specs.is_some_and(|(a, b)| a.name == b.name && a.filters == b.filters && a.sharing == b.sharing)
 }
 
@@ -205,7 +207,7 @@ impl ShardMachine {
             state.import_settings(part, self.store.floor());
             false
         } else {
-            state.import(part, self.store.tail())
+            state.import(part, self.store.tail(), level)
         };
         self.write_consumer(sink, id);
         Some(capped)

@@ -76,6 +76,10 @@ impl ConsumerTable {
         true
     }
 
+    pub fn forget_removals(&mut self) {
+        self.removed.clear();
+    }
+
     /// Forgets that a consumer was removed. Returns whether its removal was known.
     pub fn forget_removal(&mut self, id: u64) -> bool {
         let was_removed = self.was_removed(id);

@@ -10,10 +10,14 @@ use super::{IdWindow, decode_runs, encode_runs};
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
-/// Reports all IDs from the sequence `from` on as uncertain.
-pub fn mark_uncertain_from(ids: &mut pb::KnownIds, from: u64) {
-    let earlier = decode_runs(&ids.uncertain).map(|run| run.start..run.end.min(from));
-    let all = earlier.chain(std::iter::once(from..ids.upto));
+/// Adds the sequences in `range` to those whose IDs are reported as uncertain.
+pub fn report_uncertain(ids: &mut pb::KnownIds, range: Range<u64>) {
+    if range.is_empty() {
+        return;
+    }
+    let before = decode_runs(&ids.uncertain).map(|run| run.start..run.end.min(range.start));
+    let after = decode_runs(&ids.uncertain).map(|run| run.start.max(range.end)..run.end);
+    let all = before.chain([range.clone()]).chain(after);
     ids.uncertain = encode_runs(all.filter(|run| !run.is_empty()));
 }
 

@@ -72,8 +72,8 @@ impl MirrorApplier<'_> {
         let mut work = self.store.budget(level);
         // When the origin delivers a scheduled message, it deletes the original in the same log entry, but reports that
         // deletion only later. Find those originals now, so that the mirror also deletes them in the same entry.
-        let waited = self.schedules.follow(&mirror.batches, level);
         let awaits_replacements = self.awaits_replacements(mirror);
+        let waited = self.schedules.follow(mirror, level);
         let stored = SUBJECTS.with_borrow_mut(|subjects| {
             subjects.clear();
             let stored = self.store_mirrored(view, sink, mirror, &known, subjects);

@@ -53,6 +53,9 @@ impl ShardMachine {
         }
         if Feature::CompleteCopies.is_active(level) {
             self.track_first_copy(mirror.origin_tail);
+            self.note_replacements(mirror.replaced_below.min(mirror.origin_tail));
+            self.add_lost_backlog(mirror.lost_backlog.unwrap_or_default());
+            self.hold_for_schedules(mirror);
         }
         self.await_replacements(level, mirror.complete_at);
         let trimmed = self.at_level(level, |shard| {
@@ -72,6 +75,7 @@ impl ShardMachine {
             && let Some(sent) = mirror.deletions_sent
         {
             self.settle_deletions(sent);
+            self.release_hold(sent.tail);
         }
         self.mirror.follow(&epochs, self.store.tail());
         self.write(sink);

@@ -204,10 +204,17 @@ impl ShardMachine {
         self.schedules.flush(sink, store.shard(), base);
         self.dedup
             .finish_publish(sink, entry.level, base..store.tail(), entry.term);
-        let mut work = store.budget(entry.level);
+        // A message that no consumer wants must not displace another one. Earlier levels apply the limits first.
+        let drops_first = Feature::CompleteCopies.is_active(entry.level);
+        if drops_first {
+            self.drop_unwanted(view, sink, base)?;
+        }
+        let mut work = self.store.budget(entry.level);
         self.retention
-            .enforce_limits(view, sink, store, epoch_start, &mut work)?;
-        self.drop_unwanted(view, sink, base)?;
+            .enforce_limits(view, sink, &mut self.store, epoch_start, &mut work)?;
+        if !drops_first {
+            self.drop_unwanted(view, sink, base)?;
+        }
         self.write(sink);
         Ok(outcomes)
     }
@@ -271,6 +278,12 @@ impl ShardMachine {
                     return Ok(ItemOutcome::Rejected(rejection));
                 }
             }
+            Check::Retry(BatchResponse::Stored { first, count, .. })
+                if self.may_be_lost(entry.view, first, count)? =>
+            {
+                let oldest = stamp.sequence + 1;
+                return Ok(ItemOutcome::Rejected(PublishRejection::ResponseEvicted { oldest }));
+            }
             Check::Retry(response) => return self.replay_response(entry, item, response),
             Check::Rejected(rejection) => return Ok(ItemOutcome::Rejected(rejection)),
         }
@@ -297,7 +310,8 @@ impl ShardMachine {
     /// stream, or may have allowed a feature that this shard does not allow.
     fn changed_since(&self, item: &pb::PublishItem) -> Option<PublishRejection> {
         let is_old = item.stream_revision < self.config.publish_revision;
-        let instructions = item.instructions.as_ref();
+        // The original of a delivery is already deleted, so the delivery must not be rejected.
+        let instructions = item.instructions.as_ref().filter(|_| item.waited.is_none());
         let is_forbidden = instructions.is_some_and(|instructions| self.forbids(instructions));
         (self.config.closed || is_old || is_forbidden).then_some(PublishRejection::StreamChanged {
             revision: self.revision.get(),
@@ -409,7 +423,7 @@ impl ShardMachine {
             if with_ids && let Some(id) = brief.message_id {
                 let id = std::str::from_utf8(id).map_err(|_| PublishRejection::BadBatch)?;
                 if let Err(original) = self.dedup.insert_id(self.store.level(), id, next) {
-                    if self.dedup.ids().is_uncertain(original) {
+                    if self.is_id_uncertain(original) {
                         return Err(PublishRejection::UncertainId);
                     }
                     duplicates.push(Duplicate {

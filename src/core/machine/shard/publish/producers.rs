@@ -216,26 +216,6 @@ impl Producers {
         }
     }
 
-    /// Forgets each producer's responses up to its last batch with a message in the ascending ranges `lost`. A retry of
-    /// such a batch then fails with an unknown outcome.
-    pub fn forget_responses_in(&mut self, lost: &[std::ops::Range<u64>]) {
-        let is_lost = |(response, _): &(BatchResponse, Digest)| {
-            let BatchResponse::Stored { first, count, .. } = *response else {
-                return false;
-            };
-            let next = lost.partition_point(|range| range.end <= first.get());
-            lost.get(next).is_some_and(|range| range.start < first.get() + count)
-        };
-        for (time, id) in self.by_time.clone() {
-            if let Some(producer) = self.known.get_mut(&id)
-                && let Some(newer) = producer.responses.iter().position(is_lost)
-            {
-                producer.responses.truncate(newer);
-                self.touch(id, time);
-            }
-        }
-    }
-
     /// Records, on a mirror, a producer's batch that the origin has stored. If producer sequences are missing before
     /// it, the origin rejected those batches or found only duplicates in them. Their responses are unknown to the
     /// mirror.

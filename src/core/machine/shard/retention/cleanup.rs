@@ -43,13 +43,29 @@ impl Retention {
         is_needed
     }
 
+    /// Suspends the size limits of an interest stream that awaits the first shard's consumers. It keeps unneeded messages
+    /// until then, which must not displace needed ones. The scan that deletes them ends the suspension.
+    pub fn suspend_limits(&mut self) {
+        self.limits_suspended = self.bounds.awaits_consumers && self.bounds.policy == RetentionPolicy::Interest;
+    }
+
+    pub fn resume_limits_if_clean(&mut self) {
+        self.limits_suspended &= self.bounds.awaits_consumers || self.is_cleaning_up();
+    }
+
+    /// Returns whether a scan must wait for the first shard's consumers, because it is not known yet whose acks count. The size
+    /// limits wait too, because they would otherwise delete unfinished messages in place of finished ones.
+    pub fn postpones_scan(&self) -> bool {
+        self.bounds.awaits_consumers && (self.limits_suspended || self.bounds.policy == RetentionPolicy::WorkQueue)
+    }
+
     fn has_size_limit(&self) -> bool {
         self.bounds.max_messages.is_some() || self.bounds.max_bytes.is_some()
     }
 
-    /// Returns whether a shard with a size limit is scanning messages that all precede its current writer epoch.
+    /// Returns whether a shard with a size limit is running the scan that follows its promotion.
     pub fn is_scanning_inherited(&self, epoch_start: Sequence, level: u32) -> bool {
-        let is_inherited = self.unchecked.end <= epoch_start.get();
+        let is_inherited = self.limits_suspended || self.unchecked.end <= epoch_start.get();
         Feature::PromotionCleanup.is_active(level) && self.is_cleaning_up() && is_inherited && self.has_size_limit()
     }
 
@@ -98,11 +114,12 @@ impl Retention {
         epoch_start: Sequence,
         work: &mut WorkBudget,
     ) -> Result<Vec<Range<u64>>, ViewError> {
-        if self.bounds.postpones_scan {
+        if self.postpones_scan() {
             return Ok(Vec::new());
         }
         let left = self.unchecked.start.max(store.floor().get())..self.unchecked.end;
-        let checks_subjects = self.bounds.max_per_subject > 0 && self.is_scanning_inherited(epoch_start, work.level());
+        let checks_subjects =
+            self.can_infer_superseded(work.level()) && self.is_scanning_inherited(epoch_start, work.level());
         let first = if store.messages() == 0 || left.is_empty() {
             None
         } else if checks_subjects {
@@ -134,6 +151,20 @@ impl Retention {
             gone.extend(self.superseded(view, store, part)?);
         }
         Ok(gone)
+    }
+
+    /// Returns whether the origin must have deleted the oldest messages of a subject that exceeds its limit. Otherwise it may
+    /// have made room by deleting a later one, such as a finished job.
+    fn can_infer_superseded(&self, level: u32) -> bool {
+        let has_acks = matches!(
+            self.bounds.policy,
+            RetentionPolicy::Interest | RetentionPolicy::WorkQueue
+        );
+        match self.bounds.max_per_subject {
+            0 => false,
+            1 => true,
+            _ => !Feature::CompleteCopies.is_active(level) || !(has_acks || self.bounds.discard_new_per_subject),
+        }
     }
 
     /// Returns the first sequence in `range` that may be deletable. All earlier messages in `range` are still needed by

@@ -2,9 +2,12 @@
 //!
 //! The first deletes the predecessors of each message that it passes, so a subject has at most one message behind it.
 //! The second deletes delete markers. It never overtakes the first, because the value before a marker would reappear.
+//! It also spares the shard's last message, because Kafka clients wait for the last offset.
 //! A mirror runs neither, and starts at its oldest message after a promotion.
 
 use std::collections::BTreeMap;
+
+use mainstem_protocol::feature::Feature;
 
 use super::Retention;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -36,12 +39,14 @@ impl Scan {
 }
 
 impl Retention {
-    fn scan(&self, store: &MessageStore, target: Target) -> Option<Scan> {
+    fn scan(&self, store: &MessageStore, target: Target, level: u32) -> Option<Scan> {
         let delay_us = self.bounds.compact_after_us?;
+        let spared = u64::from(Feature::LastMarker.is_active(level));
+        let markers_end = store.tail().get().saturating_sub(spared);
         let (end, delay_us) = match target {
             Target::Predecessors => (store.tail().get(), delay_us),
             Target::Markers => (
-                self.cursors[Target::Predecessors as usize]?.next,
+                self.cursors[Target::Predecessors as usize]?.next.min(markers_end),
                 delay_us.saturating_add(self.bounds.tombstone_ttl_us?),
             ),
         };
@@ -52,7 +57,11 @@ impl Retention {
 
     /// Returns the earliest append time and the delay of each scan that has messages left.
     pub fn pending_compactions(&self, store: &MessageStore) -> impl Iterator<Item = (TimeUs, u64)> {
-        let scans = TARGETS.into_iter().filter_map(|target| self.scan(store, target));
+        // The level is known only while an entry is applied. At an earlier one, the last marker needs no deadline either.
+        let level = Feature::LastMarker.version();
+        let scans = TARGETS
+            .into_iter()
+            .filter_map(move |target| self.scan(store, target, level));
         scans.map(|scan| (TimeUs::new(scan.cursor.time_us), scan.delay_us))
     }
 
@@ -66,7 +75,7 @@ impl Retention {
     ) -> Result<bool, ViewError> {
         let mut more = false;
         for target in TARGETS {
-            let Some(mut scan) = self.scan(store, target) else {
+            let Some(mut scan) = self.scan(store, target, store.level()) else {
                 continue;
             };
             let start = scan.cursor.next;

@@ -45,8 +45,8 @@ impl Retention {
         self.bounds.may_delete && store.has_excess()
     }
 
-    /// Deletes the oldest excess messages. This has its own work budget, so that a long scan does not delay size limits
-    /// and schedules.
+    /// Deletes the oldest excess messages. This has its own work budget, so that a long scan does not delay size limits.
+    /// Schedules wait only for the scan that follows a promotion.
     pub fn trim_history(
         &self,
         view: &dyn ShardView,

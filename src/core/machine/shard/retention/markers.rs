@@ -14,6 +14,8 @@ use crate::machine::shard::store::{MessageStore, single};
 use crate::machine::shard::timers::OWN_REVISION;
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields, RecordView};
 use crate::model::instruction::is_removal;
+use crate::model::rollup::ROLLUP;
+use crate::model::schedule::value_of;
 use crate::model::{Sequence, instruction};
 use crate::wire::internal::v1 as pb;
 
@@ -24,6 +26,8 @@ pub(crate) struct ExpiredSubjects {
     values: BTreeMap<String, Sequence>,
     /// Maps each subject to the sequence of its newest expired delete marker.
     markers: BTreeMap<String, Sequence>,
+    /// Maps each subject to the sequence of its newest expired rollup.
+    rollups: BTreeMap<String, Sequence>,
 }
 
 impl ExpiredSubjects {
@@ -33,10 +37,39 @@ impl ExpiredSubjects {
             let newest = self.markers.entry(record.subject.to_owned()).or_default();
             *newest = sequence.max(*newest);
         }
+        if value_of(record.headers, ROLLUP).is_some() {
+            let newest = self.rollups.entry(record.subject.to_owned()).or_default();
+            *newest = sequence.max(*newest);
+        }
         if !signals_deletion(record) {
             let newest = self.values.entry(record.subject.to_owned()).or_default();
             *newest = sequence.max(*newest);
         }
+    }
+
+    /// Deletes the predecessors of the expired rollups that the shard has inherited. A forced promotion can precede their
+    /// deletion, and they would become current again.
+    pub fn finish_rollups(
+        &self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        store: &mut MessageStore,
+        epoch_start: Sequence,
+    ) -> Result<(), ViewError> {
+        let mut replaced = Vec::new();
+        for (subject, rollup) in self.rollups.iter().filter(|(_, rollup)| **rollup < epoch_start) {
+            store.walk_before(view, subject, *rollup, |message| {
+                replaced.push(single(message.sequence));
+                if message.is_last {
+                    sink.drop_posting(store.shard(), subject, message.posting);
+                }
+                true
+            })?;
+        }
+        if replaced.is_empty() {
+            return Ok(());
+        }
+        store.delete_ranges(view, sink, replaced)
     }
 
     /// Builds a delete marker for each subject that needs one.
@@ -105,9 +138,15 @@ impl Retention {
         if history <= 1 {
             return Ok(());
         }
+        // After a forced promotion, a subject can exceed its history.
+        let count = if Feature::CompleteCopies.is_active(level) {
+            usize::MAX
+        } else {
+            history
+        };
         let mut hidden = Vec::new();
         for (subject, marker) in &expired.markers {
-            let mut values = store.newest_of_subject(view, subject, history)?;
+            let mut values = store.newest_of_subject(view, subject, count)?;
             // A subject that was written again after its delete marker keeps its history.
             if values.first().is_some_and(|newest| newest.sequence > *marker) {
                 continue;

@@ -10,6 +10,8 @@ pub(super) mod markers;
 mod ttl;
 
 use std::collections::BTreeMap;
+
+use mainstem_protocol::feature::Feature;
 use std::ops::Range;
 
 use super::budget::WorkBudget;
@@ -32,10 +34,9 @@ pub(super) struct Bounds {
     pub discard_new: bool,
     policy: RetentionPolicy,
     max_per_subject: usize,
+    discard_new_per_subject: bool,
     may_delete: bool,
-    /// A promoted work queue does not know yet whose acks count, so its scan waits. So do the size limits, which would
-    /// otherwise delete unfinished jobs in place of finished ones.
-    postpones_scan: bool,
+    awaits_consumers: bool,
     expires_by_ttl: bool,
     has_delete_markers: bool,
     compact_after_us: Option<u64>,
@@ -63,8 +64,9 @@ impl Bounds {
             discard_new: limits.discard == DiscardPolicy::New as i32,
             policy: config.retention(),
             max_per_subject: config.max_per_subject as usize,
+            discard_new_per_subject: config.discard_new_per_subject,
             may_delete,
-            postpones_scan: config.awaits_consumers && config.retention() == RetentionPolicy::WorkQueue,
+            awaits_consumers: config.awaits_consumers,
             expires_by_ttl: config.allow_ttl && !config.sealed,
             has_delete_markers: config.delete_marker_ttl_us != 0,
             compact_after_us: if may_delete { config.compact_after_us } else { None },
@@ -79,6 +81,8 @@ pub(super) struct Retention {
     bounds: Bounds,
     /// Sequences that remain to be scanned for messages that no consumer needs.
     unchecked: Range<u64>,
+    /// See [`Self::suspend_limits`].
+    limits_suspended: bool,
     /// How far the shard may exceed its size limits after a promotion.
     surplus: Surplus,
     /// The highest sequence of an expired delete marker, or 0 if there is none.
@@ -97,6 +101,7 @@ impl Retention {
         Self {
             bounds: Bounds::of(config),
             unchecked: record.unchecked_from..record.unchecked_upto,
+            limits_suspended: record.limits_suspended,
             surplus: Surplus {
                 messages: record.surplus_messages,
                 bytes: record.surplus_bytes,
@@ -111,6 +116,7 @@ impl Retention {
     pub fn save(&self, record: &mut pb::ShardRecord) {
         record.unchecked_from = self.unchecked.start;
         record.unchecked_upto = self.unchecked.end;
+        record.limits_suspended = self.limits_suspended;
         record.surplus_messages = self.surplus.messages;
         record.surplus_bytes = self.surplus.bytes;
         record.expired_marker = self.expired_marker;
@@ -118,11 +124,19 @@ impl Retention {
         record.next_due_us = self.next_ttl.map(TimeUs::get);
     }
 
-    /// Applies new settings. A change of the limits cancels the surplus.
-    pub fn configure(&mut self, old: &pb::ShardConfig, new: &pb::ShardConfig) {
+    /// Applies new settings. A lowered size limit applies in full, without its surplus.
+    pub fn configure(&mut self, old: &pb::ShardConfig, new: &pb::ShardConfig, level: u32) {
         self.update_bounds(new);
-        if new.limits != old.limits {
+        if !Feature::CompleteCopies.is_active(level) && new.limits != old.limits {
             self.surplus = Surplus::default();
+        }
+        let (old, new) = (old.limits.unwrap_or_default(), new.limits.unwrap_or_default());
+        let is_lowered = |old: Option<u64>, new: Option<u64>| new.unwrap_or(u64::MAX) < old.unwrap_or(u64::MAX);
+        if is_lowered(old.max_messages, new.max_messages) {
+            self.surplus.messages = 0;
+        }
+        if is_lowered(old.max_bytes, new.max_bytes) {
+            self.surplus.bytes = 0;
         }
     }
 
@@ -159,7 +173,7 @@ impl Retention {
         epoch_start: Sequence,
         work: &mut WorkBudget,
     ) -> Result<Trimmed, ViewError> {
-        if self.is_scanning_inherited(epoch_start, work.level()) {
+        if self.limits_suspended || self.is_scanning_inherited(epoch_start, work.level()) {
             return Ok(Trimmed::default());
         }
         store.trim(view, sink, Rule::Limits(self.size_limits(epoch_start)), work)
@@ -179,9 +193,9 @@ impl Retention {
     /// deleted batches, or continuing a scan for unneeded or excess messages.
     pub fn has_pending_work(&self, store: &MessageStore, epoch_start: Sequence) -> bool {
         let can_make_space = if self.is_cleaning_up() {
-            !self.bounds.postpones_scan
+            !self.postpones_scan()
         } else {
-            Rule::Limits(self.size_limits(epoch_start)).wants(store)
+            !self.limits_suspended && Rule::Limits(self.size_limits(epoch_start)).wants(store)
         };
         can_make_space || store.is_unsettled() || self.is_trimming_history(store)
     }

@@ -21,8 +21,8 @@ pub(crate) struct Delivery {
     pub items: Vec<pb::PublishItem>,
     /// Whether more messages are due than fit in one log entry.
     pub more: bool,
-    /// Whether the stream allows TTLs.
-    allows_ttl: bool,
+    /// Whether the copies get timers for their TTLs.
+    keeps_ttls: bool,
     bytes: usize,
     batch: BatchBuilder,
     /// The scheduled message from which the first message in `batch` was copied, or `None` if `batch` is empty.
@@ -37,9 +37,9 @@ struct Original {
 }
 
 impl Delivery {
-    pub(super) fn new(allows_ttl: bool) -> Self {
+    pub(super) fn new(keeps_ttls: bool) -> Self {
         Self {
-            allows_ttl,
+            keeps_ttls,
             ..Self::default()
         }
     }
@@ -152,7 +152,7 @@ impl Delivery {
         self.items.push(pb::PublishItem {
             batch,
             stream_revision: OWN_REVISION,
-            instructions: (timing.ttl_us > 0 && self.allows_ttl).then(|| pb::Instructions {
+            instructions: (timing.ttl_us > 0 && self.keeps_ttls).then(|| pb::Instructions {
                 ttls: vec![ttl],
                 ..pb::Instructions::default()
             }),

@@ -32,7 +32,7 @@ const DELIVERY_DELAY_MAX_US: u64 = 2_000_000;
 pub(super) struct Schedules {
     /// The earliest delivery time. That message may already have been deleted.
     next_delivery: Option<TimeUs>,
-    /// After a failover, the time up to which the previous writer cluster has delivered all repeating schedules.
+    /// The time up to which another writer cluster has delivered all repeating schedules.
     repeated_until: TimeUs,
     /// The scheduled messages that the current log entry has stored, as ascending sequence ranges. They are grouped by
     /// append time and timing.
@@ -99,28 +99,44 @@ impl Schedules {
         self.next_delivery = Some(self.next_delivery.map_or(at, |next| next.min(at)));
     }
 
-    /// Takes over delivery when this cluster becomes the writer. The previous writer is assumed to have delivered
-    /// everything that was due more than [`DELIVERY_DELAY_MAX_US`] before `clock`.
-    pub fn take_over(&mut self, clock: TimeUs) {
+    /// Assumes that another writer has delivered everything that was due more than [`DELIVERY_DELAY_MAX_US`] before
+    /// `clock`.
+    pub fn assume_delivered(&mut self, clock: TimeUs) {
         let before = clock.get().saturating_sub(DELIVERY_DELAY_MAX_US);
         self.repeated_until = self.repeated_until.max(TimeUs::new(before));
     }
 
-    /// Records which schedules a mirror's origin has delivered in `batches`. Returns the sequences of the one-time
-    /// scheduled messages that the mirror must now delete.
-    pub fn follow(&mut self, batches: &[pb::MirroredBatch], level: u32) -> Vec<Range<u64>> {
+    /// Returns a time up to which every repetition has been delivered. `last_time` is the shard's last append time.
+    pub fn repeated_until(&self, last_time: TimeUs) -> TimeUs {
+        let settled = last_time.get().saturating_sub(DELIVERY_DELAY_MAX_US);
+        let pending = self.next_delivery.map_or(u64::MAX, |next| next.get().saturating_sub(1));
+        self.repeated_until.max(TimeUs::new(settled.min(pending)))
+    }
+
+    /// Records which schedules a mirror's origin has delivered in the batches of `mirror`. Returns the sequences of the
+    /// one-time scheduled messages that the mirror must now delete.
+    ///
+    /// The original of a delivery that arrives as deleted is left to the feed's deletions, because it may be needed until
+    /// the mirror has the delivery's replacement.
+    pub fn follow(&mut self, mirror: &pb::Mirror, level: u32) -> Vec<Range<u64>> {
+        // A delivery may have been deleted before it could be mirrored.
+        match mirror.repeated_until_us {
+            _ if !Feature::CopiedTimers.is_active(level) => {}
+            Some(until) => self.repeated_until = self.repeated_until.max(TimeUs::new(until)),
+            None => self.assume_delivered(TimeUs::new(mirror.clock_us)),
+        }
         let mut originals = Vec::new();
-        for batch in batches {
+        for batch in &mirror.batches {
             let Some(number) = batch.producer.filter(|number| number.epoch == OF_SCHEDULE) else {
                 continue;
             };
             match number.sequence {
                 0 => self.repeated_until = self.repeated_until.max(TimeUs::new(batch.append_time_us)),
-                // A delivery that was deleted again replaces nothing, so the feed decides when its original is deleted.
                 count if Feature::CompleteCopies.is_active(level) => {
-                    let offsets = (0..batch.record_count).take_while(|offset| u64::from(*offset) < count);
-                    for offset in offsets.filter(|offset| batch.deleted.binary_search(offset).is_err()) {
-                        push_sequence(&mut originals, number.producer_id + u64::from(offset));
+                    for offset in (0..batch.record_count).take_while(|offset| u64::from(*offset) < count) {
+                        if batch.deleted.binary_search(&offset).is_err() {
+                            push_sequence(&mut originals, number.producer_id + u64::from(offset));
+                        }
                     }
                 }
                 count => originals.push(number.producer_id..number.producer_id.saturating_add(count)),
@@ -148,7 +164,9 @@ impl Schedules {
         work: &mut WorkBudget,
     ) -> Result<Delivery, ViewError> {
         let now = TimeUs::new(expire.due_us);
-        let mut delivery = Delivery::new(config.allow_ttl);
+        // A suspension only postpones the expiry. Mirrors cannot tell from a delivery that it has no timer.
+        let keeps_ttls = config.allow_ttl || Feature::CopiedTimers.is_active(work.level());
+        let mut delivery = Delivery::new(keeps_ttls);
         let Some(mut at) = self.due_for_delivery(config).filter(|next| *next <= now) else {
             return Ok(delivery);
         };
@@ -318,6 +336,14 @@ fn schedule_of(shard: ShardId, due: TimeUs, raw: &[u8]) -> Result<((TimeUs, Sequ
         .map_err(|error| ViewError(format!("shard {shard}: invalid schedule record at {due}: {error}")))?;
     let of_entry = (TimeUs::new(record.stamped_us), Sequence::new(record.posting));
     Ok((of_entry, record.schedule.unwrap_or_default()))
+}
+
+impl pb::MirroredBatch {
+    /// Returns whether the batch delivers one-time scheduled messages, and some of those deliveries are deleted.
+    pub fn has_deleted_deliveries(&self) -> bool {
+        let is_one_time = |number: pb::ProducerStamp| number.epoch == OF_SCHEDULE && number.sequence > 0;
+        !self.deleted.is_empty() && self.producer.is_some_and(is_one_time)
+    }
 }
 
 /// Encodes which scheduled messages a batch of copies delivers. The result is stored in the batch's producer field,

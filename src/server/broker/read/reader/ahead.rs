@@ -98,7 +98,8 @@ impl ShardReader {
             self.skipped_deleted |= !holes.is_empty();
             bytes -= size;
             if let Some((delivery, next)) = found {
-                (self.next, self.delivered_to, self.misses) = (next, next, 0);
+                (self.next, self.misses) = (next, 0);
+                self.depend_on(next);
                 messages = messages.saturating_sub(delivery.messages);
                 taken.push((delivery, next));
             } else {

@@ -12,13 +12,26 @@ use super::BackupHandler;
 use crate::ServiceError;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
-use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::internal as pb;
+use crate::wire::v1::RetentionPolicy;
 
 const CONCURRENT_SHARDS_MAX: usize = 16;
 
 /// Consumers by ID.
 type Consumers = BTreeMap<u64, pb::ConsumerRecord>;
+
+/// Returns whether a shard may keep the position of its consumer `own`, whose record in the first shard is `wanted`.
+fn is_position_usable(stream: &StreamView, own: &pb::ConsumerRecord, wanted: &pb::ConsumerRecord) -> bool {
+    // The reconciliation undoes a later reset, but the skipped messages must still exist then.
+    let deletes_on_ack = matches!(
+        stream.spec.retention(),
+        RetentionPolicy::Interest | RetentionPolicy::WorkQueue
+    );
+    if deletes_on_ack && !own.has_same_edits(wanted) {
+        return false;
+    }
+    !own.misses_reset_of(wanted) && own.filter_revision == wanted.filter_revision
+}
 
 impl BackupHandler {
     pub(super) async fn align_consumers(&self, stream: &StreamView) -> Result<(), ServiceError> {
@@ -26,7 +39,7 @@ impl BackupHandler {
         let Some((first, others)) = shards.split_first().filter(|(_, others)| !others.is_empty()) else {
             return Ok(());
         };
-        let wanted = self.consumers_of(first).await?;
+        let wanted = self.directory.records_of(first).await?;
         for shards in others.chunks(CONCURRENT_SHARDS_MAX) {
             let aligned = try_join_all(
                 shards
@@ -45,12 +58,12 @@ impl BackupHandler {
         access: &ShardAccess,
         wanted: &Consumers,
     ) -> Result<(), ServiceError> {
-        let mut own = self.consumers_of(access).await?;
+        let mut own = self.directory.records_of(access).await?;
         let count = own.len();
         own.retain(|id, own| {
-            wanted.get(id).is_some_and(|wanted| {
-                wanted.reset_revision <= own.reset_revision && wanted.filter_revision == own.filter_revision
-            })
+            wanted
+                .get(id)
+                .is_some_and(|wanted| is_position_usable(stream, own, wanted))
         });
         if own.len() < count {
             // A standby consumer cannot be reset or edited, so it is removed and created again.
@@ -68,24 +81,5 @@ impl BackupHandler {
             }
         }
         Ok(())
-    }
-
-    async fn consumers_of(&self, access: &ShardAccess) -> Result<Consumers, ServiceError> {
-        let mut all = Consumers::new();
-        let mut query = pb::RelayConsumerLook {
-            max: RECORDS_PER_QUERY,
-            ..pb::RelayConsumerLook::default()
-        };
-        loop {
-            let page = self.directory.query_consumers(access, query.clone()).await?.consumers;
-            let count = all.len();
-            for record in page.into_iter().filter_map(|report| report.consumer) {
-                query.after = record.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
-                all.insert(record.id, record);
-            }
-            if all.len() == count {
-                return Ok(all);
-            }
-        }
     }
 }

@@ -3,13 +3,16 @@
 //! Each batch needs its own frame, because a frame has one append time. The frames share everything else: the checks of
 //! the session, the memory reservation and the wake-up of the transport.
 
+use futures_util::future::try_join_all;
 use prost::Message as _;
 use tokio::time::Instant;
 
 use super::{End, Out, Output, Session, frame_of, response, unless_stalled};
+use crate::ServiceError;
 use crate::access::Rate;
 use crate::broker::read::reader::Delivery;
-use crate::outgoing::FramePermit;
+use crate::outgoing::{FramePermit, Gate};
+use crate::wire::v1;
 
 /// Maximum memory of the frames that are queued together.
 const GROUP_BYTES_MAX: u64 = 512 << 10;
@@ -17,6 +20,26 @@ const GROUP_BYTES_MAX: u64 = 512 << 10;
 const FRAME_BYTES: usize = 256;
 
 impl Session {
+    /// Returns the gate for a frame with the current cursor, which covers every shard.
+    async fn gate(&mut self) -> Option<Gate<Result<v1::ReadSessionResponse, ServiceError>>> {
+        let mut confirmations = Vec::new();
+        for (_, reader) in &mut self.readers {
+            confirmations.extend(reader.confirmation().await);
+        }
+        if confirmations.is_empty() {
+            return None;
+        }
+        Some(Box::pin(async {
+            Some(Err(try_join_all(confirmations).await.err()?.into()))
+        }))
+    }
+
+    /// Sends a frame that has the current cursor, but no messages.
+    pub(super) async fn send_position(&mut self, frame: Out, output: &Output) -> Result<(), End> {
+        let gate = self.gate().await;
+        unless_stalled(output, output.send_after(gate, vec![Ok(response(frame))], None)).await
+    }
+
     /// Sends `first`, which the reader at `index` has just returned, and as many of that reader's prefetched batches as
     /// the credit, the rate limit's `burst` and `permit` allow. Returns the size of the batches.
     pub(super) async fn deliver(
@@ -50,9 +73,7 @@ impl Session {
             (cursor.next[index].1, cursor.marks[index]) = (next, reader.epoch_token_at(next));
             frames.push(Ok(response(Out::Batch(frame_of(*shard, delivery, cursor.encode())))));
         }
-        let gate = reader.confirmation().map(|confirmation| -> crate::outgoing::Gate<_> {
-            Box::pin(async { Some(Err(confirmation.await.err()?.into())) })
-        });
+        let gate = self.gate().await;
         self.credit.spend(messages, bytes);
         self.context.charge_session(Rate::Read, bytes);
         self.handler.broker.metrics().record_read(messages, bytes);

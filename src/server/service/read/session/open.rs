@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::{Credit, End, Format, In, Out, Output, Session, position, resync, send};
+use super::snapshot_end::SnapshotEnd;
+use super::{Credit, End, Format, In, Out, Output, Session, position, resync};
 use crate::base::reason;
-use crate::broker::ShardAccess;
 use crate::broker::read::reader::ShardReader;
-use crate::model::Sequence;
 use crate::read::{ReadHandler, consistency_of, filters_of, read_permission, resolve_start, unverified_epoch};
 use crate::wire::v1;
 use crate::{Input, RequestContext, ServiceError};
@@ -53,19 +52,22 @@ pub(super) async fn open(
             Err(error) => handler.resolver.refresh_view_or_fail(error, &mut retries).await?,
         }
     };
+    let mut ends = Vec::new();
+    for (access, next) in accesses.iter().zip(&starts) {
+        ends.push(SnapshotEnd::find(&handler.broker, &stream, &open, access, *next).await?);
+    }
     let mut readers: Vec<(u32, ShardReader)> = accesses
         .iter()
-        .zip(&starts)
-        .map(|(access, next)| {
+        .zip(starts.iter().zip(&ends))
+        .map(|(access, (next, end))| {
             let reader = handler
                 .broker
                 .replicas()
                 .reader(access, *next, filters.clone())
                 .with_consistency(consistency);
             let mut reader = reader.with_unverified_epoch(unverified_epoch(open.start.as_ref(), access, *next));
-            if let Some(watch) = &open.watch {
-                let end = snapshot_end(watch, open.start.as_ref(), access, *next);
-                reader = reader.watching(&stream, access.place, end, watch.history);
+            if let (Some(watch), Some(end)) = (&open.watch, end) {
+                reader = reader.watching(&stream, access.place, end.sequence, watch.history);
             }
             if format == Format::Decoded {
                 reader = reader.decoding();
@@ -81,7 +83,7 @@ pub(super) async fn open(
         reader.check_tier().await.map_err(ServiceError::from)?;
     }
     let credit = open.credit.unwrap_or_default();
-    let session = Session {
+    let mut session = Session {
         handler: handler.clone(),
         context,
         stream,
@@ -100,32 +102,15 @@ pub(super) async fn open(
     };
     tracing::debug!(user = session.context.user(), "opened a read session");
     let readers = session.readers.iter();
-    let ends = readers
-        .clone()
-        .filter_map(|(shard, r)| Some(position(*shard, r.snapshot_end()?)));
+    let opaque = ends.iter().flatten().filter_map(SnapshotEnd::epoch_entry);
+    let opaque = opaque.chain(session.resync.entries());
     let opened = v1::ReadOpened {
-        snapshot_end: ends.chain(session.resync.entries()).collect(),
+        snapshot_end: ends.iter().flatten().map(SnapshotEnd::entry).chain(opaque).collect(),
         stream_id: session.stream.id.to_string(),
         epoch: session.stream.epoch.get(),
         positions: readers.map(|(shard, r)| position(*shard, r.next())).collect(),
         cursor: session.cursor(),
     };
-    send(output, Out::Opened(opened)).await?;
+    session.send_position(Out::Opened(opened), output).await?;
     Ok(session)
-}
-
-/// For a watch that reads a shard from `next`, returns the sequence at which the snapshot of current values ends and
-/// live changes begin.
-fn snapshot_end(
-    watch: &v1::ReadWatch,
-    start: Option<&v1::StartPosition>,
-    access: &ShardAccess,
-    next: Sequence,
-) -> Sequence {
-    let resumed = watch.snapshot_end.iter().find(|end| end.shard == access.place.index);
-    match (resumed, start.and_then(|start| start.at.as_ref())) {
-        (Some(end), _) => Sequence::new(end.sequence),
-        (None, None | Some(v1::start_position::At::Beginning(_))) => access.positions().tail,
-        (None, Some(_)) => next,
-    }
 }
