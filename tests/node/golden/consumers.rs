@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mainstem::client::proto::{Ack, AckKind, ConsumerSharing, ConsumerSpec, RetentionPolicy, StreamSpec};
 use mainstem::client::{BucketSettings, Client, ClientConfig, Message};
@@ -163,15 +163,19 @@ async fn write_golden_consumers() {
 
 /// Consumes and acknowledges all remaining messages, and returns their sequences.
 async fn consume_remaining(client: &Client, stream: &str, consumer: &str) -> Vec<u64> {
+    // The node distrusts a wall clock that is far ahead of the archive, and resumes from the time that it last recorded.
+    // That time precedes the last deliveries, so their ack waits take longer than usual.
+    let deadline = Instant::now() + Duration::from_secs(30);
     let mut all = Vec::new();
     let mut acks = Vec::new();
     loop {
-        // Wait longer than the ack wait, so that pending messages are redelivered.
-        let wait = Duration::from_millis(1_500);
+        let wait = Duration::from_millis(100);
         let found = client.consume(stream, consumer, acks, 100, wait).await.unwrap();
-        if found.is_empty() {
+        let state = client.get_consumer(stream, consumer).await.unwrap().shards.remove(0);
+        if found.is_empty() && state.pending == 0 && state.backlog == Some(0) {
             return all;
         }
+        assert!(Instant::now() < deadline, "{consumer}: {state:?}");
         let sequences = found.iter().map(|delivery| delivery.message.as_ref().unwrap().sequence);
         let sequences: Vec<_> = sequences.collect();
         acks = sequences.iter().map(|at| ack(*at, AckKind::Done)).collect();
