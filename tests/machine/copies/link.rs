@@ -53,6 +53,10 @@ impl FeedSource for Source {
         self.shard.borrow().machine.config().allow_ttl
     }
 
+    fn allows_schedules(&self) -> bool {
+        self.shard.borrow().machine.config().allow_schedules
+    }
+
     fn duplicate_window_us(&self) -> u64 {
         self.shard.borrow().machine.duplicate_window_us()
     }

@@ -21,6 +21,7 @@ mod edits;
 mod expiry;
 mod link;
 mod model;
+mod schedules;
 mod shard;
 mod workload;
 mod world;

@@ -179,15 +179,19 @@ impl ShardMachine {
         }
     }
 
-    /// Withholds confirmations from a delivery that arrives as deleted, until the feed has deleted its schedule. After a
-    /// promotion, that schedule would be delivered again, and could overwrite an acknowledged value.
-    pub(super) fn hold_for_schedules(&mut self, mirror: &pb::Mirror) {
-        let tail = self.tail().get();
-        for batch in mirror.batches.iter().filter(|batch| batch.base >= tail) {
+    /// Withholds confirmations from a message that may have deleted a scheduled one, until the feed has sent the deletions.
+    /// After a promotion, the scheduled message would be delivered, and could overwrite an acknowledged value.
+    ///
+    /// The batches of `mirror` from the sequence `from` on have just been stored.
+    pub(super) fn hold_for_schedules(&mut self, mirror: &pb::Mirror, from: Sequence) {
+        let has_schedules = mirror.has_schedules && self.schedules.has_timers();
+        // A promotion enforces a limit of 1 before it delivers anything.
+        let displaces = self.config.max_per_subject > 1;
+        for batch in mirror.batches.iter().filter(|batch| batch.base >= from.get()) {
             if mirror.replaced_below == 0 {
                 // The origin runs an earlier release, which does not report when it has sent the deletions.
                 self.release_hold(u64::MAX);
-            } else if batch.has_deleted_deliveries() {
+            } else if has_schedules && (displaces || batch.may_replace_schedules()) {
                 let state = &mut self.confirmation;
                 if state.held_from == state.held_upto {
                     state.held_from = batch.base;
@@ -197,7 +201,7 @@ impl ShardMachine {
         }
     }
 
-    /// Ends the hold for the deliveries below `tail`.
+    /// Ends the hold for the messages below `tail`.
     pub(super) fn release_hold(&mut self, tail: u64) {
         let state = &mut self.confirmation;
         if tail < state.held_upto {

@@ -177,6 +177,10 @@ pub fn for_stored_batch(
         let wait = parse_schedule(stream, &record, record.subject).ok().flatten();
         let wait = if has_schedules { wait } else { None };
         builder.push(ttl, wait, record.position);
+        if has_schedules {
+            // A mirror must know that the record may have deleted a scheduled message.
+            let _ = builder.rollups.add(stream, &record);
+        }
     }
     builder.instructions()
 }

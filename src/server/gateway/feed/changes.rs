@@ -65,7 +65,7 @@ pub struct ChangeFeed<S> {
     floor: Sequence,
     removed: Option<PendingDeletions>,
     deletions: DeletionQueue,
-    /// The end of the deliveries that the mirror may have received as deleted. It confirms them only after a report of sent
+    /// The end of the messages that may have deleted scheduled ones. The mirror confirms them only after a report of sent
     /// deletions has reached this tail.
     held_upto: Sequence,
     /// The last report of sent deletions.
@@ -248,7 +248,8 @@ impl<S: FeedSource> ChangeFeed<S> {
         if let Some(last) = batches.last() {
             self.sent = Sequence::new(last.base).plus(stored_count(last));
         }
-        if batches.iter().any(pb::MirroredBatch::has_deleted_deliveries) {
+        let has_schedules = self.has_schedules(&at, &batches);
+        if has_schedules && !batches.is_empty() {
             self.held_upto = self.held_upto.max(self.sent);
             self.reported = pb::DeletionsSent::default();
         }
@@ -277,14 +278,23 @@ impl<S: FeedSource> ChangeFeed<S> {
             bytes: at.bytes,
             last_time_us: at.last_time.map_or(0, |time| time.get()),
             repeated_until_us: at.repeated_until.map(|time| time.get()),
+            has_schedules,
             // The settings may have changed since `at` was sampled.
-            has_schedules: at.has_schedules || self.source.positions().has_schedules,
             has_ttls: self.source.allows_ttls() || at.has_ttls || self.source.positions().has_ttls,
             duplicate_window_us: Some(duplicate_window_us),
             expired_marker,
             deletions_sent: self.deletions_sent(expired_marker),
             ..pb::FollowFrame::default()
         }
+    }
+
+    /// Returns whether the shard or the receiving cluster may have scheduled messages. The latter can still have those
+    /// that the shard has deleted or delivered.
+    fn has_schedules(&self, at: &Positions, batches: &[pb::MirroredBatch]) -> bool {
+        at.has_schedules
+            || self.source.positions().has_schedules
+            || self.source.allows_schedules()
+            || batches.iter().any(pb::MirroredBatch::is_delivery)
     }
 
     /// Returns the next page of deleted messages to report. Call this before reading the batches that are sent with the
@@ -296,7 +306,7 @@ impl<S: FeedSource> ChangeFeed<S> {
         self.deletions.next_page(&mut self.source).await
     }
 
-    /// Reports purges, expired delete markers and deleted deliveries to a mirror once it has the resulting deletions. A
+    /// Reports purges, expired delete markers and replaced schedules to a mirror once it has the resulting deletions. A
     /// watch that reloaded earlier would still find the deleted values there.
     fn deletions_sent(&mut self, expired_marker: u64) -> Option<pb::DeletionsSent> {
         if self.purges.is_none() || !Feature::WatchResync.is_active(self.source.level()) {

@@ -20,6 +20,8 @@ pub trait FeedSource {
 
     fn allows_ttls(&self) -> bool;
 
+    fn allows_schedules(&self) -> bool;
+
     /// Returns the longest deduplication window that may be in force.
     fn duplicate_window_us(&self) -> u64;
 
@@ -93,6 +95,10 @@ impl FeedSource for ClusterShard {
 
     fn allows_ttls(&self) -> bool {
         self.stream().is_some_and(|stream| stream.spec.allow_ttl)
+    }
+
+    fn allows_schedules(&self) -> bool {
+        self.stream().is_some_and(|stream| stream.spec.allow_schedules)
     }
 
     fn duplicate_window_us(&self) -> u64 {

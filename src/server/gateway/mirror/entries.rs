@@ -129,6 +129,7 @@ impl Entries {
             complete_at: frame.complete_at,
             replaced_below: frame.replaced_below,
             lost_backlog: frame.lost_backlog,
+            has_schedules: frame.has_schedules,
             origin_tail: origin_tail(frame),
             floor: frame.floor,
             batches,

@@ -55,9 +55,9 @@ impl ShardMachine {
             self.track_first_copy(mirror.origin_tail);
             self.note_replacements(mirror.replaced_below.min(mirror.origin_tail));
             self.add_lost_backlog(mirror.lost_backlog.unwrap_or_default());
-            self.hold_for_schedules(mirror);
         }
         self.await_replacements(level, mirror.complete_at);
+        let old_tail = self.store.tail();
         let trimmed = self.at_level(level, |shard| {
             let mut applier = MirrorApplier {
                 config: &shard.config,
@@ -70,6 +70,9 @@ impl ShardMachine {
             };
             applier.apply(view, sink, shard.clock, level, mirror)
         })?;
+        if Feature::CompleteCopies.is_active(level) {
+            self.hold_for_schedules(mirror, old_tail);
+        }
         if Feature::WatchResync.is_active(level)
             && !trimmed.more
             && let Some(sent) = mirror.deletions_sent

@@ -339,10 +339,20 @@ fn schedule_of(shard: ShardId, due: TimeUs, raw: &[u8]) -> Result<((TimeUs, Sequ
 }
 
 impl pb::MirroredBatch {
-    /// Returns whether the batch delivers one-time scheduled messages, and some of those deliveries are deleted.
-    pub fn has_deleted_deliveries(&self) -> bool {
-        let is_one_time = |number: pb::ProducerStamp| number.epoch == OF_SCHEDULE && number.sequence > 0;
-        !self.deleted.is_empty() && self.producer.is_some_and(is_one_time)
+    /// Returns whether the batch delivers scheduled messages.
+    pub fn is_delivery(&self) -> bool {
+        self.producer.is_some_and(|number| number.epoch == OF_SCHEDULE)
+    }
+
+    /// Returns whether the batch may have deleted a scheduled message in a way that a mirror does not repeat. A deleted
+    /// message counts, because its headers may have been erased.
+    pub(super) fn may_replace_schedules(&self) -> bool {
+        let replaces = |instructions: &pb::Instructions| {
+            !instructions.replace_subject.is_empty()
+                || !instructions.replace_all.is_empty()
+                || instructions.schedules.iter().any(|schedule| schedule.replaces)
+        };
+        !self.deleted.is_empty() || self.instructions.as_ref().is_some_and(replaces)
     }
 }
 
