@@ -381,6 +381,12 @@ impl Deduplication {
         known
     }
 
+    /// Counts the ID of a mirrored message as purged, because the origin has forgotten it. A mirror of this copy would
+    /// otherwise take the ID from the batch.
+    pub fn count_skipped_id(&mut self, level: u32) {
+        self.ids_purged += u64::from(Feature::CompleteCopies.is_active(level));
+    }
+
     /// See [`IdWindow::insert_mirrored`].
     pub fn insert_mirrored_id(&mut self, level: u32, id: &str, sequence: Sequence) {
         self.ids.insert_mirrored(level, id, sequence);

@@ -280,14 +280,13 @@ impl MirrorApplier<'_> {
             }
             // Keep the message IDs of deleted messages too, because a producer that has not received its response yet
             // may retry.
-            if remembers_ids
-                && let Some(id) = brief.message_id
-                && !known.is_forgotten(next)
-                && let Ok(id) = std::str::from_utf8(id)
-            {
-                self.dedup.insert_mirrored_id(self.store.level(), id, next);
-            } else if remembers_ids && !known.is_forgotten(next) {
-                self.dedup.insert_deleted_id(&self.deleted_ids, next);
+            let id = brief.message_id.and_then(|id| std::str::from_utf8(id).ok());
+            match id {
+                _ if !remembers_ids => {}
+                Some(_) if known.is_forgotten(next) => self.dedup.count_skipped_id(self.store.level()),
+                None if known.is_forgotten(next) => {}
+                Some(id) => self.dedup.insert_mirrored_id(self.store.level(), id, next),
+                None => self.dedup.insert_deleted_id(&self.deleted_ids, next),
             }
             next = next.plus(1);
         }
