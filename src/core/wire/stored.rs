@@ -37,6 +37,11 @@ impl pb::MirroredBatch {
         }
     }
 
+    /// Returns whether the batch stands for a gap in a mirror, and so has lost the producers of the original batches.
+    pub fn is_placeholder(&self) -> bool {
+        self.term == 0 && self.producer.is_none() && self.deleted.len() == self.record_count as usize
+    }
+
     pub fn to_stored(&self) -> StoredBatch {
         StoredBatch {
             base: Sequence::new(self.base),

@@ -27,12 +27,16 @@ def string(text: str) -> bytes:
 
 class KafkaProducer:
     def __init__(self, address: str, topic: str) -> None:
-        self._port = int(address.rpartition(":")[2])
+        self.connect(address)
         self._topic = string(topic)
         self._time_ms = int(time.time() * 1000)
         response = self._call(INIT_PRODUCER_ID, 0, struct.pack(">hi", NULL, TIMEOUT_MS))
         _, error, self._id, self._epoch = struct.unpack(">ihqh", response)
         assert error == 0
+
+    def connect(self, address: str) -> None:
+        """Sends the following requests to another node."""
+        self._port = int(address.rpartition(":")[2])
 
     def produce(self, sequence: int) -> tuple[int, int]:
         """Sends a batch of one record to partition 0, and returns the error code and the offset."""

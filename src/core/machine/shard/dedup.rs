@@ -424,6 +424,18 @@ impl Deduplication {
             }
             self.write_ids(sink, Sequence::new(gap.start.max(*at)), time);
         }
+        self.follow_gap_producers(sink, config, level, page, gap);
+    }
+
+    /// Records the producers of the sequences in `gap`, whose batches the origin does not have.
+    pub fn follow_gap_producers(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        config: &pb::ShardConfig,
+        level: u32,
+        page: &pb::DedupPage,
+        gap: Range<u64>,
+    ) {
         let shard = self.shard;
         for batch in page.batches.iter().filter(|batch| gap.contains(&batch.first)) {
             self.producers

@@ -269,6 +269,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             epochs: epochs.stored().to_vec(),
             floor: self.floor.get(),
             tail: at.tail.get(),
+            whole_tail: at.standby.initial_tail.get(),
             complete_at: self.complete_at,
             replaced_below: at.standby.replaced_below.get(),
             purged_below: at.standby.purged_below.get(),
@@ -353,9 +354,10 @@ impl<S: FeedSource> ChangeFeed<S> {
         let end_of = |batch: &pb::MirroredBatch| batch.base + stored_count(batch);
         let has_gap = self.dedup_sent < start && start <= frame.floor;
         let has_holes = |batch: &&pb::MirroredBatch| !batch.deleted.is_empty();
+        let last_placeholder = frame.batches.iter().rfind(|batch| batch.is_placeholder());
         let range = pb::DedupRange {
             from: if has_gap { self.dedup_sent } else { start },
-            trimmed_upto: start,
+            trimmed_upto: last_placeholder.map_or(start, end_of),
             upto: frame.batches.iter().rfind(has_holes).map_or(start, end_of),
         };
         self.dedup_sent = frame.batches.last().map_or(start, end_of);
@@ -380,6 +382,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             let rest = self.source.dedup_page(rest).await?;
             page.upto = rest.upto;
             page.ids.extend(rest.ids);
+            page.batches.extend(rest.batches);
         }
         if page.upto < range.upto {
             let covered = frame.batches.partition_point(|batch| batch.base < page.upto);
@@ -396,7 +399,7 @@ impl<S: FeedSource> ChangeFeed<S> {
                 replaced_below: frame.replaced_below,
                 purged_below: frame.purged_below,
                 lost_backlog: frame.lost_backlog,
-                whole_tail: frame.tail,
+                whole_tail: frame.tail.max(frame.whole_tail),
                 acknowledged_tail: frame.acknowledged_tail,
                 floor,
                 tail,

@@ -231,6 +231,14 @@ impl MirrorApplier<'_> {
                 self.retention.collect_ttls(&instructions.ttls, &batch);
                 self.schedules.collect(&instructions.schedules, &batch);
             }
+            let level = self.store.level();
+            if Feature::CompleteCopies.is_active(level)
+                && mirrored.is_placeholder()
+                && let Some(page) = &mirror.dedup
+            {
+                let gap = batch.base.get()..batch.end().get();
+                self.dedup.follow_gap_producers(sink, self.config, level, page, gap);
+            }
             if self
                 .store_mirrored_batch(sink, base, batch, (&mirrored.deleted, known), subjects)?
                 .is_none()

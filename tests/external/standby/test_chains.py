@@ -1,0 +1,84 @@
+"""A mirror of a mirror has the state of the writer: `eu` writes, `us` mirrors `eu`, and `ap` mirrors `us`."""
+
+import os
+
+import pytest
+
+from deployment import create_stream, eventually
+from kafka_producer import KafkaProducer
+from servers import ANY_PORT
+
+FILLERS = 12
+
+
+@pytest.fixture
+def chain(deployment):
+    eu, us, ap = (deployment.add(name, "--kafka-listen", ANY_PORT) for name in ("eu", "us", "ap"))
+    us.protect(eu)
+    return eu, us, ap
+
+
+def start_backlog(deployment, chain, **settings):
+    eu, us, ap = chain
+    create_stream(eu, us, "orders", "quorum", **settings)
+    ap.client.create_mirror("orders", "us")
+    eu.client.publish("orders.first", "first")
+    eventually(lambda: ap.tail("orders") == 2)
+    feed = deployment.feed(eu, us)
+    feed.set(held=True)
+    feed.disconnect()
+
+
+def fill(eu):
+    """Publishes more than one frame holds."""
+    for index in range(FILLERS):
+        eu.client.publish(f"orders.filler{index}", os.urandom(500_000))
+
+
+def promote_last_mirror(deployment, chain):
+    eu, us, ap = chain
+    feed = deployment.feed(eu, us)
+    feed.disconnect()
+    feed.set(rate=6_000_000)
+    eventually(lambda: ap.tail("orders") == eu.tail("orders"))
+    deployment.lose(eu)
+    deployment.lose(us)
+    ap.client.promote_mirror("orders", force=True)
+
+
+def test_id_that_was_purged_in_a_backlog_is_reusable(deployment, chain):
+    eu, _, ap = chain
+    start_backlog(deployment, chain)
+    fill(eu)
+    eu.client.publish("orders.a", "wrong", id="a")
+    eu.run("stream purge orders --filter orders.a --yes")
+    promote_last_mirror(deployment, chain)
+
+    assert not ap.client.publish("orders.a", "corrected", id="a").duplicate
+
+
+def test_producer_of_a_placeholder_is_remembered(deployment, chain):
+    eu, _, ap = chain
+    start_backlog(deployment, chain, allow_rollup=True, max_messages=FILLERS)
+    producer = KafkaProducer(eu.nodes[0].kafka, "orders")
+    first = producer.produce(0)
+    fill(eu)
+    promote_last_mirror(deployment, chain)
+
+    producer.connect(ap.nodes[0].kafka)
+    assert producer.produce(0) == first
+
+
+def test_mirror_of_an_unfinished_mirror_has_never_been_complete(deployment):
+    eu, us, ap = (deployment.add(name) for name in ("eu", "us", "ap"))
+    eu.client.create_stream("orders")
+    fill(eu)
+    feed = deployment.feed(eu, us)
+    feed.set(allowance=3_500_000)
+    us.client.create_mirror("orders", "eu")
+    eventually(feed.is_exhausted)
+    eventually(lambda: ap.client.create_mirror("orders", "us"))
+    eventually(lambda: ap.tail("orders") == us.tail("orders") > 1)
+
+    plan = "region failover --from us orders --force --dry-run"
+    eventually(lambda: "never been complete" in ap.run(plan, succeeds=None), 5)
