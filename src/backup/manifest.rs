@@ -14,7 +14,7 @@ use super::store::Store;
 
 pub(super) const PREFIX: &str = "runs";
 /// The newest version of the manifest and object formats. Adding a field that older releases can ignore does not change it.
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 3;
 /// The version of a run that every release can restore.
 pub(super) const FIRST_FORMAT: u32 = 1;
 pub(super) const NAME_LENGTH_MAX: usize = 64;
@@ -198,10 +198,8 @@ impl RunId {
     }
 
     pub(super) async fn write(&self, store: &Store, manifest: &Manifest) -> Result<(), Error> {
-        // Older releases would look up a subject in only one shard, and would never compact.
-        let mut specs = manifest.streams.iter().filter_map(|stream| stream.decode_spec().ok());
-        let is_newer = specs.any(|spec| spec.overrides_partitioning() || spec.compact_after_us.is_some());
-        let format = if is_newer { FORMAT } else { FIRST_FORMAT };
+        let specs = manifest.streams.iter().filter_map(|stream| stream.decode_spec().ok());
+        let format = specs.map(|spec| format_for(&spec)).max().unwrap_or(FIRST_FORMAT);
         store.put(&self.key(), encode(manifest, format).into()).await
     }
 
@@ -227,6 +225,19 @@ impl RunId {
     /// Like [`inspect`](Self::inspect), but damage is a failure.
     pub(super) async fn read(&self, store: &Store) -> Result<Manifest, Error> {
         Ok(self.inspect(store).await??)
+    }
+}
+
+/// Returns the lowest format whose readers restore a stream correctly.
+fn format_for(spec: &StreamSpec) -> u32 {
+    if spec.compact_by_key {
+        // Earlier releases would compact by subject.
+        3
+    } else if spec.overrides_partitioning() || spec.compact_after_us.is_some() {
+        // Earlier releases would look up a subject in only one shard, and would never compact.
+        2
+    } else {
+        FIRST_FORMAT
     }
 }
 

@@ -168,6 +168,7 @@ features! {
     CopiedTimers = 6, "A delivery keeps its TTL while TTLs are suspended, and a mirror learns which repetitions were delivered.";
     LastMarker = 6, "Compaction keeps a delete marker that is the last message of its shard.";
     KafkaConfig = 6, "A Kafka topic keeps its settings as they were declared, and can use `LogAppendTime`.";
+    KeyCompaction = 6, "`--compact-by-key`, with which compaction can be enabled later";
 }
 
 #[cfg(test)]

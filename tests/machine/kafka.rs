@@ -36,6 +36,29 @@ fn item(messages: &[(u32, bool)]) -> pb::PublishItem {
     }
 }
 
+/// Builds a batch like [`item`], in which each message has one of the forms that a key can have.
+fn keyed_item(messages: &[(u32, bool)], rng: &mut StdRng) -> pb::PublishItem {
+    let mut builder = BatchBuilder::new();
+    for (key, is_marker) in messages {
+        let headers: &[(&str, &[u8])] = if *is_marker { &[("KV-Operation", b"DEL")] } else { &[] };
+        let subjects = [format!("s.{key}"), format!("old.{key}"), "s".into(), "s.0".into()];
+        let form = rng.random_range(0..subjects.len());
+        let key = key.to_string();
+        builder
+            .push(&RecordFields {
+                subject: &subjects[form],
+                key: (form > 0 || rng.random()).then_some(key.as_bytes()),
+                headers,
+                ..Default::default()
+            })
+            .unwrap();
+    }
+    pb::PublishItem {
+        batch: builder.build(Codec::None).unwrap(),
+        ..Default::default()
+    }
+}
+
 fn retained(replica: &Replica) -> Vec<u64> {
     replica
         .store
@@ -44,13 +67,14 @@ fn retained(replica: &Replica) -> Vec<u64> {
 
 #[test]
 fn compaction_matches_its_model() {
-    for seed in seeds(30) {
+    for (seed, by_key) in seeds(30).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut rng = StdRng::seed_from_u64(seed);
         let (delay, ttl) = (rng.random_range(1..16), rng.random_range(0..16) * (seed % 2));
         let mut replica = replica(pb::ShardConfig {
             compact_after_us: Some(delay),
             tombstone_ttl_us: Some(ttl),
             trim_batches_max: Some(rng.random_range(1..9)),
+            key_prefix: by_key.then(|| "s".into()),
             ..Default::default()
         });
         replica.level = 6;
@@ -59,7 +83,9 @@ fn compaction_matches_its_model() {
             now += rng.random_range(1..6);
             let messages =
                 Vec::from_iter((0..rng.random_range(0..8)).map(|_| (rng.random_range(0..6), rng.random_bool(0.2))));
-            replica.publish_items(now, messages.chunks(3).map(item).collect());
+            let batches = messages.chunks(3);
+            let items = batches.map(|some| if by_key { keyed_item(some, &mut rng) } else { item(some) });
+            replica.publish_items(now, items.collect());
             log.extend(messages.into_iter().map(|(key, is_marker)| (key, is_marker, now)));
             if rng.random_bool(0.3) {
                 replica.restart();
@@ -80,6 +106,15 @@ fn compaction_matches_its_model() {
                 (expected.clone(), expected.len() as u64),
                 "seed {seed}"
             );
+            // The subject index still lists every retained message.
+            let floor = replica.shard().floor();
+            let subjects = replica
+                .store
+                .retained_as(floor, |sequence, record| (record.subject.to_owned(), sequence));
+            for (subject, last) in std::collections::BTreeMap::from_iter(subjects) {
+                let found = replica.shard().last_by_subject(&replica.store, &subject).unwrap();
+                assert_eq!(found.map(|found| found.get()), Some(last), "seed {seed}");
+            }
             // A deadline is postponed by a sixteenth of its delay.
             assert!(before == expected || due.unwrap().get() <= now + 1, "seed {seed}");
             assert!(

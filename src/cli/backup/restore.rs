@@ -11,6 +11,7 @@ use super::rate;
 use super::selection::Selection;
 use crate::client::BucketName;
 use crate::client::Client;
+use crate::client::proto::StreamSpec;
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -144,7 +145,8 @@ impl RestoreArgs {
         while let Some((plan, result)) = results.next().await {
             match result {
                 Ok(restored) => {
-                    let warnings = warnings(plan, &restored);
+                    let mut warnings = warnings(plan, &restored);
+                    warnings.extend(adapt_compaction(&client, plan, &restored).await);
                     describe(&restored, &warnings);
                     warn_of_disabled_settings(plan, &restored);
                     report.streams.push(StreamReport { restored, warnings });
@@ -308,10 +310,28 @@ fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
             restored.stream, restored.namespace
         ));
     }
-    if restored.stream != plan.spec.name && plan.spec.compact_after_us.is_some() {
-        warnings.push("the messages keep their subjects, so new messages and tombstones do not replace them; restore the stream under its own name to write to it".into());
-    }
     warnings
+}
+
+/// Makes a renamed topic compare keys, because its messages keep their subjects. Returns a warning if a renamed stream still
+/// compares subjects.
+async fn adapt_compaction(client: &Client, plan: &StreamPlan, restored: &RestoredStream) -> Option<String> {
+    if restored.stream == plan.spec.name || plan.spec.compact_after_us.is_none() || plan.spec.compact_by_key {
+        return None;
+    }
+    let spec = StreamSpec {
+        namespace: restored.namespace.clone(),
+        name: restored.stream.clone(),
+        compact_by_key: true,
+        ..StreamSpec::default()
+    };
+    let paths = vec!["compact_by_key".to_owned()];
+    if plan.spec.explicit_shards && client.update_stream(spec, paths, None).await.is_ok() {
+        return None;
+    }
+    let warning = "the messages keep their subjects, so new messages and tombstones do not replace them; if they have keys, \
+        run `mainstem stream edit --compact-by-key`";
+    Some(warning.to_owned())
 }
 
 /// Converts the error of one stream. Any error but [`Error::PartlyRestored`] occurred before data was sent.

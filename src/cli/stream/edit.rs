@@ -55,7 +55,12 @@ impl Edit {
     }
 
     pub(super) fn changes_limits(&self) -> bool {
-        let others = ["max_per_subject", "compact_after_us", "tombstone_ttl_us"];
+        let others = [
+            "max_per_subject",
+            "compact_after_us",
+            "compact_by_key",
+            "tombstone_ttl_us",
+        ];
         self.paths
             .iter()
             .any(|path| path.starts_with("limits.") || others.contains(&path.as_str()))

@@ -129,13 +129,19 @@ fn excess_history(stream: &Stream, shard: &Shard, max: u32) -> u64 {
     }
 }
 
-/// Returns whether the edit shortens the time for which replaced messages or delete markers are kept.
+/// Returns whether the edit replaces more messages, or shortens the time for which they or delete markers are kept.
 fn compacts_sooner(stream: &Stream, edit: &Edit) -> bool {
     let is_shorter = |before: Option<u64>, after: Option<u64>| after.is_some_and(|us| us < before.unwrap_or(u64::MAX));
     stream.spec.as_ref().is_some_and(|before| {
-        before.compact_after_us.is_some()
-            && (is_shorter(before.compact_after_us, edit.spec.compact_after_us)
-                || is_shorter(before.tombstone_ttl_us, edit.spec.tombstone_ttl_us))
+        let changes_rules = is_shorter(before.tombstone_ttl_us, edit.spec.tombstone_ttl_us)
+            || (edit.spec.compact_by_key && !before.compact_by_key);
+        // The server rejects any other attempt to enable compaction.
+        let may_enable = before.compact_by_key || edit.spec.compact_by_key;
+        let is_sooner = is_shorter(before.compact_after_us, edit.spec.compact_after_us);
+        match before.compact_after_us {
+            Some(_) => is_sooner || changes_rules,
+            None => is_sooner && may_enable,
+        }
     })
 }
 

@@ -229,8 +229,11 @@ impl StreamConfig {
         "local_bytes": fn local_bytes(spec, bytes: impl Into<Option<u64>>) { spec.local_bytes = bytes.into(); }
         /// Lets producers choose the shard. Kafka producers need this if there are several shards.
         "explicit_shards": fn explicit_shards(spec, explicit: bool) { spec.explicit_shards = explicit; }
-        /// Deletes the earlier messages of a subject once a newer one has this age. It cannot be enabled later.
+        /// Deletes the earlier messages of a subject once a newer one has this age. Enabling it later needs
+        /// `compact_by_key`.
         "compact_after_us": fn compact_after(spec, age: impl Into<Option<Duration>>) { spec.compact_after_us = age.into().map(micros); }
+        /// Makes compaction compare keys instead of subjects. Cannot be undone.
+        "compact_by_key": fn compact_by_key(spec, by_key: bool) { spec.compact_by_key = by_key; }
         /// Removes a delete marker this long after its compaction.
         "tombstone_ttl_us": fn tombstone_ttl(spec, ttl: impl Into<Option<Duration>>) { spec.tombstone_ttl_us = ttl.into().map(micros); }
         /// Sets the name for Kafka clients, which has dots in place of some underscores of the stream's name.

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::internal as pb;
 use super::spec::check_name;
 use super::v1::StreamSpec;
+use crate::model::RecordView;
 use crate::model::limits::SHORT_SUBJECT_BYTES_MAX;
 use crate::model::subject::validate_subject;
 
@@ -19,6 +20,10 @@ pub const GROUP_BYTES_MAX: usize = 1_024;
 pub const SEQUENCES: u64 = 1 << 31;
 /// The first of 65,536 reserved producer epochs. It is part of the disk format.
 const FIRST_EPOCH: u64 = 0xFF4B_4146_4B41_0000;
+/// The header that lists what a message cannot represent: [`EMPTY_KEY`] and the index of each null header, separated by
+/// commas.
+pub const FLAGS: &str = "Mainstem-Kafka";
+pub const EMPTY_KEY: &str = "k";
 /// Starts the token that stands for a key which is not a valid subject.
 const DIGEST_MARK: char = '~';
 
@@ -61,6 +66,27 @@ pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
         Some(key) => [prefix, key].join("."),
         None => format!("{prefix}.{DIGEST_MARK}{}", URL_SAFE_NO_PAD.encode(Sha256::digest(key))),
     }
+}
+
+/// Returns the text by which a stream that is compacted by key compares a message with others.
+///
+/// That is `.KEY` for a message with a key or with the subject `prefix.KEY`, so it does not depend on the stream's name.
+/// Any other subject stands for itself. A subject of one token is a default that identifies nothing, and yields `None`.
+pub fn identity(prefix: &str, record: &RecordView<'_>) -> Option<String> {
+    let has_empty_key = || {
+        let mut flags = record
+            .headers
+            .get(FLAGS)
+            .unwrap_or_default()
+            .split(|byte| *byte == b',');
+        flags.any(|flag| flag == EMPTY_KEY.as_bytes())
+    };
+    if let Some(key) = record.key.or_else(|| has_empty_key().then_some(&[])) {
+        return Some(keyed_subject("", key));
+    }
+    let suffix = record.subject.strip_prefix(prefix).filter(|rest| rest.starts_with('.'));
+    let identity = suffix.unwrap_or(record.subject);
+    identity.contains('.').then(|| identity.to_owned())
 }
 
 /// Returns the name of the consumers that store a group's offsets.

@@ -514,6 +514,7 @@ pub fn shard_config(spec: &StreamSpec, stream_id: &str, epoch: u64, shard_index:
         allow_schedules: spec.allow_schedules,
         compact_after_us: spec.compact_after_us,
         tombstone_ttl_us: spec.tombstone_ttl_us,
+        key_prefix: spec.compact_by_key.then(|| super::kafka::key_prefix(spec).to_owned()),
         ..pb::ShardConfig::default()
     }
 }

@@ -83,7 +83,9 @@ class StreamSettings(TypedDict, total=False):
     explicit_shards: bool
     """Lets producers choose the shard. Kafka producers need this if there are several shards."""
     compact_after: Span | None
-    """Deletes the earlier messages of a subject once a newer one has this age. It cannot be enabled later."""
+    """Deletes the earlier messages of a subject once a newer one has this age. Enabling it later needs `compact_by_key`."""
+    compact_by_key: bool
+    """Makes compaction compare keys instead of subjects. Cannot be undone."""
     tombstone_ttl: Span | None
     """Removes a delete marker this long after its compaction."""
     kafka_topic: str
@@ -126,6 +128,7 @@ _PLAIN_STREAM_SETTINGS = {
     "allow_rollup",
     "allow_schedules",
     "allow_ttl",
+    "compact_by_key",
     "counters",
     "dedicated",
     "deny_delete",

@@ -10,6 +10,7 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, alter_configs_response,
     incremental_alter_configs_response,
 };
+use mainstem_protocol::feature::Feature;
 
 use crate::base::reason;
 use crate::error::{Result, status};
@@ -258,11 +259,13 @@ impl Request<'_> {
         let config = self.topic_config(&stream.spec);
         // Comparing two converted specs leaves alone the settings that the conversion rounds.
         let before = config.apply(stream.spec.clone())?;
-        let after = edit(config, stream.spec.clone())?;
+        let mut after = edit(config, stream.spec.clone())?;
         if before.compact_after_us.is_none() && after.compact_after_us.is_some() {
-            return Err(bad_config(
-                "cleanup.policy: compaction can be enabled only when a topic is created".into(),
-            ));
+            if !Feature::KeyCompaction.is_active(self.service.feature_level()) {
+                let why = "cleanup.policy: compacting an existing topic needs cluster version 6";
+                return Err(bad_config(why.into()));
+            }
+            after.compact_by_key = true;
         }
         let (mut spec, mut paths) = (stream.spec.clone(), Vec::new());
         for option in STREAM {

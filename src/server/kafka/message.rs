@@ -13,13 +13,10 @@ use crate::model::{BatchBuilder, Codec, RecordView, Sequence, TimeUs};
 use crate::records::{Batch, Compression, Record, TimestampType};
 use crate::service::StreamView;
 use crate::topic_config::uses_append_time;
-use crate::wire::kafka::{key_prefix, keyed_subject};
+use crate::wire::kafka::{EMPTY_KEY, FLAGS, key_prefix, keyed_subject};
 
 /// The subject of a record, if it is not the default.
 const SUBJECT: &str = "Mainstem-Subject";
-/// Lists what a message cannot represent: `k` for an empty key, and the index of each null header, separated by commas.
-const FLAGS: &str = "Mainstem-Kafka";
-const EMPTY_KEY: &str = "k";
 /// A null value is stored as a delete marker.
 const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
 /// Replaces the wildcards of a filter, if the stream accepts no literal subject.
@@ -48,7 +45,7 @@ pub struct Mapping<'a> {
     stream: &'a StreamView,
     /// The default subject, or its prefix if the stream is keyed.
     subject: Cow<'a, str>,
-    /// Whether a message replaces those of the same subject, which must therefore contain the key.
+    /// Whether the default subject contains the key.
     is_keyed: bool,
     uses_append_time: bool,
 }
@@ -56,7 +53,9 @@ pub struct Mapping<'a> {
 impl<'a> Mapping<'a> {
     pub fn new(stream: &'a StreamView) -> Self {
         let spec = &stream.spec;
-        let is_keyed = spec.compact_after_us.is_some() || spec.max_per_subject > 0;
+        // Compaction by key works with any subject, and can be enabled for a stream that has no subjects for keys.
+        let lacks_subjects = spec.compact_by_key && !stream.subjects.matches(&keyed_subject(key_prefix(spec), &[]));
+        let is_keyed = (spec.compact_after_us.is_some() && !lacks_subjects) || spec.max_per_subject > 0;
         let mut literals = spec.subjects.iter().filter(|subject| validate_subject(subject).is_ok());
         let subject = match (literals.next(), literals.next()) {
             _ if is_keyed => key_prefix(spec).into(),
@@ -141,10 +140,11 @@ impl<'a> Mapping<'a> {
         if record.value.is_none() {
             headers.push(TOMBSTONE);
         }
+        let needs_key = self.is_keyed || (self.stream.spec.compact_after_us.is_some() && record.key.is_none());
         let subject: Cow<'_, str> = match (subject, keyed) {
             (Some(subject), _) => subject.into(),
             (None, Some(keyed)) => keyed.into(),
-            (None, None) if self.is_keyed => return Err(reject(Code::InvalidRecord, "a compacted topic needs a key")),
+            (None, None) if needs_key => return Err(reject(Code::InvalidRecord, "a compacted topic needs a key")),
             (None, _) => Cow::Borrowed(&self.subject),
         };
         let event_time = u64::try_from(record.timestamp_ms)
@@ -176,6 +176,19 @@ impl<'a> Mapping<'a> {
                 &error.to_string(),
             )
         })
+    }
+
+    /// Returns whether a subject was the default of this key before compaction or the stream's name changed.
+    fn is_former_default(&self, subject: &str, key: Option<&[u8]>) -> bool {
+        let spec = &self.stream.spec;
+        if !spec.compact_by_key {
+            return false;
+        }
+        let is_default_for = |key| {
+            let is_foreign = !self.stream.subjects.matches(subject);
+            is_foreign || (!self.is_keyed && subject == keyed_subject(key_prefix(spec), key))
+        };
+        subject == spec.name || key.is_some_and(is_default_for)
     }
 
     /// Converts a stored message.
@@ -214,7 +227,9 @@ impl<'a> Mapping<'a> {
                 }
             }
         }
-        let is_default = if self.is_keyed {
+        let is_default = if self.is_former_default(message.subject, record.key) {
+            true
+        } else if self.is_keyed {
             let suffix = message
                 .subject
                 .strip_prefix(&*self.subject)

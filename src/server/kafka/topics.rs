@@ -102,7 +102,8 @@ impl Request<'_> {
         for setting in &topic.configs {
             config.set(&setting.name, setting.value.as_deref())?;
         }
-        let spec = config.apply(spec)?;
+        let mut spec = config.apply(spec)?;
+        spec.compact_by_key = spec.compact_after_us.is_some() && self.service.streams.can_compact_by_key();
         let configs = describe(&self.topic_config(&spec)).into_iter().map(|entry| {
             CreatableTopicConfigs::default()
                 .with_name(entry.name)

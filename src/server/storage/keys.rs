@@ -29,7 +29,7 @@
 //!
 //! `index` is the default column family of `state/`. This table is part of the on-disk format: never reuse a tag.
 
-use crate::machine::port::TimerKind;
+use crate::machine::port::{KEY_INDEX_MARK, TimerKind};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, TimeUs};
 
 const APPLIED: u8 = 0x01;
@@ -427,6 +427,13 @@ pub fn postings_of(shard: ShardId, subject_prefix: &[u8]) -> KeyRange {
     one(&mut prefix, POSTING, shard.get());
     prefix.extend_from_slice(subject_prefix);
     prefix_range(prefix)
+}
+
+/// Like [`postings_of`], but without the entries that index the keys of a compacted shard.
+pub fn subjects_of(shard: ShardId, subject_prefix: &[u8]) -> KeyRange {
+    let (from, to) = postings_of(shard, subject_prefix);
+    let (_, after_keys) = postings_of(shard, &[KEY_INDEX_MARK as u8]);
+    (from.max(after_keys), to)
 }
 
 /// The key range of a shard's subject index entries for exactly this subject. Relies on subjects having no zero bytes.

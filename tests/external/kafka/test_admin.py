@@ -39,7 +39,6 @@ def test_topic_lifecycle(node, stream):
     alter(conf, topic, "retention.ms", "-1")
     for name, value in [
         ("message.timestamp.after.max.ms", "1"),
-        ("cleanup.policy", "compact"),
         ("min.insync.replicas", "2"),
     ]:
         assert name in error_of(alter, conf, topic, name, value)

@@ -101,22 +101,6 @@ def test_compaction_is_delayed_and_readers_pass_its_gaps(node, stream):
         assert client.get_watermark_offsets(TopicPartition(stream, 0), TIMEOUT) == (0, 5)
 
 
-def test_native_keys_cannot_replace_each_other_in_a_compacted_topic(node, stream):
-    create(config(node), stream, settings={"cleanup.policy": "compact"})
-    with pytest.raises(subprocess.CalledProcessError):
-        cli(node.address, "pub", stream, "1", "--key=pear")
-    cli(node.address, "pub", f"{stream}.pear", "2", "--key=pear")
-    assert [(one.key(), one.value()) for one in read(config(node), stream)] == [(b"pear", b"2")]
-
-
-def test_restore_under_another_name_warns_about_compaction(node, stream, tmp_path):
-    create(config(node), f"{stream}.a", settings={"cleanup.policy": "compact"})
-    cli(node.address, "backup", "run", stream, f"--stream={stream}_a", f"--to={tmp_path}")
-    report = cli(node.address, "backup", "restore", f"{stream}_a", f"--from={tmp_path}", f"--as={stream}", "--json")
-    assert "do not replace them" in report
-    assert f"{stream}.a" not in cli(node.address, "stream", "info", stream)
-
-
 def test_full_namespace_accepts_tombstones(tmp_path):
     with listener(tmp_path) as server:
         conf, key = config(server, retries=0), b"k" * 1000

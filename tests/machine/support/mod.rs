@@ -192,7 +192,8 @@ impl ShardView for Store {
 
     fn subject_after(&self, _: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError> {
         let state = self.0.borrow();
-        let mut subjects = state.postings.keys().map(|(subject, _)| subject);
+        let names = state.postings.keys().map(|(subject, _)| subject);
+        let mut subjects = names.filter(|name| !name.starts_with(mainstem::machine::port::KEY_INDEX_MARK));
         let found = subjects.find(|subject| subject.starts_with(prefix) && subject.as_str() > after);
         Ok(found.cloned())
     }

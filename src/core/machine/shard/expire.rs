@@ -129,7 +129,7 @@ impl ShardMachine {
             || self.at_level(level, |shard| {
                 shard
                     .retention
-                    .compact(view, sink, &mut shard.store, TimeUs::new(expire.due_us))
+                    .compact(view, sink, &mut shard.store, &shard.config, TimeUs::new(expire.due_us))
             })?;
         if Feature::CompleteCopies.is_active(level) && self.config.allow_rollup {
             emptied.finish_rollups(view, sink, &mut self.store, epoch_start)?;

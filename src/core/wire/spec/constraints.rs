@@ -164,12 +164,18 @@ pub fn permanent_setting_error(old: &StreamSpec, new: &StreamSpec) -> Option<Spe
             "deny_purge",
             "messages are deleted only by the stream's limits, or together with the stream",
         ),
+        (
+            old.compact_by_key && !new.compact_by_key,
+            "compact_by_key",
+            "messages with different keys would replace each other",
+        ),
     ];
     if let Some((_, field, instead)) = once_set.into_iter().find(|(is_reverted, _, _)| *is_reverted) {
         return Some(SpecError::new(field, format!("it cannot be unset: {instead}")));
     }
-    if old.compact_after_us.is_none() && new.compact_after_us.is_some() {
-        let why = "compaction cannot be enabled for an existing stream, whose subjects may not be keys: create another stream";
+    if old.compact_after_us.is_none() && new.compact_after_us.is_some() && !new.compact_by_key {
+        let why =
+            "the subjects of an existing stream may not be keys, so enabling compaction also requires compact_by_key";
         return Some(SpecError::new("compact_after_us", why));
     }
     let retention_fields = [

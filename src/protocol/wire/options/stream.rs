@@ -173,7 +173,8 @@ pub const STREAM: &[Row] = &[
         ]),
     option!(compact_after_us, |s| optional(s.compact_after_us, Micros)).mirror(Required(Feature::Compaction))
         .since(Feature::Compaction).editable().flag("compact-after")
-        .help("Delete the earlier messages of a subject once a newer one has this age. Cannot be enabled later")
+        .help("Delete the earlier messages of a subject once a newer one has this age. Enabling it later needs \
+               --compact-by-key")
         .slot(|s| Slot::Duration(&mut s.compact_after_us))
         .lines(&[line(InfoFeatures, 13, "compaction", "after {}"), line(ConsoleLimits, 6, "Compaction after", "{}")]),
     option!(tombstone_ttl_us, |s| optional(s.tombstone_ttl_us, Micros)).mirror(Confirmed)
@@ -188,6 +189,10 @@ pub const STREAM: &[Row] = &[
         .lines(&[line(InfoFeatures, 15, "Kafka topic", "{}"), line(ConsolePublishing, 12, "Kafka topic", "{}")]),
     // Set through the Kafka listener.
     option!(kafka_config, |s| Value::Pairs(&s.kafka_config)).mirror(Confirmed).since(Feature::KafkaConfig).editable(),
+    option!(compact_by_key).mirror(Required(Feature::KeyCompaction))
+        .since(Feature::KeyCompaction).editable().flag("compact-by-key")
+        .help("With --compact-after, compare keys instead of subjects, as Kafka does. Cannot be undone")
+        .lines(&[line(InfoFeatures, 16, "compacted by", "key"), line(ConsoleLimits, 8, "Compacted by", "key")]),
 ];
 
 impl StreamSpec {

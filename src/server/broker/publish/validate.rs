@@ -189,7 +189,8 @@ fn check_record(
         )));
     }
     // This is the default subject of most clients, so messages with different keys would replace each other.
-    if stream.spec.compact_after_us.is_some() && record.key.is_some() && record.subject == stream.spec.name {
+    let compares_subjects = stream.spec.compact_after_us.is_some() && !stream.spec.compact_by_key;
+    if compares_subjects && record.key.is_some() && record.subject == stream.spec.name {
         return Err(PublishError::BadMessage(format!(
             "stream {:?} is compacted by subject, so the subject must contain the key, as in {}.KEY",
             stream.spec.name, stream.spec.name

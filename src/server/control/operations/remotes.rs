@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use mainstem_protocol::feature::Feature;
 
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::Origin;
@@ -47,8 +48,15 @@ pub trait Links: Send + Sync + 'static {
     /// in the catalog yet.
     fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
 
-    /// Returns the linked clusters below version 4 that may have a copy of the stream, with its state if that is known.
-    fn older_copies<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, Vec<(String, Option<pb::CopyState>)>>;
+    /// Returns the linked clusters without `feature` that may have a copy of the stream, with its state if that is known.
+    fn older_copies<'a>(
+        &'a self,
+        stream: &'a StreamView,
+        feature: Feature,
+    ) -> BoxFuture<'a, Vec<(String, Option<pb::CopyState>)>>;
+
+    /// Returns whether every cluster with the right to mirror had `feature` at the last contact.
+    fn all_have(&self, feature: Feature) -> bool;
 
     /// Asks a linked cluster whether a name is free, or announces a new stream to it.
     fn declare<'a>(
@@ -170,11 +178,16 @@ impl Operations {
     }
 
     /// See [`Links::older_copies`].
-    pub async fn older_copies(&self, stream: &StreamView) -> Vec<(String, Option<pb::CopyState>)> {
+    pub async fn older_copies(&self, stream: &StreamView, feature: Feature) -> Vec<(String, Option<pb::CopyState>)> {
         match self.reporter.links.get() {
-            Some(links) => links.older_copies(stream).await,
+            Some(links) => links.older_copies(stream, feature).await,
             None => Vec::new(),
         }
+    }
+
+    /// See [`Links::all_have`].
+    pub fn all_links_have(&self, feature: Feature) -> bool {
+        self.reporter.links.get().is_none_or(|links| links.all_have(feature))
     }
 
     /// See [`Links::taken_over_by`].

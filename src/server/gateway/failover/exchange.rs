@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -125,9 +124,21 @@ impl Gateway {
             .await;
     }
 
-    /// Returns the linked clusters below version 4 that have a copy of the stream, with its state. The state is `None`
+    /// Returns whether a cluster with the right to mirror may lack a feature. A cluster that has not responded since this
+    /// node started counts as one of version 4.
+    pub(crate) fn may_lack(&self, cluster: &str, feature: Feature) -> bool {
+        let level = self.links.get(cluster).and_then(|link| *link.feature_level.lock());
+        let level = level.unwrap_or(Feature::OlderMirrorCheck.version());
+        !feature.is_active(level) && self.access.allows(cluster, v1::RemoteRight::Mirror)
+    }
+
+    /// Returns the linked clusters without `feature` that have a copy of the stream, with its state. The state is `None`
     /// for a cluster that has the right to mirror, but does not respond or rejects the query.
-    pub(crate) async fn query_older_copies(&self, stream: &StreamView) -> Vec<(String, Option<pb::CopyState>)> {
+    pub(crate) async fn query_older_copies(
+        &self,
+        stream: &StreamView,
+        feature: Feature,
+    ) -> Vec<(String, Option<pb::CopyState>)> {
         let own = &self.announced_state(stream);
         if !own.exists {
             return Vec::new();
@@ -135,11 +146,8 @@ impl Gateway {
         let query = |cluster: String| async move {
             let copy = self.query_copy(&cluster, own).await;
             let is_older = match &copy {
-                Some(copy) => copy.exists && !Feature::OlderMirrorCheck.is_active(copy.feature_level),
-                None => {
-                    self.links.get(&cluster)?.is_older.load(Ordering::Acquire)
-                        && self.access.allows(&cluster, v1::RemoteRight::Mirror)
-                }
+                Some(copy) => copy.exists && !feature.is_active(copy.feature_level),
+                None => self.may_lack(&cluster, feature),
             };
             is_older.then_some((cluster, copy))
         };

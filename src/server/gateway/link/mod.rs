@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::sync::CancellationToken;
@@ -136,8 +135,8 @@ pub(super) struct Link {
     calls: AtomicU64,
     /// Set once the other cluster has reported that it checks the grants of forwarded users.
     enforces_users: AtomicBool,
-    /// Set if the other cluster was below version 4 at the last contact.
-    pub(super) is_older: AtomicBool,
+    /// The version of the other cluster at the last contact.
+    pub(super) feature_level: Mutex<Option<u32>>,
     /// The last time that any mirrored shard on this link received more data than a heartbeat.
     last_bulk: LastReceived,
 }
@@ -161,7 +160,7 @@ impl Link {
             lanes: Lanes::new(),
             calls: AtomicU64::new(0),
             enforces_users: AtomicBool::new(false),
-            is_older: AtomicBool::new(false),
+            feature_level: Mutex::default(),
             last_bulk: LastReceived::default(),
         })
     }
@@ -562,10 +561,7 @@ impl Link {
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
             let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, links.local.control.remotes().pin(pin)).await;
         }
-        self.is_older.store(
-            !Feature::OlderMirrorCheck.is_active(answer.feature_level),
-            Ordering::Release,
-        );
+        *self.feature_level.lock() = Some(answer.feature_level);
         self.enforces_users.fetch_or(answer.enforces_users, Ordering::AcqRel);
         Ok(Welcome {
             round_trip,

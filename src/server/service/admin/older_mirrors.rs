@@ -1,4 +1,4 @@
-//! Rejects edits that a mirror below cluster version 4 cannot apply. Such a mirror would keep or misread its settings,
+//! Rejects edits that a mirror of an earlier cluster version cannot apply. Such a mirror would keep or misread its settings,
 //! and could delete messages after a forced promotion.
 
 use mainstem_protocol::feature::Feature;
@@ -27,8 +27,15 @@ fn newer_setting(settings: &StreamSpec) -> Option<String> {
     }
 }
 
-/// Returns the name of a setting whose change needs cluster version 4.
-fn newer_change(old: &StreamSpec, new: &StreamSpec) -> Option<String> {
+/// Returns the name of a setting whose change needs a newer mirror, with the feature that the mirror must have.
+fn newer_change(old: &StreamSpec, new: &StreamSpec) -> Option<(String, Feature)> {
+    if new.compact_by_key && !old.compact_by_key {
+        return Some(("compact_by_key".to_owned(), Feature::KeyCompaction));
+    }
+    change_for_version_4(old, new).map(|setting| (setting, Feature::OlderMirrorCheck))
+}
+
+fn change_for_version_4(old: &StreamSpec, new: &StreamSpec) -> Option<String> {
     let mut required = STREAM
         .iter()
         .filter(|option| option.is_unsafe_at(Feature::OlderMirrorCheck.version() - 1));
@@ -39,6 +46,25 @@ fn newer_change(old: &StreamSpec, new: &StreamSpec) -> Option<String> {
 }
 
 impl StreamHandler {
+    /// Returns whether a new stream can be compacted by key, and still be mirrored by every linked cluster.
+    pub fn can_compact_by_key(&self) -> bool {
+        let feature = Feature::KeyCompaction;
+        feature.is_active(self.broker.view().feature_level()) && self.operations.all_links_have(feature)
+    }
+
+    /// Makes a new compacted copy of one topic compare keys, because the copied messages keep the topic's subjects.
+    pub(super) fn with_compaction_default(&self, mut spec: StreamSpec) -> StreamSpec {
+        let view = self.broker.view();
+        let find = |name: &str| view.stream(namespace_or_default(&spec.namespace), name);
+        let copies_topic = match &spec.sources[..] {
+            [only] if only.cluster.is_empty() => find(&only.stream).is_some_and(|source| source.spec.explicit_shards),
+            _ => false,
+        };
+        let is_new = find(&spec.name).is_none();
+        spec.compact_by_key |= spec.compact_after_us.is_some() && copies_topic && is_new && self.can_compact_by_key();
+        spec
+    }
+
     /// Checks an update against the stream's mirrors. The update itself reports all other errors.
     pub(super) async fn check_older_mirrors(&self, wanted: &StreamSpec, paths: &[String]) -> Result<(), ServiceError> {
         let view = self.broker.view();
@@ -54,13 +80,14 @@ impl StreamHandler {
         let Ok(updated) = spec::apply_mask(&stream.spec, wanted, paths) else {
             return Ok(());
         };
-        if stream.written_elsewhere().is_some() || newer_change(&stream.spec, &updated).is_none() {
+        let Some((_, feature)) = newer_change(&stream.spec, &updated).filter(|_| stream.written_elsewhere().is_none())
+        else {
             return Ok(());
-        }
-        for (cluster, copy) in self.operations.older_copies(&stream).await {
+        };
+        for (cluster, copy) in self.operations.older_copies(&stream, feature).await {
             // Comparing with the mirror's own settings allows reverting an edit that it could not apply.
             let theirs = copy.as_ref().and_then(|copy| copy.spec.as_ref());
-            if let Some(setting) = newer_change(theirs.unwrap_or(&stream.spec), &updated) {
+            if let Some((setting, feature)) = newer_change(theirs.unwrap_or(&stream.spec), &updated) {
                 let alternative = if copy.is_some() {
                     "remove the mirror"
                 } else {
@@ -68,7 +95,8 @@ impl StreamHandler {
                 };
                 let message = format!(
                     "{setting}: a mirror in cluster {cluster:?} cannot apply this change; upgrade that cluster to \
-                     cluster version 4, or {alternative}"
+                     cluster version {}, or {alternative}",
+                    feature.version()
                 );
                 return Err(ServiceError::new(reason::BAD_SPEC, message));
             }

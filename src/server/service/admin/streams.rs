@@ -79,6 +79,7 @@ impl StreamHandler {
         };
         let asks_for_standby = spec.is_mirrored();
         let spec = self.with_bucket_defaults(spec).await?;
+        let spec = self.with_compaction_default(spec);
         let spec = self.with_standby(spec).await?;
         let created = self.control.streams().create_stream(spec, origin).await;
         let (stream, existed) = created.map_err(|error| {

@@ -59,7 +59,7 @@ impl StateDb {
         prefix: &str,
         after: &str,
     ) -> Result<Option<String>, StorageError> {
-        let (lowest, end) = keys::postings_of(shard, prefix.as_bytes());
+        let (lowest, end) = keys::subjects_of(shard, prefix.as_bytes());
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(lowest.clone());
         options.set_iterate_upper_bound(end);
@@ -83,7 +83,7 @@ impl StateDb {
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
         let mut found = Vec::new();
         for prefix in prefixes {
-            let (lowest, end) = keys::postings_of(shard, prefix.as_bytes());
+            let (lowest, end) = keys::subjects_of(shard, prefix.as_bytes());
             let mut options = ReadOptions::default();
             options.set_iterate_lower_bound(lowest.clone());
             options.set_iterate_upper_bound(end);
@@ -121,7 +121,7 @@ impl StateDb {
         let mut examined = 0;
         for filter in filters.filters() {
             let prefix = key_prefix(filter);
-            let (mut at, end) = keys::postings_of(shard, prefix.as_bytes());
+            let (mut at, end) = keys::subjects_of(shard, prefix.as_bytes());
             loop {
                 iter.seek(&at);
                 let Some(subject) = subject_here(&iter)? else {

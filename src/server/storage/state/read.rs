@@ -387,7 +387,7 @@ impl StateDb {
         mut each: impl FnMut(&str, Sequence, Vec<u32>) -> bool,
     ) -> Result<(), StorageError> {
         let floor = self.batch_floor(shard);
-        self.scan(keys::postings_of(shard, subject_prefix.as_bytes()), |key, payload| {
+        self.scan(keys::subjects_of(shard, subject_prefix.as_bytes()), |key, payload| {
             let Some(Key::Posting(_, subject, base)) = Key::decode(key) else {
                 return Err(corrupt(Area::State, key, "not a posting"));
             };

@@ -146,7 +146,7 @@ impl MirrorApplier<'_> {
         floor: u64,
     ) -> Result<Vec<Range<u64>>, ViewError> {
         let kept = match self.config.max_per_subject {
-            0 if self.config.compact_after_us.is_some() => 1,
+            0 if self.config.compact_after_us.is_some() && self.config.key_prefix.is_none() => 1,
             0 => return Ok(Vec::new()),
             max => max as usize,
         };

@@ -1,24 +1,28 @@
 //! Delayed compaction: two scans follow the tail of the shard.
 //!
-//! The first deletes the predecessors of each message that it passes, so a subject has at most one message behind it.
+//! The first deletes the predecessors of each message that it passes, so a subject or a key has at most one message behind it.
 //! The second deletes delete markers. It never overtakes the first, because the value before a marker would reappear.
 //! It also spares the shard's last message, because Kafka clients wait for the last offset.
 //! A mirror runs neither, and starts at its oldest message after a promotion.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use mainstem_protocol::feature::Feature;
 
 use super::Retention;
+use super::keys::KeyIndex;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::budget::SubjectQuota;
+use crate::machine::shard::lookup::cache::MessageLocation;
 use crate::machine::shard::store::{MessageStore, single};
 use crate::model::instruction::is_removal;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
+use crate::wire::kafka::identity;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Target {
+pub(super) enum Target {
     Predecessors,
     Markers,
 }
@@ -71,6 +75,7 @@ impl Retention {
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         store: &mut MessageStore,
+        config: &pb::ShardConfig,
         now: TimeUs,
     ) -> Result<bool, ViewError> {
         let mut more = false;
@@ -79,25 +84,22 @@ impl Retention {
                 continue;
             };
             let start = scan.cursor.next;
-            let (mut gone, mut located) = (Vec::new(), Vec::new());
-            for (subject, newest) in advance(view, store, &mut scan, target, now)? {
-                let end = match target {
-                    Target::Predecessors => newest,
-                    Target::Markers => {
-                        self.follow_expired_marker(newest.get());
-                        newest.plus(1)
-                    }
-                };
-                store.walk_before(view, &subject, end, |message| {
-                    gone.push(single(message.sequence));
-                    located.extend(message.located);
-                    if message.is_last {
-                        sink.drop_posting(store.shard(), &subject, message.posting);
-                    }
-                    target == Target::Predecessors && message.sequence.get() >= start
-                })?;
+            let key_prefix = config.key_prefix.as_deref();
+            let passed = advance(view, store, &mut scan, (target, key_prefix), now)?;
+            if target == Target::Markers {
+                let markers = passed.values().flatten();
+                markers.for_each(|marker| self.follow_expired_marker(marker.sequence.get()));
             }
-            store.delete_replaced(view, sink, gone, located)?;
+            let mut gone = Gone::default();
+            for (identity, messages) in &passed {
+                match key_prefix {
+                    Some(prefix) => {
+                        KeyIndex::new(store, prefix, identity).pass(view, sink, target, messages, &mut gone)?
+                    }
+                    None => pass_subject(view, sink, store, (identity, messages), (target, start), &mut gone)?,
+                }
+            }
+            store.delete_replaced(view, sink, gone.ranges, gone.located)?;
             self.cursors[target as usize] = Some(scan.cursor);
             more |= scan.is_due(now);
         }
@@ -105,32 +107,79 @@ impl Retention {
     }
 }
 
-/// Moves a scan past the messages that are due, and returns the newest relevant one of each subject.
+/// The messages that one step of a scan deletes.
+#[derive(Default)]
+pub(super) struct Gone {
+    ranges: Vec<Range<u64>>,
+    located: Vec<MessageLocation>,
+}
+
+impl Gone {
+    pub fn push(&mut self, sequence: Sequence, location: Option<MessageLocation>) {
+        self.ranges.push(single(sequence));
+        self.located.extend(location);
+    }
+}
+
+/// Selects the messages of a subject that the passed `messages` make obsolete. The step began at the sequence `start`.
+fn pass_subject(
+    view: &dyn ShardView,
+    sink: &mut dyn ShardSink,
+    store: &MessageStore,
+    (subject, messages): (&str, &[MessageLocation]),
+    (target, start): (Target, u64),
+    gone: &mut Gone,
+) -> Result<(), ViewError> {
+    let Some(newest) = messages.last() else { return Ok(()) };
+    let end = match target {
+        Target::Predecessors => newest.sequence,
+        Target::Markers => newest.sequence.plus(1),
+    };
+    store.walk_before(view, subject, end, |message| {
+        gone.push(message.sequence, message.located);
+        if message.is_last {
+            sink.drop_posting(store.shard(), subject, message.posting);
+        }
+        target == Target::Predecessors && message.sequence.get() >= start
+    })
+}
+
+/// Moves a scan past the messages that are due, and returns the relevant ones of each subject in ascending order. With a
+/// `key_prefix`, it groups them by their [`identity`] instead.
 fn advance(
     view: &dyn ShardView,
     store: &MessageStore,
     scan: &mut Scan,
-    target: Target,
+    (target, key_prefix): (Target, Option<&str>),
     now: TimeUs,
-) -> Result<BTreeMap<String, Sequence>, ViewError> {
-    let (mut newest, mut work) = (BTreeMap::new(), store.budget(store.level()));
+) -> Result<BTreeMap<String, Vec<MessageLocation>>, ViewError> {
+    let mut passed = BTreeMap::<String, Vec<_>>::new();
+    let mut work = store.budget(store.level());
     while scan.is_due(now) && !work.is_spent() {
         let batch = store.batch_at(view, Sequence::new(scan.cursor.next))?;
         scan.cursor.time_us = batch.append_time.get();
         if !scan.is_due(now) {
             break;
         }
-        let (range, mut quota) = (
-            scan.cursor.next..batch.end().get().min(scan.end),
-            SubjectQuota::new(&work),
-        );
+        let range = scan.cursor.next..batch.end().get().min(scan.end);
+        let mut quota = SubjectQuota::new(&work);
         store.each_record(view, std::slice::from_ref(&range), &mut work, |sequence, record| {
-            if (target == Target::Predecessors || is_removal(record.headers)) && quota.admits(sequence, record.subject)
-            {
-                newest.insert(record.subject.to_owned(), sequence);
+            let name = match key_prefix {
+                _ if target == Target::Markers && !is_removal(record.headers) => None,
+                Some(prefix) => identity(prefix, record),
+                None => Some(record.subject.to_owned()),
+            };
+            if let Some(name) = name.filter(|name| quota.admits(sequence, name)) {
+                passed.entry(name).or_default().push(MessageLocation {
+                    sequence,
+                    size: record.size,
+                    stored: batch.stored_count() as u32,
+                    batch: batch.base,
+                    posting: batch.base,
+                });
             }
         })?;
         scan.cursor.next = quota.finish(&mut work).map_or(range.end, Sequence::get);
     }
-    Ok(newest)
+    Ok(passed)
 }

@@ -6,6 +6,7 @@
 mod cleanup;
 mod compaction;
 mod history;
+mod keys;
 pub(super) mod markers;
 mod ttl;
 
@@ -127,6 +128,10 @@ impl Retention {
     /// Applies new settings. A lowered size limit applies in full, without its surplus.
     pub fn configure(&mut self, old: &pb::ShardConfig, new: &pb::ShardConfig, level: u32) {
         self.update_bounds(new);
+        if old.key_prefix.is_none() && new.key_prefix.is_some() {
+            // The index of keys must cover the messages that compaction has already passed.
+            self.cursors = [None; 2];
+        }
         if !Feature::CompleteCopies.is_active(level) && new.limits != old.limits {
             self.surplus = Surplus::default();
         }
