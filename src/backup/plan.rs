@@ -276,6 +276,9 @@ impl Source {
             shards: Vec::new(),
             warnings: Vec::new(),
         };
+        // Shards may have been added between the runs.
+        let (original, latest) = (plan.spec.shards as usize, stream.decode_spec()?);
+        (plan.spec.shards, plan.spec.hashed_shards) = (latest.shards, latest.hashed_shards);
         for (index, later) in stream.shards.iter().enumerate() {
             let base = earlier.and_then(|(_, stream)| stream.shards.get(index));
             let (shard, missing) = ShardPlan::at(at_us, base, later, plan.spec.first_sequence.max(1));
@@ -284,7 +287,8 @@ impl Source {
             plan.shards.push(shard);
         }
         let is_stateless = |shard: &ShardPlan| matches!(shard.end, End::Time { .. }) && shard.state.is_empty();
-        if stream.shards.iter().any(|shard| shard.consumers > 0) && plan.shards.iter().any(is_stateless) {
+        if stream.shards.iter().any(|shard| shard.consumers > 0) && plan.shards.iter().take(original).any(is_stateless)
+        {
             let warning = "consumers are not restored, because no matching run from before that time has them";
             plan.warnings.push(RestoreWarning::new(warning));
         }

@@ -169,6 +169,7 @@ features! {
     LastMarker = 6, "Compaction keeps a delete marker that is the last message of its shard.";
     KafkaConfig = 6, "A Kafka topic keeps its settings as they were declared, and can use `LogAppendTime`.";
     KeyCompaction = 6, "`--compact-by-key`, with which compaction can be enabled later";
+    AddedShards = 6, "`stream edit --shards` and `CreatePartitions`";
 }
 
 #[cfg(test)]

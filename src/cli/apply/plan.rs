@@ -129,7 +129,7 @@ impl<'a> Planner<'a> {
             let (old, new) = (base.get(option), stored.get(option));
             if !exists {
                 details.push(format!("{key} = {new}"));
-            } else if old != new && option.is_editable {
+            } else if old != new && base.can_edit(option) {
                 details.push(format!("{key}: {old} -> {new}"));
                 paths.push(option.path.to_owned());
             } else if old != new && option.path != "start" {

@@ -66,6 +66,10 @@ pub(super) trait Spec: Clone + 'static {
     fn get(&self, option: &SpecOption<Self>) -> Toml {
         to_toml(option.value(self))
     }
+
+    fn can_edit(&self, option: &SpecOption<Self>) -> bool {
+        option.is_editable
+    }
 }
 
 /// Returns the name of the bucket that a stream stores.
@@ -75,6 +79,10 @@ pub(super) fn bucket_of(spec: &StreamSpec) -> Option<&str> {
 
 impl Spec for StreamSpec {
     const TABLE: &'static [SpecOption<Self>] = STREAM;
+
+    fn can_edit(&self, option: &SpecOption<Self>) -> bool {
+        option.is_editable || (option.path == "shards" && self.explicit_shards)
+    }
 
     fn key(&self, option: &SpecOption<Self>) -> Option<&'static str> {
         match (option.path, bucket_of(self)) {

@@ -274,7 +274,7 @@ impl StreamArgs {
             StreamCommand::Report(args) => args.run(&client, &self.connect.namespace(globals)?).await,
             StreamCommand::Edit(args) => {
                 args.fixed
-                    .check(&client, &args.name, &self.connect.flags(globals))
+                    .check(&client, (&args.name, args.shards), &self.connect.flags(globals))
                     .await?;
                 let edit = args.change()?;
                 let losses = if edit.yes {

@@ -13,8 +13,6 @@ use crate::units::show_duration_us;
 // The immutable flags of `stream create`. `stream edit` accepts them only to explain why it cannot change them.
 #[derive(Debug, Args)]
 pub(super) struct ImmutableSettings {
-    #[arg(long, alias = "partitions", hide = true)]
-    shards: Option<String>,
     #[arg(long, alias = "partitioning", hide = true)]
     partition_by: Option<String>,
     #[arg(long, hide = true)]
@@ -41,8 +39,13 @@ impl ImmutableSettings {
 
     /// Fails if an immutable flag was passed, with instructions for recreating the stream. `connection` holds the
     /// connection flags to include in the suggested commands.
-    pub(super) async fn check(&self, client: &Client, name: &str, connection: &str) -> Result<(), Failure> {
-        let what = match (self.other(), &self.shards, &self.partition_by) {
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        (name, shards): (&str, Option<u32>),
+        connection: &str,
+    ) -> Result<(), Failure> {
+        let what = match (self.other(), shards, &self.partition_by) {
             (Some(flag), _, _) => flag,
             (None, Some(_), _) => "the number of shards",
             (None, None, Some(_)) => "the partitioning",
@@ -50,9 +53,12 @@ impl ImmutableSettings {
         };
         let stream = client.get_stream(name).await?;
         let spec = stream.spec.unwrap_or_default();
+        if spec.explicit_shards && self.other().is_none() && self.partition_by.is_none() {
+            return Ok(());
+        }
         let mut flags = Flags::from_spec(&spec);
         let hint = if self.other().is_none() && stream.written_in.is_empty() && can_be_imported(&spec) {
-            flags.shards = self.shards.clone().unwrap_or(flags.shards);
+            flags.shards = shards.map_or(flags.shards, |shards| shards.to_string());
             flags.partition_by = self.partition_by.clone().unwrap_or(flags.partition_by);
             flags.steps(name, connection)
         } else {

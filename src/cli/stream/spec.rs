@@ -171,7 +171,7 @@ pub(super) struct CreateArgs {
     name: String,
     #[command(flatten)]
     settings: Flags<Settings>,
-    /// Number of shards; messages are ordered within a shard. Cannot be changed later
+    /// Number of shards; messages are ordered within a shard. Only a stream with --explicit-shards can gain more
     #[arg(long, alias = "partitions", value_name = "N", default_value_t = 1, value_parser = units::shards())]
     shards: u32,
     /// Replicas per shard, 1 to 7 [default: the cluster's `default-replicas`, initially 1]
@@ -226,6 +226,9 @@ pub(super) struct EditArgs {
     /// Move each shard to its own Raft group while publishing continues. With `false`, the shards keep their groups
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     dedicated: Option<bool>,
+    /// Add shards to a stream with --explicit-shards, such as a Kafka topic; for other streams, see `stream successor`
+    #[arg(long, alias = "partitions", value_name = "N", value_parser = units::shards())]
+    pub(super) shards: Option<u32>,
     #[command(flatten)]
     pub(super) fixed: ImmutableSettings,
     /// Remove this metadata key; repeatable
@@ -377,6 +380,8 @@ impl EditArgs {
         }
         paths.extend(self.replicas.map(|_| "replicas".to_owned()));
         paths.extend(self.dedicated.map(|_| "dedicated".to_owned()));
+        paths.extend(self.shards.map(|_| "shards".to_owned()));
+        spec.shards = self.shards.unwrap_or_default();
         spec.replicas = self.replicas.unwrap_or_default();
         spec.dedicated = self.dedicated.unwrap_or_default();
         if paths.is_empty() {

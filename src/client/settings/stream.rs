@@ -136,7 +136,7 @@ impl StreamConfig {
         "subjects": fn subjects(spec, filters: impl IntoIterator<Item = impl Into<String>>) {
             spec.subjects = strings(filters);
         }
-        /// Sets the number of shards. Fixed after creation.
+        /// Sets the number of shards. An edit can raise it if the stream has `explicit_shards`.
         "shards": fn shards(spec, count: u32) { spec.shards = count; }
         /// Sets how messages are assigned to shards. Fixed after creation.
         "partitioning": fn partition_by(spec, by: PartitionBy) {

@@ -3,6 +3,7 @@
 mod added;
 mod constraints;
 mod details;
+mod growth;
 mod ids;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ pub(super) use added::editable_paths;
 pub use added::{check_active, is_echo};
 pub use constraints::{changes_rules, permanent_setting_error, transform_text};
 pub use details::{create_details, update_details};
+pub use growth::{adds_shards, with_shards};
 pub use ids::{as_declared, for_level, ids_max};
 pub use mainstem_protocol::wire::newer_settings;
 
@@ -157,6 +159,7 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
             "not supported on a stream partitioned by key, which spreads a subject's messages over several shards";
         return Err(SpecError::new("max_per_subject", why));
     }
+    growth::check_hashed(spec)?;
     timed::check(spec, by_key)?;
     rollup::check(spec, by_key)?;
     let spec = StreamSpec {
@@ -412,8 +415,9 @@ pub fn is_history_lowered(old: u32, new: u32) -> bool {
 
 /// Like [`difference`], but compares only the fields that are immutable in the given cluster version.
 pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec, version: u32) -> Option<String> {
+    let grows = Feature::AddedShards.is_active(version) && adds_shards(current, requested);
     differing(current, requested, |path| {
-        is_fixed(path)
+        (is_fixed(path) && !(grows && matches!(path, "shards" | "hashed_shards")))
             || (path == "dedicated" && !Feature::DedicatedEdits.is_active(version))
             || (path == "max_per_subject" && !Feature::HistoryEdits.is_active(version))
     })
@@ -455,6 +459,10 @@ fn apply_mask_with(
             ("limits", _) => {
                 spec.limits = Some(wanted_limits);
                 spec.discard_new_per_subject &= keeps_discard || wanted_limits.discard() == DiscardPolicy::New;
+            }
+            ("shards", _) if current.explicit_shards => {
+                growth::check_change(current, wanted.shards)?;
+                spec = with_shards(&spec, wanted.shards);
             }
             (path, Some(option)) if option.is_editable => {
                 option.copy(wanted, &mut spec);

@@ -153,10 +153,11 @@ impl StreamAdmin {
         &self,
         stream: &StreamView,
         aside_name: String,
-        copy: pb::StreamCopy,
+        (copy, shards): (pb::StreamCopy, u32),
         actor: Option<pb::Actor>,
     ) -> Result<Arc<StreamView>, AdminError> {
         let set = pb::SetAside {
+            shards: if shards < stream.spec.shards { shards } else { 0 },
             stream_id: stream.id.to_string(),
             base_revision: stream.revision.get(),
             aside_id: uuid::Uuid::now_v7().simple().to_string(),

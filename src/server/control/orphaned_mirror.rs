@@ -84,7 +84,8 @@ impl StreamAdmin {
             role: pb::CopyRole::Aside.into(),
             ..pb::StreamCopy::default()
         };
-        self.quarantine_stream(mirror, aside.clone(), copy, None).await?;
+        self.quarantine_stream(mirror, aside.clone(), (copy, mirror.spec.shards), None)
+            .await?;
         tracing::info!(stream = %mirror.spec.name, aside, "a mirror was set aside, because its stream was removed");
         Ok(())
     }

@@ -351,7 +351,8 @@ impl StreamAdmin {
         name: &str,
         outcome: MetaOutcome,
     ) -> Result<Arc<StreamView>, AdminError> {
-        let stream = self.wait_for_outcome(namespace, name, outcome, |_| true).await?;
+        let has_all_shards = |stream: &StreamView| stream.pending_shards.is_empty();
+        let stream = self.wait_for_outcome(namespace, name, outcome, has_all_shards).await?;
         self.wait_for_shards(stream.id).await;
         let mut behind = self.local.view.shards_behind(stream.id);
         behind.extend(self.local.view.shards_still_open(stream.id));

@@ -303,6 +303,10 @@ impl Links for Gateway {
         Box::pin(async move { Ok(self.retention_check().conflict(stream, origin).await?) })
     }
 
+    fn shards_in<'a>(&'a self, stream: &'a StreamView, cluster: &'a str) -> BoxFuture<'a, Result<u32, LinkError>> {
+        Box::pin(self.links.shards_in(stream, cluster))
+    }
+
     fn compare<'a>(
         &'a self,
         stream: &'a StreamView,

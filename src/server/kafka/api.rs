@@ -58,6 +58,7 @@ apis! {
     AlterConfigs 0..=2 alter_configs,
     DescribeLogDirs 1..=4 describe_log_dirs,
     SaslAuthenticate 0..=2,
+    CreatePartitions 0..=3 create_partitions,
     DeleteGroups 0..=2 delete_groups,
     ElectLeaders 0..=2 elect_leaders,
     IncrementalAlterConfigs 0..=1 incremental_alter_configs,

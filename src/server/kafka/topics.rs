@@ -1,18 +1,21 @@
-//! `CreateTopics`, `DeleteTopics` and `DeleteRecords`.
+//! `CreateTopics`, `CreatePartitions`, `DeleteTopics` and `DeleteRecords`.
 
 use std::sync::Arc;
 
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
+use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
 use kafka_protocol::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{
-    CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest,
-    DeleteTopicsResponse,
+    CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsRequest,
+    DeleteRecordsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
 };
 use mainstem_core::machine::placement::Settings;
 use uuid::Uuid;
 
+use crate::base::reason;
 use crate::configs::describe;
 use crate::error::{Code, Error, Result, code, status};
 use crate::message::{offset_of, sequence_of};
@@ -22,7 +25,7 @@ use crate::request::{Request, distinct, each, partition, text};
 use crate::service::{Permission, StreamView};
 use crate::topic_config::TopicConfig;
 use crate::wire::kafka::{stream_name, topic_name};
-use crate::wire::v1;
+use crate::wire::{spec, v1};
 
 impl Request<'_> {
     pub async fn create_topics(&self, request: CreateTopicsRequest) -> CreateTopicsResponse {
@@ -133,6 +136,59 @@ impl Request<'_> {
                 .and_then(|stream| stream.stream_id.parse().ok())
                 .unwrap_or_default(),
         ))
+    }
+
+    pub async fn create_partitions(&self, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
+        let topics = distinct(request.topics, |topic| topic.name.clone());
+        let results = each(topics, |topic| async move {
+            let (code, message) = status(&self.add_partitions(&topic, request.validate_only).await);
+            CreatePartitionsTopicResult::default()
+                .with_name(topic.name)
+                .with_error_code(code)
+                .with_error_message(message)
+        });
+        CreatePartitionsResponse::default().with_results(results.await)
+    }
+
+    async fn add_partitions(&self, topic: &CreatePartitionsTopic, validate_only: bool) -> Result<()> {
+        self.catch_up().await?;
+        let stream = self.topic(&topic.name).await?;
+        let manage = Permission::stream(v1::Action::Manage, self.namespace, &stream.spec.name);
+        self.context.require(manage)?;
+        let invalid = |why: String| Error::new(Code::InvalidPartitions, why);
+        let (shards, current) = (u32::try_from(topic.count).unwrap_or(0), stream.spec.shards);
+        if shards <= current {
+            return Err(invalid(format!("the topic already has {current} partitions")));
+        }
+        if topic.assignments.as_ref().is_some_and(|all| !all.is_empty()) {
+            let why = "manual replica assignments are not supported";
+            return Err(Error::new(Code::InvalidReplicaAssignment, why));
+        }
+        let wanted = v1::StreamSpec {
+            shards,
+            ..stream.spec.clone()
+        };
+        let paths = vec!["shards".to_owned()];
+        spec::apply_mask(&stream.spec, &wanted, &paths).map_err(|error| invalid(error.to_string()))?;
+        let outcome = if validate_only {
+            self.service.streams.check_growth(&wanted).await
+        } else {
+            let request = v1::UpdateStreamRequest {
+                spec: Some(wanted),
+                update_mask: Some(prost_types::FieldMask { paths }),
+                stream_id: stream.id.to_string(),
+                ..Default::default()
+            };
+            self.service
+                .streams
+                .update_stream(self.context, request)
+                .await
+                .map(drop)
+        };
+        outcome.map_err(|error| match error.reason {
+            reason::BAD_SPEC => invalid(error.message),
+            _ => error.into(),
+        })
     }
 
     pub async fn delete_topics(&self, request: DeleteTopicsRequest) -> DeleteTopicsResponse {

@@ -188,6 +188,7 @@ impl Service {
             resolver: resolver.clone(),
         });
         let streams = Arc::new(StreamHandler {
+            directory: directory.clone(),
             broker: broker.clone(),
             control: control.clone(),
             operations: operations.clone(),

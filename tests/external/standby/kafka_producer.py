@@ -26,8 +26,9 @@ def string(text: str) -> bytes:
 
 
 class KafkaProducer:
-    def __init__(self, address: str, topic: str) -> None:
+    def __init__(self, address: str, topic: str, partition: int = 0) -> None:
         self.connect(address)
+        self._partition = partition
         self._topic = string(topic)
         self._time_ms = int(time.time() * 1000)
         response = self._call(INIT_PRODUCER_ID, 0, struct.pack(">hi", NULL, TIMEOUT_MS))
@@ -39,11 +40,11 @@ class KafkaProducer:
         self._port = int(address.rpartition(":")[2])
 
     def produce(self, sequence: int) -> tuple[int, int]:
-        """Sends a batch of one record to partition 0, and returns the error code and the offset."""
+        """Sends a batch of one record, and returns the error code and the offset."""
         body = struct.pack(">hiqqqhii", 0, 0, self._time_ms, self._time_ms, self._id, self._epoch, sequence, 1) + RECORD
         batch = struct.pack(">qiibI", 0, len(body) + 9, NULL, 2, crc32c(body)) + body
         request = struct.pack(">hhii", NULL, ALL_ACKS, TIMEOUT_MS, 1) + self._topic
-        response = self._call(PRODUCE, 3, request + struct.pack(">iii", 1, 0, len(batch)) + batch)
+        response = self._call(PRODUCE, 3, request + struct.pack(">iii", 1, self._partition, len(batch)) + batch)
         return struct.unpack_from(">hq", response, len(self._topic) + 12)
 
     def offset_at(self, time_ms: int) -> int:

@@ -109,11 +109,16 @@ impl MetaMachine {
                 name: set.aside_name.clone(),
             });
         }
+        let mirror_spec = if (spec.original_shards()..spec.shards).contains(&set.shards) {
+            crate::wire::spec::with_shards(&spec, set.shards)
+        } else {
+            spec.clone()
+        };
         let mut cluster = self.cluster.edit()?;
         let shards = self.placer().place_shards(
             sink,
             &mut cluster,
-            &spec,
+            (&mirror_spec, 0),
             Unavailable {
                 nodes: &set.unreachable_nodes,
                 replicas: &set.ended_replicas,
@@ -146,7 +151,7 @@ impl MetaMachine {
                 failover_id: stream.failover_id,
                 inherited: stream.inherited.clone(),
                 state: StreamState::Creating as i32,
-                spec: Some(spec),
+                spec: Some(mirror_spec),
                 map: stream.map.clone(),
                 shards,
                 copy: set.copy.as_ref().map(|copy| pb::StreamCopy {

@@ -166,6 +166,11 @@ impl ShardMover<'_> {
         if stream.state() != StreamState::Active {
             return Err(bad_change(format!("stream {} is not active", stream.stream_id)));
         }
+        if stream.shards[at].is_pending {
+            return Err(MetaRejection::InFlight {
+                what: format!("shard {} is being created", plan.shard_id),
+            });
+        }
         if stream.shards[at].moving.is_some() {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {} is already being moved", plan.shard_id),
@@ -212,7 +217,8 @@ impl ShardMover<'_> {
             .iter()
             .filter(|stream| stream.state() == StreamState::Active)
         {
-            let here = stream.shards.iter().filter(|place| place.group_id == from.group_id);
+            let existing = stream.shards.iter().filter(|place| !place.is_pending);
+            let here = existing.filter(|place| place.group_id == from.group_id);
             shards.extend(here.map(|place| (place.shard_id, &stream.stream_id)));
         }
         let leaving = shards.into_iter().take(FILLED_GROUP_SHARDS as usize).skip(1).step_by(2);

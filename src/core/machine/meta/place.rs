@@ -106,7 +106,7 @@ impl GroupTable {
 }
 
 impl Placer<'_> {
-    /// Assigns the shards of a new stream to groups and updates the groups' shard counts.
+    /// Assigns the shards of a stream, from the index `first` on, to groups and updates the groups' shard counts.
     ///
     /// Each shard goes to the least loaded shared group with the same replica count and placement, or to a new group if
     /// the stream is dedicated. The caller must write the modified `cluster`.
@@ -114,7 +114,7 @@ impl Placer<'_> {
         &mut self,
         sink: &mut dyn ShardSink,
         cluster: &mut pb::ClusterRecord,
-        spec: &StreamSpec,
+        (spec, first): (&StreamSpec, u32),
         absent: Unavailable<'_>,
     ) -> Result<Vec<pb::ShardPlacement>, MetaRejection> {
         self.nodes.check_enough(spec, absent.nodes, true)?;
@@ -132,7 +132,7 @@ impl Placer<'_> {
         // Filled groups are uneven, so the least loaded one could get all shards of the stream.
         let (alternates, mut own) = (builder.fills_groups(), BTreeMap::<GroupId, u32>::new());
         let mut placements = Vec::with_capacity(spec.shards as usize);
-        for index in 0..spec.shards {
+        for index in first..spec.shards {
             let group_id = if spec.dedicated {
                 let group = builder.create_group(cluster, false);
                 let is_incomplete = group.replicas.len() < spec.replicas as usize;
@@ -159,6 +159,7 @@ impl Placer<'_> {
                 index,
                 shard_id: cluster.next_shard_id,
                 group_id: group_id.get(),
+                is_pending: first > 0,
                 ..pb::ShardPlacement::default()
             });
             cluster.next_shard_id += 1;

@@ -155,6 +155,7 @@ impl StreamTable {
         for place in &mut stream.shards {
             if updated.shard_ids.contains(&place.shard_id) {
                 place.updated_revision = place.updated_revision.max(updated.revision.min(known.revision));
+                place.is_pending = false;
             }
         }
         if !is_updating(&stream) {

@@ -81,14 +81,14 @@ impl MetaMachine {
         self.access.check_stream_quota(&self.streams, &spec.namespace)?;
         self.streams.check_overlap(spec, None)?;
         self.cluster.check_tiered(spec)?;
-        let map = ShardMap::even(spec.shards).map_err(|error| bad(&error.to_string()))?;
+        let map = ShardMap::even(spec.original_shards()).map_err(|error| bad(&error.to_string()))?;
         if spec.replicas == 0 {
             return Err(bad("it has no replicas"));
         }
         let shards = self.placer().place_shards(
             sink,
             &mut cluster,
-            spec,
+            (spec, 0),
             Unavailable {
                 nodes: &create.unreachable_nodes,
                 replicas: &create.ended_replicas,
@@ -176,9 +176,18 @@ impl MetaMachine {
             self.nodes.check_enough(new, &update.unreachable_nodes, false)?;
         }
         self.placer().check_dedicated_groups(&stream, new)?;
+        let (mut shards, mut cluster) = (stream.shards.clone(), None);
+        if new.shards > old.shards {
+            let cluster = cluster.insert(self.cluster.edit()?);
+            let absent = Unavailable {
+                nodes: &update.unreachable_nodes,
+                replicas: &[],
+            };
+            shards.extend(self.placer().place_shards(sink, cluster, (new, old.shards), absent)?);
+        }
         self.groups.retarget(sink, &stream, new);
         let (publish_revision, former_subjects) = lose_subjects(&self.cluster, &stream, new);
-        let loosened_revision = if changes_level {
+        let loosened_revision = if changes_level || cluster.is_some() {
             stream.next_revision()
         } else {
             next_loosened_revision(&self.cluster, &stream, old, new)
@@ -197,10 +206,15 @@ impl MetaMachine {
                 inherited,
                 settings_revision,
                 spec: Some(new.clone()),
+                shards,
                 ..pb::StreamRecord::clone(&stream)
             },
         );
-        Ok(Commit::Revision(MetaOutcome::StreamUpdated(stream)))
+        let outcome = MetaOutcome::StreamUpdated(stream);
+        Ok(match cluster {
+            Some(cluster) => Commit::Record(cluster, outcome),
+            None => Commit::Revision(outcome),
+        })
     }
 
     pub(super) fn undelete_stream(

@@ -28,7 +28,7 @@ pub const STREAM: &[Row] = &[
         .slot(|s| Slot::List(&mut s.subjects)).form(1, "Subjects", "Separated by spaces. Default: NAME and NAME.>"),
     option!(partitioning, |s| Value::Partitioning(s.partitioning.as_ref())).mirror(Followed).flag("partition-by"),
     // In JSON output, the key `shards` holds the list of shards instead of their number.
-    option!(shards, |s| number(s.shards, s.shards > 1)).mirror(Followed).without_json().flag("shards")
+    option!(shards, |s| number(s.shards, s.shards > 1)).mirror(Confirmed).without_json().flag("shards")
         .slot(|s| Slot::Count(&mut s.shards)).form(3, "Shards", "Cannot be changed later"),
     option!(replicas, |s| number(s.replicas, s.replicas > 1)).mirror(Local).editable().flag("replicas")
         .slot(|s| Slot::Count(&mut s.replicas)).form(8, "Replicas", "1 to 7"),
@@ -193,12 +193,25 @@ pub const STREAM: &[Row] = &[
         .since(Feature::KeyCompaction).editable().flag("compact-by-key")
         .help("With --compact-after, compare keys instead of subjects, as Kafka does. Cannot be undone")
         .lines(&[line(InfoFeatures, 16, "compacted by", "key"), line(ConsoleLimits, 8, "Compacted by", "key")]),
+    // Set by an edit that adds shards.
+    option!(hashed_shards, |s| nonzero(s.hashed_shards, Plain)).mirror(Required(Feature::AddedShards))
+        .since(Feature::AddedShards)
+        .lines(&[line(InfoFeatures, 17, "original shards", "{}; only Kafka producers write to the others")]),
 ];
 
 impl StreamSpec {
     /// Returns whether a message can be in another shard than the one that its partitioning selects.
     pub fn overrides_partitioning(&self) -> bool {
         self.explicit_shards && self.shards > 1
+    }
+
+    /// Returns the number of shards among which the partitioning selects.
+    pub fn original_shards(&self) -> u32 {
+        if self.hashed_shards == 0 {
+            self.shards
+        } else {
+            self.hashed_shards
+        }
     }
 
     /// Returns whether a newer message can cause the deletion of an earlier one.

@@ -58,6 +58,9 @@ pub trait Links: Send + Sync + 'static {
     /// Returns whether every cluster with the right to mirror had `feature` at the last contact.
     fn all_have(&self, feature: Feature) -> bool;
 
+    /// Returns how many of a stream's shards its copy in `cluster` has.
+    fn shards_in<'a>(&'a self, stream: &'a StreamView, cluster: &'a str) -> BoxFuture<'a, Result<u32, LinkError>>;
+
     /// Asks a linked cluster whether a name is free, or announces a new stream to it.
     fn declare<'a>(
         &'a self,
@@ -224,6 +227,11 @@ impl Operations {
     /// See [`Links::retention_conflict`].
     pub async fn retention_conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, LinkError> {
         self.links()?.retention_conflict(stream, origin).await
+    }
+
+    /// See [`Links::shards_in`].
+    pub async fn shards_in(&self, stream: &StreamView, cluster: &str) -> Result<u32, LinkError> {
+        self.links()?.shards_in(stream, cluster).await
     }
 
     /// See [`Links::compare`].

@@ -1,4 +1,4 @@
-//! Creates the shards of new and restored streams.
+//! Creates the shards of new and restored streams, and those that an update has added.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::catalog::QUORUM_TIMEOUT;
 use crate::model::{GroupId, ShardId, StreamId, Term};
 use crate::raft::{Group, ProposeError};
 use crate::start::START_TIMEOUT;
-use crate::view::StreamView;
+use crate::view::{ShardPlace, StreamView};
 use crate::wire::{internal as pb, v1};
 
 /// Time before the nodes are asked again for quarantined copies of a stream's shards.
@@ -107,6 +107,14 @@ pub(crate) fn first_sequence(cluster: &pb::ClusterRecord, stream: &StreamView, s
     is_dropped.then(|| stream.spec.first_sequence + SEQUENCES_SKIPPED * cluster.skipped.len() as u64)
 }
 
+/// Returns the shards that may be created. Any other shard that is missing here is in another place, or lost.
+fn creatable(stream: &StreamView) -> &[ShardPlace] {
+    match stream.state {
+        v1::StreamState::Creating => &stream.shards,
+        v1::StreamState::Active | v1::StreamState::Removed | v1::StreamState::Unspecified => &stream.pending_shards,
+    }
+}
+
 /// Creates the stream's shards in the groups that this node leads.
 pub(super) async fn create(
     control: &Control,
@@ -115,7 +123,7 @@ pub(super) async fn create(
 ) -> Result<Progress, ProposeError> {
     let mut all_here = true;
     let mut done = Progress::Idle;
-    for place in &stream.shards {
+    for place in creatable(stream) {
         if local_revision(control, place.shard).is_some() {
             let led = control
                 .local
@@ -157,7 +165,11 @@ pub(super) async fn create(
             .view
             .stream_of(place.shard)
             .filter(|now| now.id == stream.id);
-        if now.is_none_or(|now| now.state != v1::StreamState::Creating) {
+        if now.is_none_or(|now| {
+            !creatable(&now)
+                .iter()
+                .any(|known| known.shard == place.shard && known.group == place.group)
+        }) {
             return Ok(done);
         }
         let cluster = control.local.view.cluster().unwrap_or_default();
@@ -196,7 +208,7 @@ pub(super) async fn create(
         }
     }
     // If other nodes lead some of the shards, the catalog leader activates the stream instead.
-    if all_here {
+    if all_here && stream.state == v1::StreamState::Creating {
         control.catalog.activate(stream).await;
     }
     Ok(done)

@@ -156,7 +156,7 @@ async fn step(control: &Control, id: StreamId, checks: &Mutex<CreationChecks>) -
     };
     let result = match stream.state {
         v1::StreamState::Creating => create(control, &stream, checks).await,
-        v1::StreamState::Active => update(control, &stream).await.map(|()| Progress::Idle),
+        v1::StreamState::Active => update(control, &stream, checks).await,
         v1::StreamState::Removed => delete_removed_stream(control, &stream).await.map(|()| Progress::Idle),
         v1::StreamState::Unspecified => return (id, StepOutcome::Waiting),
     };
@@ -181,8 +181,8 @@ fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
     let is_up_to_date =
         |place: &ShardPlace| local_revision(control, place.shard).is_none_or(|here| here >= stream.revision);
     stream.state == v1::StreamState::Active
-        && stream.shards.iter().all(is_up_to_date)
-        && !stream.shards.iter().any(|place| is_awaited(stream, place))
+        && stream.all_shards().all(is_up_to_date)
+        && !stream.all_shards().any(|place| is_awaited(stream, place))
 }
 
 /// Returns true if the catalog is waiting for this shard to apply a change of its stream. The catalog waits for changes
@@ -218,14 +218,19 @@ fn local_revision(control: &Control, shard: ShardId) -> Option<Revision> {
         .map(|s| s.positions().revision)
 }
 
-async fn update(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
-    update_shards(control, stream, |_| true).await
+async fn update(
+    control: &Control,
+    stream: &StreamView,
+    checks: &Mutex<CreationChecks>,
+) -> Result<Progress, ProposeError> {
+    update_shards(control, stream, |_| true).await?;
+    create(control, stream, checks).await
 }
 
 /// Reports to the catalog which shards have applied their stream's latest settings. The catalog waits for these reports
 /// before it gives released names and subjects to other streams. Each group leader reports its own shards.
 async fn report_updated_shards(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
-    if !stream.shards.iter().any(|place| is_awaited(stream, place)) {
+    if !stream.all_shards().any(|place| is_awaited(stream, place)) {
         return Ok(());
     }
     let updated = update_shards(control, stream, |place| is_awaited(stream, place)).await;
@@ -235,12 +240,7 @@ async fn report_updated_shards(control: &Control, stream: &StreamView) -> Result
         let group = control.local.groups.get(place.group);
         applied && is_awaited(stream, place) && group.is_some_and(|group| is_leader(control, &group))
     };
-    let shard_ids: Vec<u64> = stream
-        .shards
-        .iter()
-        .filter(is_reported)
-        .map(|p| p.shard.get())
-        .collect();
+    let shard_ids: Vec<u64> = stream.all_shards().filter(is_reported).map(|p| p.shard.get()).collect();
     if !shard_ids.is_empty() {
         let updated = pb::ShardsUpdated {
             stream_id: stream.id.to_string(),
@@ -261,7 +261,7 @@ async fn update_shards(
     stream: &StreamView,
     which: impl Fn(&ShardPlace) -> bool,
 ) -> Result<(), ProposeError> {
-    for place in &stream.shards {
+    for place in stream.all_shards() {
         let Some(here) = local_revision(control, place.shard) else {
             continue;
         };

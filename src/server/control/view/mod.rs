@@ -119,7 +119,7 @@ impl Inner {
     }
 
     fn unindex_shards(&mut self, stream: &StreamView) {
-        for place in &stream.shards {
+        for place in stream.all_shards() {
             // A quarantined shard now belongs to another stream.
             if self.owners.get(&place.shard).is_some_and(|(id, _)| *id == stream.id) {
                 self.owners.remove(&place.shard);
@@ -471,6 +471,11 @@ impl MetaObserver for View {
                                     known.removal.cancel();
                                 } else if !known.removal.is_cancelled() {
                                     stream.removal = known.removal.clone();
+                                }
+                                if known.shards.len() == stream.shards.len() {
+                                    stream.growth = known.growth.clone();
+                                } else {
+                                    known.growth.cancel();
                                 }
                                 if !known.takeover.is_cancelled() {
                                     stream.takeover = known.takeover.clone();

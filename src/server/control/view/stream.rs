@@ -25,6 +25,17 @@ pub struct ShardPlace {
     pub updated: Revision,
 }
 
+impl ShardPlace {
+    fn of(place: &pb::ShardPlacement) -> Self {
+        Self {
+            index: place.index,
+            shard: ShardId::new(place.shard_id),
+            group: GroupId::new(place.group_id),
+            updated: Revision::new(place.updated_revision),
+        }
+    }
+}
+
 /// A stream with its subjects, partitioning and transform parsed.
 #[derive(Debug)]
 pub struct StreamView {
@@ -55,6 +66,8 @@ pub struct StreamView {
     pub map: ShardMap,
     /// The stream's shards, ordered by index.
     pub shards: Vec<ShardPlace>,
+    /// The further shards that an update has added. They are hidden from clients until they exist.
+    pub pending_shards: Vec<ShardPlace>,
     /// This cluster's role for the stream, such as writer or mirror, and the latest writer epoch. `None` if no other
     /// cluster has ever written the stream.
     pub copy: Option<pb::StreamCopy>,
@@ -79,6 +92,8 @@ pub struct StreamView {
     pub removal: CancellationToken,
     /// Cancelled when the stream fails over to another cluster, so that this cluster no longer accepts publishes to it.
     pub takeover: CancellationToken,
+    /// Cancelled when `shards` gains a shard, which an open session would miss.
+    pub growth: CancellationToken,
 }
 
 /// The reason why a stream's catalog record cannot be parsed.
@@ -115,6 +130,13 @@ impl StreamView {
             .iter()
             .map(|s| Filter::parse(s).map_err(InvalidRecord::field))
             .collect::<Result<Vec<_>, _>>()?;
+        // The creation and the deletion of a stream cover all of its shards.
+        let is_active = record.state() == v1::StreamState::Active;
+        let existing = record
+            .shards
+            .iter()
+            .take_while(|place| !(is_active && place.is_pending));
+        let (shards, pending_shards) = record.shards.split_at(existing.count());
         Ok(Self {
             id: StreamId::parse(&record.stream_id).ok_or(InvalidRecord::BadId)?,
             epoch: Epoch::new(record.epoch),
@@ -146,16 +168,8 @@ impl StreamView {
                 .map_err(InvalidRecord::field)?,
             map: ShardMap::try_from(record.map.as_ref().ok_or(InvalidRecord::NoShardMap)?)
                 .map_err(InvalidRecord::field)?,
-            shards: record
-                .shards
-                .iter()
-                .map(|s| ShardPlace {
-                    index: s.index,
-                    shard: ShardId::new(s.shard_id),
-                    group: GroupId::new(s.group_id),
-                    updated: Revision::new(s.updated_revision),
-                })
-                .collect(),
+            shards: shards.iter().map(ShardPlace::of).collect(),
+            pending_shards: pending_shards.iter().map(ShardPlace::of).collect(),
             jetstream: jetstream::settings(&spec),
             spec,
             copy: record.copy.clone(),
@@ -169,7 +183,13 @@ impl StreamView {
             uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),
+            growth: CancellationToken::new(),
         })
+    }
+
+    /// Returns the stream's shards, including the pending ones.
+    pub fn all_shards(&self) -> impl Iterator<Item = &ShardPlace> {
+        self.shards.iter().chain(&self.pending_shards)
     }
 
     /// Returns `true` if the stream has a source whose sequences and timestamps it keeps.

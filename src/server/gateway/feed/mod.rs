@@ -54,6 +54,8 @@ struct Feed {
     consumers: Option<ConsumerFeed>,
     /// Cancelled when the stream is removed or quarantined.
     removal: CancellationToken,
+    /// Ends the feed of a source, because earlier releases look for new shards only when they reconnect.
+    growth: CancellationToken,
     draining: watch::Receiver<bool>,
     is_over: bool,
 }
@@ -113,6 +115,7 @@ pub(super) async fn follow(
         first: None,
         is_for_mirror: !request.gathers,
         removal: stream.removal.clone(),
+        growth: stream.growth.clone(),
         wants_consumers: request.consumers && !is_over && !request.gathers,
         consumers: None,
         draining,
@@ -249,6 +252,9 @@ impl Feed {
             let has_consumers = self.add_consumers(&mut frame)?;
             if self.removal.is_cancelled() {
                 return Err(ReadError::Removed.into());
+            }
+            if !self.is_for_mirror && self.growth.is_cancelled() {
+                return Err(ServiceError::new(reason::NOT_READY, "the stream has new shards"));
             }
             if self.is_for_mirror
                 && let Some(stream) = self.changes.source.stream()

@@ -166,12 +166,33 @@ impl LinkSet {
     /// Returns the tail of each shard of a stream, and the sequence up to which it equals its copy in `cluster`.
     pub async fn compare(&self, stream: &StreamView, cluster: &str) -> Result<Vec<(Sequence, Sequence)>, LinkError> {
         let mut compared = Vec::new();
+        let their_shards = self.shards_in(stream, cluster).await?;
         for access in self.local.broker.shards_of(stream, &[])? {
             let (epochs, at) = self.local.committed_state(&access).await?;
+            if access.place.index >= their_shards {
+                compared.push((
+                    at.tail,
+                    Sequence::new(stream.spec.first_sequence).clamp(Sequence::FIRST, at.tail),
+                ));
+                continue;
+            }
             let common = self.common_prefix(cluster, stream.id, access.place.index, (at.tail, &epochs));
             compared.push((at.tail, common.await?.unwrap_or(Sequence::FIRST)));
         }
         Ok(compared)
+    }
+
+    /// Returns how many of a stream's shards its copy in `cluster` has. A forced promotion can lose added shards.
+    pub async fn shards_in(&self, stream: &StreamView, cluster: &str) -> Result<u32, LinkError> {
+        let own = &stream.spec;
+        if own.hashed_shards == 0 {
+            return Ok(own.shards);
+        }
+        let theirs = self.describe(cluster, &own.namespace, &own.name).await?;
+        if theirs.stream_id != stream.id.to_string() {
+            return Err("the other cluster has another stream with this name".into());
+        }
+        Ok(own.shards.min(theirs.spec.unwrap_or_default().shards))
     }
 
     /// Checks that another cluster allows this cluster to mirror a stream.

@@ -219,7 +219,9 @@ impl Repair<'_> {
         let streams = local.control.streams();
         let aside = streams.free_aside_name(&stream);
         tracing::warn!(stream = %stream.spec.name, aside, "rebuilding a mirror that is missing messages");
-        streams.quarantine_stream(&stream, aside, copy, None).await?;
+        streams
+            .quarantine_stream(&stream, aside, (copy, stream.spec.shards), None)
+            .await?;
         Ok(())
     }
 }

@@ -22,6 +22,8 @@ pub(super) enum SourceError {
     Diverged,
     #[error("a mirror needs a source with one shard")]
     SeveralShards,
+    #[error("the source has new shards")]
+    NewShards,
     #[error("the stream has changed")]
     StreamChanged,
     #[error("this node's publish buffer is full")]

@@ -49,6 +49,8 @@ const MAX_IDLE_LAG: u64 = 100_000;
 /// A sequence that no shard ever reaches. Reading a source shard from this sequence returns only its list of writer
 /// epochs, without any messages.
 const BEYOND_TAIL: u64 = 1 << 62;
+/// Interval at which a source that can gain shards is looked up again.
+const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Identifies a source by its index in one revision of the destination stream's settings.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +69,8 @@ struct Progress {
     missing: BTreeMap<u32, u64>,
     problem: String,
     skipped: u64,
+    /// A start sequence does not apply to the source's further shards.
+    original_shards: u32,
 }
 
 /// A running task that reads one source.
@@ -272,16 +276,29 @@ impl Sources {
 
     /// Reads all shards of a source until reading any of them fails.
     async fn read_all(&self, task: &SourceTask) -> Result<(), SourceError> {
-        let (id, shards) = self.find_source(task).await?;
+        let (id, spec) = self.find_source(task).await?;
+        let shards = spec.shards;
         if id == task.stream.id.to_string() {
             return Err(SourceError::OwnSource);
         }
         if shards > 1 && task.stream.is_jetstream_mirror() {
             return Err(SourceError::SeveralShards);
         }
-        try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard)))
-            .await
-            .map(drop)
+        task.progress.lock().original_shards = spec.original_shards();
+        tokio::select! {
+            read = try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard))) => read.map(drop),
+            () = self.await_growth(task, shards), if spec.explicit_shards => Err(SourceError::NewShards),
+        }
+    }
+
+    /// Completes when the source has another number of shards.
+    async fn await_growth(&self, task: &SourceTask, shards: u32) {
+        loop {
+            tokio::time::sleep(GROWTH_CHECK_INTERVAL).await;
+            if self.find_source(task).await.is_ok_and(|(_, now)| now.shards != shards) {
+                return;
+            }
+        }
     }
 
     fn is_remote(&self, source: &v1::StreamSource) -> bool {
@@ -298,15 +315,15 @@ impl Sources {
                 .is_some_and(|own| has_moved(&own))
     }
 
-    /// Returns a source's stream id and shard count.
-    async fn find_source(&self, task: &SourceTask) -> Result<(String, u32), SourceError> {
+    /// Returns a source's stream id and settings.
+    async fn find_source(&self, task: &SourceTask) -> Result<(String, v1::StreamSpec), SourceError> {
         let (source, namespace) = (&task.source, &task.stream.spec.namespace);
         if !task.is_local {
             let found = self.links.describe(&source.cluster, namespace, &source.stream).await?;
-            return Ok((found.stream_id, found.spec.unwrap_or_default().shards));
+            return Ok((found.stream_id, found.spec.unwrap_or_default()));
         }
         let found = self.local.broker.stream(namespace, &source.stream)?;
-        Ok((found.id.to_string(), found.spec.shards))
+        Ok((found.id.to_string(), found.spec.clone()))
     }
 
     async fn open_source(&self, task: &SourceTask, id: &str, shard: u32, from: u64) -> Result<Feed, SourceError> {
@@ -424,7 +441,12 @@ impl Sources {
         epoch: Epoch,
     ) -> Result<Epochs, SourceError> {
         let (stream, source) = (&*task.stream, &task.source);
-        let start = start::start_sequence(&self.local.broker, task, accesses, id).await?;
+        let is_added = shard >= task.progress.lock().original_shards;
+        let start = if is_added {
+            0
+        } else {
+            start::start_sequence(&self.local.broker, task, accesses, id).await?
+        };
         let selection = Selection::new(&stream.spec, source, start)?;
         let Epoch {
             epoch,

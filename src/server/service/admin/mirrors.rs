@@ -456,21 +456,26 @@ impl MirrorHandler {
                 &"some of its shards do not know yet that another cluster writes it: try again",
             ));
         }
+        let shards = self.operations.shards_in(&stream, &own.cluster).await;
+        let shards = shards.map_err(|error| cannot(&error))?;
         let compared = self.operations.compare_copies(&stream, &own.cluster);
         let compared = compared.await.map_err(|error| cannot(&error))?;
         let own_messages = compared.iter().map(|(tail, common)| tail.since(*common)).sum();
         let aside_from = (0..).zip(&compared).filter(|(_, (tail, common))| tail > common);
         let aside_from = aside_from.map(|(shard, (_, common))| (shard, common.get())).collect();
-        let discards = own_messages > 0 && self.is_acknowledged_only_below(&stream, &compared).await?;
-        if own_messages > 0 {
+        let has_diverged = own_messages > 0 || shards < stream.spec.shards;
+        let discards =
+            has_diverged && (own_messages == 0 || self.is_acknowledged_only_below(&stream, &compared).await?);
+        if has_diverged {
             next.discard_aside_at = compared
                 .iter()
+                .take(shards as usize)
                 .filter(|_| discards)
                 .map(|(_, common)| common.get())
                 .collect();
         }
-        let (stream, aside) = match own_messages {
-            0 => {
+        let (stream, aside) = match has_diverged {
+            false => {
                 // The comparison with the other cluster is valid only if the stream's mirror state has not changed in
                 // the meantime.
                 let changed = self
@@ -489,12 +494,12 @@ impl MirrorHandler {
                     .map_err(|error| cannot(&error))?;
                 (changed.unwrap_or(stream), String::new())
             }
-            _ => {
+            true => {
                 let aside = self.control.streams().free_aside_name(&stream);
                 let set = self
                     .control
                     .streams()
-                    .quarantine_stream(&stream, aside.clone(), next, context.actor())
+                    .quarantine_stream(&stream, aside.clone(), (next, shards), context.actor())
                     .await;
                 (set.map_err(ServiceError::from)?, aside)
             }

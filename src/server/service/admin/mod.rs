@@ -5,6 +5,7 @@ pub(super) mod backup;
 pub(super) mod cluster;
 mod declare;
 mod durability;
+mod growth;
 pub(super) mod integrity;
 pub(super) mod mirrors;
 mod older_mirrors;

@@ -29,6 +29,9 @@ fn newer_setting(settings: &StreamSpec) -> Option<String> {
 
 /// Returns the name of a setting whose change needs a newer mirror, with the feature that the mirror must have.
 fn newer_change(old: &StreamSpec, new: &StreamSpec) -> Option<(String, Feature)> {
+    if new.shards > old.shards {
+        return Some(("shards".to_owned(), Feature::AddedShards));
+    }
     if new.compact_by_key && !old.compact_by_key {
         return Some(("compact_by_key".to_owned(), Feature::KeyCompaction));
     }

@@ -18,6 +18,7 @@ use crate::broker::Consistency;
 use crate::broker::error::PublishError;
 use crate::broker::publish::buckets::{has_client_id_limit, inherit_defaults, needs_marker_policy, set_marker_policy};
 use crate::broker::{ShardAccess, namespace_or_default};
+use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
 use crate::control::PurgeUpto;
 use crate::control::operations::{Operations, StandbyNeed};
@@ -46,6 +47,7 @@ pub struct StreamHandler {
     pub(crate) admission: Arc<Admission>,
     pub(crate) resolver: Arc<StreamResolver>,
     pub(crate) audit: Arc<AuditLog>,
+    pub(crate) directory: Arc<ConsumerDirectory>,
 }
 
 impl StreamHandler {
@@ -180,6 +182,10 @@ impl StreamHandler {
         let mut paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
         self.require_update(context, &spec, &paths).await?;
         self.check_older_mirrors(&spec, &paths).await?;
+        let names_shards = paths.iter().any(|path| path == "shards");
+        if names_shards {
+            self.check_growth(&spec).await?;
+        }
         let has_new_standby = self.update_standby(&mut spec, &mut paths).await?;
         let old = self.broker.stream(&spec.namespace, &spec.name).ok();
         if old.as_ref().is_some_and(|stream| stream.is_restoring()) {
@@ -199,6 +205,11 @@ impl StreamHandler {
             .await
             .map_err(|error| redact(context, &namespace, error))
             .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
+        if names_shards {
+            self.extend_consumers(&stream)
+                .await
+                .map_err(ServiceError::partly_applied)?;
+        }
         let stream = if has_new_standby {
             self.await_update(&stream, &paths).await?
         } else {

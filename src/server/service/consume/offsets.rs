@@ -123,7 +123,15 @@ impl GroupOffsets<'_> {
                 .as_ref()
                 .is_some_and(|record| record.id == self.record.id)
         });
-        Ok(found.and_then(|found| found.committed))
+        // Without an offset in a shard that is newer than the group, `auto.offset.reset=latest` would skip its first records.
+        let start =
+            (shard as usize >= self.record.starts.len() && shard >= self.stream.spec.original_shards()).then(|| {
+                pb::CommittedOffset {
+                    next: self.stream.spec.first_sequence.max(1),
+                    ..Default::default()
+                }
+            });
+        Ok(found.and_then(|found| found.committed).or(start))
     }
 
     #[boxed]

@@ -155,6 +155,9 @@ impl BoundConsumer {
         if self.resolved.stream.takeover.is_cancelled() {
             return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has failed over"));
         }
+        if self.resolved.stream.growth.is_cancelled() {
+            return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has new shards"));
+        }
         if let (Some(connection), Some(spec)) = (self.context.connection(), &self.resolved.record.spec) {
             let stream = &self.resolved.stream.spec;
             connection

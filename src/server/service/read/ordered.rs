@@ -384,6 +384,9 @@ impl OrderedReader {
         tokio::select! {
             () = self.reader.wait_for_message() => {}
             () = self.stream.removal.cancelled() => return Err(ReadError::Removed.into()),
+            () = self.stream.growth.cancelled() => {
+                return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has new shards"));
+            }
             () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {
                 if self.handler.broker.replicas().may_be_stale(&self.reader.access(self.stream.shards[0])?) {
                     self.reader.switch_replica().await?;

@@ -168,7 +168,7 @@ impl Session {
 
     async fn try_serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> Result<(), End> {
         let mut draining = self.handler.admission.draining.clone();
-        let removal = self.stream.removal.clone();
+        let (removal, growth) = (self.stream.removal.clone(), self.stream.growth.clone());
         let outdated = crate::resolver::takeover_token(&self.stream, self.consistency);
         let mut addresses = self.handler.broker.view().watch_addresses();
         let mut reported_caught_up = false;
@@ -182,6 +182,9 @@ impl Session {
             }
             if removal.is_cancelled() {
                 return Err(ServiceError::from(ReadError::Removed).into());
+            }
+            if growth.is_cancelled() {
+                return Err(self.go_away(reason::NOT_READY, "the stream has new shards"));
             }
             self.resync.check(&self.readers).map_err(ServiceError::from)?;
             // Check here too, because a busy reader never reaches the `select!` below. Do not block on a full queue.
@@ -265,6 +268,7 @@ impl Session {
                 () = crate::drained(&mut draining) => {}
                 () = removal.cancelled() => {}
                 () = outdated.cancelled() => {}
+                () = growth.cancelled() => {}
                 Ok(()) = addresses.changed(), if output.has_capacity() => {
                     drop(changes);
                     self.send_nodes(output).await?;

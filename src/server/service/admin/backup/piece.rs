@@ -98,7 +98,7 @@ pub(super) fn consumers_in(data: &Bytes) -> Result<Vec<pb::ConsumerChanges>, Pie
 
 fn decode_piece(stream: &StreamView, shard: u32, data: &Bytes) -> Result<Content, PieceError> {
     let piece = decode(data)?;
-    if piece.shard != shard || piece.shards != stream.spec.shards {
+    if piece.shard != shard || !(stream.spec.original_shards()..=stream.spec.shards).contains(&piece.shards) {
         let (shard, shards) = (piece.shard, piece.shards);
         return Err(PieceError::OtherShard { shard, shards });
     }
