@@ -197,6 +197,14 @@ impl Mirroring {
         }
     }
 
+    /// Waits until a mirror's feed has passed a revision of its origin's settings.
+    pub async fn wait_for_origin_revision(&self, access: &ShardAccess, revision: u64) {
+        let mut reader = self.replicas.reader(access, access.positions().tail, None);
+        while reader.positions().standby.origin_revision < revision {
+            reader.changed().await;
+        }
+    }
+
     /// Returns the shard's writer epochs, which record the cluster that wrote each range of sequences.
     pub async fn epochs_of(&self, access: &ShardAccess) -> Result<Epochs, ReadError> {
         match &access.source {

@@ -1,5 +1,7 @@
 """A promoted copy accepts the message IDs that its original had forgotten."""
 
+import threading
+
 from deployment import create_stream, eventually
 
 
@@ -37,3 +39,27 @@ def test_longer_window_does_not_extend_an_expired_id(deployment, regions):
 
     assert not us.client.publish("orders.a", "second", id="a").duplicate
     assert us.client.publish("orders.b", "other", id="b").duplicate
+
+
+def test_planned_promotion_waits_for_a_purge_of_ids(deployment, wide_regions):
+    eu, us = wide_regions
+    # The feed must not share a connection with the promotion, which the first node performs.
+    for name in (f"jobs{index}" for index in range(6)):
+        create_stream(eu, us, name, "quorum", retention="work-queue", dedicated=True)
+        host = us.client.stream(name).proto.shards[0].replicas[0].node_name
+        if host != "us1":
+            break
+    feed = deployment.route(next(node for node in us.nodes if node.folder.name == host), eu.nodes[0])
+    eu.client.create_consumer(name, "worker")
+    eu.client.publish(f"{name}.a", "wrong", id="a")
+    assert eu.finish_jobs(name, "worker", 1) == ["wrong"]
+    eventually(lambda: us.tail(name) == 2 and not us.payloads(name))
+    eventually(lambda: us.client.consumer_info(name, "worker").proto.shards[0].acknowledged == 1)
+    feed.set(held=True)
+    eu.run(f"stream purge {name} --yes")
+    release = threading.Timer(2, feed.set)
+    release.start()
+    us.client.promote_mirror(name)
+    release.join()
+
+    assert not us.client.publish(f"{name}.a", "corrected", id="a").duplicate

@@ -29,6 +29,8 @@ pub struct Confirmations {
     pub check: Option<pb::CopyCheck>,
     /// The sequences whose deleted messages may have lost their replacements in a forced promotion.
     pub lost_backlog: Option<pb::Backlog>,
+    /// The last revision of its origin's settings that a mirror's feed has passed.
+    pub origin_revision: u64,
 }
 
 impl Confirmations {
@@ -42,6 +44,7 @@ impl Confirmations {
         initial_tail: Sequence::new(0),
         check: None,
         lost_backlog: None,
+        origin_revision: 0,
     };
 
     /// Returns the result of comparing a mirror with the writer of `epoch`.
@@ -110,6 +113,7 @@ impl ShardMachine {
             initial_tail: Sequence::new(state.initial_tail),
             check: state.check,
             lost_backlog: state.lost_backlog,
+            origin_revision: state.origin_revision,
         };
         if self.tail().get() < state.complete_at {
             current.complete_at = Sequence::new(state.complete_at);

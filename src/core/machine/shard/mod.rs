@@ -296,6 +296,10 @@ impl ShardMachine {
         self.revision = revision;
         if Feature::CompleteCopies.is_active(level) {
             self.remember_replacements(&config);
+            if config.epoch_mark != self.config.epoch_mark {
+                // Each cluster numbers its own revisions.
+                self.confirmation.origin_revision = 0;
+            }
             if !config.follows {
                 self.forget_unreplaced(view, sink)?;
                 if config.duplicate_window_us > self.config.duplicate_window_us {

@@ -84,7 +84,8 @@ pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
         || at.floor > known.floor
         || at.standby.confirmed > known.standby.confirmed
         || is_more_complete
-        || (at.revision > known.revision && at.standby.required_from != known.standby.required_from)
+        || at.revision > known.revision
+        || at.standby.origin_revision > known.standby.origin_revision
         || at.watch_version > known.watch_version
         || at.last_deletion > known.last_deletion
         || (at.removed && !known.removed)

@@ -96,6 +96,7 @@ impl InboundRequest {
             ends,
             spec: Some(context.spec.clone()),
             consumer_digests,
+            revision: context.copy_revision,
             // The driver sets the level.
             feature_level: 0,
         }))

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
+use mainstem_protocol::feature::Feature;
 use tokio::time::timeout;
 
 use super::exchange::RESPONSE_TIMEOUT;
@@ -264,6 +265,11 @@ impl Gateway {
         let end = sealed.ends.get(index).ok_or(PromotionError::NoShards)?;
         let mirroring = self.local.broker.mirroring();
         mirroring.wait_for_tail(access, Sequence::new(end.tail)).await;
+        // Equal ends are not enough. For example, a purge can delete only message IDs.
+        let level = sealed.feature_level.min(self.local.broker.view().feature_level());
+        if Feature::CompleteCopies.is_active(level) {
+            mirroring.wait_for_origin_revision(access, sealed.revision).await;
+        }
         // There are no digests if consumers do not follow the stream.
         let Some(digest) = sealed.consumer_digests.get(index) else {
             return Ok(());

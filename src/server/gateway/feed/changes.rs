@@ -75,6 +75,8 @@ pub struct ChangeFeed<S> {
     /// Tracks which purges the receiving cluster knows about, because a purge makes message IDs reusable. `None` if
     /// that cluster only uses the stream as a source, and so does not store its message IDs.
     purges: Option<PurgesSent>,
+    /// The revision of the shard's settings, as last sent.
+    revision: u64,
 }
 
 impl<S: FeedSource> ChangeFeed<S> {
@@ -102,6 +104,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             deletions: DeletionQueue::after(if may_have_some { 0 } else { at.last_deletion }),
             purges: (!request.gathers).then(PurgesSent::default),
             queued: None,
+            revision: 0,
             dedup_sent: from.get(),
         };
         let common = Epochs::of(request.epochs.clone()).common(from, &part.epochs, at.tail);
@@ -153,6 +156,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             || !frame.batches.is_empty()
             || !frame.deleted.is_empty()
             || frame.ids.is_some()
+            || frame.revision > 0
             || frame.deletions_sent.is_some();
         Ok(if has_changes {
             Polled::Changed(frame)
@@ -261,8 +265,10 @@ impl<S: FeedSource> ChangeFeed<S> {
         let is_awaited = at.standby.required_from.is_some() && self.source.is_for_standby();
         let (gathered, gathered_at) = self.source.source_progress();
         let duplicate_window_us = at.duplicate_window_us.max(self.source.duplicate_window_us());
+        let is_new_revision = std::mem::replace(&mut self.revision, at.revision.get()) != at.revision.get();
         pb::FollowFrame {
             batches,
+            revision: if is_new_revision { self.revision } else { 0 },
             deleted: removed.map(|removed| removed.deleted).unwrap_or_default(),
             gathered: gathered.to_vec(),
             gathered_at: gathered_at.get(),

@@ -178,6 +178,7 @@ impl Entries {
             entry.deleted = std::mem::take(&mut frame.deleted);
             entry.is_empty = frame.floor == frame.tail;
             entry.deletions_sent = frame.deletions_sent;
+            entry.origin_revision = frame.revision;
             self.progress = Progress::Drained;
         } else if frame.floor <= tail && !keeps_messages {
             // Deletions wait for the last entry, whose messages may supersede the deleted ones.
@@ -191,7 +192,7 @@ impl Entries {
         let frame = &self.frame;
         let awaits_less = (1..at.standby.complete_at.get()).contains(&frame.complete_at)
             || (1..at.standby.initial_tail.get()).contains(&origin_tail(frame));
-        let has_reports = frame.ids.is_some() || frame.deletions_sent.is_some() || awaits_less;
+        let has_reports = frame.ids.is_some() || frame.deletions_sent.is_some() || frame.revision > 0 || awaits_less;
         let has_reports = has_reports && self.progress != Progress::Drained;
         let trims = frame.floor > at.floor.get() && at.floor < at.tail;
         let skips = frame.floor == frame.tail && frame.floor > at.tail.get();

@@ -57,6 +57,7 @@ impl<'a> Pipeline<'a> {
             && frame.deleted.is_empty()
             && (frame.gathered.is_empty() || frame.gathered[..] == shared.source_positions()[..])
             && frame.ids.is_none()
+            && frame.revision == 0
             && frame.deletions_sent.is_none()
             && frame.floor < frame.tail
             && frame.floor <= shared.positions().floor.get();

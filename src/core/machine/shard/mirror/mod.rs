@@ -72,6 +72,9 @@ impl ShardMachine {
         })?;
         if Feature::CompleteCopies.is_active(level) {
             self.hold_for_schedules(mirror, old_tail);
+            if mirror.origin_revision > 0 {
+                self.confirmation.origin_revision = mirror.origin_revision;
+            }
         }
         if Feature::WatchResync.is_active(level)
             && !trimmed.more
