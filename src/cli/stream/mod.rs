@@ -15,6 +15,7 @@ mod roles;
 pub(super) mod show;
 pub(super) mod spec;
 mod subjects;
+mod successor;
 pub(super) mod warnings;
 
 use std::time::Duration;
@@ -83,6 +84,11 @@ enum StreamCommand {
     /// standard error.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
+    /// Move a stream's subjects to a new stream with the same settings and consumers, but other shards
+    ///
+    /// With limits retention, the messages are copied first. Publishes fail briefly during the switch. Repeat the command to
+    /// resume it.
+    Successor(successor::SuccessorArgs),
     /// Remove a stream; `undelete` can restore it during a grace period
     #[command(visible_alias = "delete")]
     Rm {
@@ -272,6 +278,7 @@ impl StreamArgs {
                 }
             }
             StreamCommand::Report(args) => args.run(&client, &self.connect.namespace(globals)?).await,
+            StreamCommand::Successor(args) => args.run(&client).await,
             StreamCommand::Edit(args) => {
                 args.fixed
                     .check(&client, (&args.name, args.shards), &self.connect.flags(globals))

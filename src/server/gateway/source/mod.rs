@@ -67,6 +67,7 @@ struct SourceKey {
 struct Progress {
     /// Number of unread messages in each source shard.
     missing: BTreeMap<u32, u64>,
+    processed_below: BTreeMap<u32, u64>,
     problem: String,
     skipped: u64,
     /// A start sequence does not apply to the source's further shards.
@@ -156,10 +157,11 @@ impl SourceTask {
         }
     }
 
-    fn record_progress(&self, shard: u32, missing: u64, skipped: &[Skipped]) {
+    fn record_progress(&self, shard: u32, unread: std::ops::Range<u64>, skipped: &[Skipped]) {
         let mut progress = self.progress.lock();
         progress.problem.clear();
-        progress.missing.insert(shard, missing);
+        progress.missing.insert(shard, unread.end.saturating_sub(unread.start));
+        progress.processed_below.insert(shard, unread.start);
         progress.skipped += skipped.len() as u64;
         if let Some(first) = skipped.first() {
             tracing::warn!(
@@ -491,7 +493,7 @@ impl Sources {
             };
             let (gathered, mut skipped) = distributor.finish(upto, idle_max);
             skipped.extend(store(&self.local.broker, stream, accesses, mark, gathered, &mut next).await?);
-            task.record_progress(shard, part.tail.saturating_sub(upto), &skipped);
+            task.record_progress(shard, upto..part.tail, &skipped);
             if is_over {
                 return Ok(part.epochs);
             }
@@ -512,6 +514,7 @@ impl Sources {
                     .then(|| progress.missing.values().sum()),
                 problem: progress.problem.clone(),
                 skipped: progress.skipped,
+                processed_below: progress.processed_below.clone(),
             }
         };
         running.values().map(state).collect()
