@@ -170,6 +170,7 @@ features! {
     KafkaConfig = 6, "A Kafka topic keeps its settings as they were declared, and can use `LogAppendTime`.";
     KeyCompaction = 6, "`--compact-by-key`, with which compaction can be enabled later";
     AddedShards = 6, "`stream edit --shards` and `CreatePartitions`";
+    TimeIndex = 6, "A shard indexes event times, so that Kafka's lookups by time are exact.";
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::wire::internal::v1::DeliveryAdvisory;
 
-/// Starts the names under which the subject index lists the keys of a compacted shard. It sorts before every character of
+/// Starts the names under which the subject index lists the keys of a compacted shard, and timestamps. It sorts before every character of
 /// a subject, and listings of subjects skip these names.
 pub const KEY_INDEX_MARK: char = '\u{1}';
 

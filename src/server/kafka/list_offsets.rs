@@ -1,6 +1,7 @@
 //! `ListOffsets`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kafka_protocol::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse};
@@ -13,9 +14,10 @@ use crate::service::StreamView;
 
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-/// A lookup by time examines at most this many pages of this size.
-const SCAN_PAGES_MAX: usize = 64;
+/// A search by time reads this many pages of this size before it consults the index again.
+const PAGES_PER_LOOKUP: usize = 16;
 const PAGE_BYTES: usize = 256 << 10;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Request<'_> {
     pub async fn list_offsets(&self, request: ListOffsetsRequest) -> ListOffsetsResponse {
@@ -45,55 +47,54 @@ impl Request<'_> {
     }
 
     /// Returns the offset and the timestamp of the first record that is not older than `time_ms`.
-    ///
-    /// Shards index append times, so the search starts there and skips older timestamps. If it reaches its limit, the
-    /// result is too early, which loses no record.
     async fn offset_at(&self, (stream, shard): (&Arc<StreamView>, u32), time_ms: i64) -> Result<(i64, i64)> {
-        if time_ms == LATEST {
-            let tail = self.service.read.visible_tail(self.context, stream, shard).await?;
-            return Ok((offset_of(tail), -1));
-        }
-        let since = u64::try_from(time_ms)
-            .ok()
-            .map(|ms| TimeUs::new(ms.saturating_mul(1_000)));
-        let retained = self.service.read.retained(self.context, stream, shard, since).await?;
+        let read = &self.service.read;
         match time_ms {
-            EARLIEST => return Ok((offset_of(retained.start), -1)),
-            0.. => {}
-            _ => {
-                return Err(Error::new(
-                    Code::UnsupportedVersion,
-                    format!("the special timestamp {time_ms} is not supported"),
-                ));
-            }
+            LATEST => Ok((offset_of(read.visible_tail(self.context, stream, shard).await?), -1)),
+            EARLIEST => Ok((offset_of(read.retained(self.context, stream, shard).await?.start), -1)),
+            0.. => match tokio::time::timeout(SEARCH_TIMEOUT, self.search((stream, shard), time_ms)).await {
+                Ok(Err(error)) if error.code == Code::OffsetOutOfRange => {
+                    // Retention has overtaken the search.
+                    Err(Code::NotLeaderOrFollower.into())
+                }
+                Ok(found) => Ok(found?.unwrap_or((-1, -1))),
+                Err(_) => Err(Error::new(Code::RequestTimedOut, "a lookup by time has timed out")),
+            },
+            _ => Err(Error::new(
+                Code::UnsupportedVersion,
+                format!("the special timestamp {time_ms} is not supported"),
+            )),
         }
-        let scan = async {
-            let mut reader = self
-                .service
-                .read
+    }
+
+    /// Reads the parts of a partition that its index does not exclude, until a record is not older than `time_ms`.
+    async fn search(&self, (stream, shard): (&Arc<StreamView>, u32), time_ms: i64) -> Result<Option<(i64, i64)>> {
+        let read = &self.service.read;
+        let time = TimeUs::new((time_ms as u64).saturating_mul(1_000));
+        let mut unread = read.retained(self.context, stream, shard).await?;
+        while !unread.is_empty() {
+            let start = read.next_by_timestamp(self.context, (stream, shard), unread.start, time);
+            let Some(start) = start.await?.filter(|start| *start < unread.end) else {
+                break;
+            };
+            let reader = read
                 .clone()
-                .open_partition(self.context.clone(), stream.clone(), shard, retained.start)
-                .await?;
-            for _ in 0..SCAN_PAGES_MAX {
+                .open_partition(self.context.clone(), stream.clone(), shard, start);
+            let mut reader = reader.await?;
+            for _ in 0..PAGES_PER_LOOKUP {
                 let mut found = None;
-                reader
-                    .read(PAGE_BYTES, |sequence, time, message| {
-                        found = found
-                            .or(Some((offset_of(sequence), timestamp_ms(message, time)))
-                                .filter(|(_, ms)| *ms >= time_ms));
-                        message.raw.len()
-                    })
-                    .await?;
-                if found.is_some() || reader.next() >= retained.end {
-                    return Ok(found.unwrap_or((-1, -1)));
+                let page = reader.read(PAGE_BYTES, |sequence, time, message| {
+                    let timestamp = timestamp_ms(message, time);
+                    found = found.or((timestamp >= time_ms).then_some((offset_of(sequence), timestamp)));
+                    message.raw.len()
+                });
+                page.await?;
+                if found.is_some() || reader.next() >= unread.end {
+                    return Ok(found);
                 }
             }
-            Ok::<_, Error>((offset_of(reader.next()), time_ms))
-        };
-        match scan.await {
-            // Retention has overtaken the scan.
-            Err(error) if error.code == Code::OffsetOutOfRange => Err(Code::NotLeaderOrFollower.into()),
-            found => found,
+            unread.start = reader.next();
         }
+        Ok(None)
     }
 }

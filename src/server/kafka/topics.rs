@@ -256,7 +256,7 @@ impl Request<'_> {
                 "records cannot be deleted if cleanup.policy is only compact",
             ));
         }
-        let retained = self.service.read.retained(self.context, stream, shard, None).await?;
+        let retained = self.service.read.retained(self.context, stream, shard).await?;
         let end = if offset == -1 {
             retained.end
         } else {

@@ -429,11 +429,14 @@ pub fn postings_of(shard: ShardId, subject_prefix: &[u8]) -> KeyRange {
     prefix_range(prefix)
 }
 
-/// Like [`postings_of`], but without the entries that index the keys of a compacted shard.
+/// Like [`postings_of`], but an empty prefix omits the entries that index keys and timestamps.
 pub fn subjects_of(shard: ShardId, subject_prefix: &[u8]) -> KeyRange {
     let (from, to) = postings_of(shard, subject_prefix);
-    let (_, after_keys) = postings_of(shard, &[KEY_INDEX_MARK as u8]);
-    (from.max(after_keys), to)
+    if !subject_prefix.is_empty() {
+        return (from, to);
+    }
+    let (_, after_indexes) = postings_of(shard, &[KEY_INDEX_MARK as u8]);
+    (after_indexes, to)
 }
 
 /// The key range of a shard's subject index entries for exactly this subject. Relies on subjects having no zero bytes.

@@ -1,5 +1,6 @@
 """Producing and consuming, also across protocols."""
 
+import time
 import asyncio
 import socket
 import struct
@@ -205,3 +206,20 @@ def test_compacted_copy_of_a_topic_keeps_each_key(node, stream):
     produce(conf, copy, [{"key": b"a", "value": None}])
     until(lambda: len(read(conf, copy)) <= 3)
     assert [(one.key(), one.value()) for one in read(conf, copy)] == [(b"b c", b"new"), (b"d", b"new"), (b"a", None)]
+
+
+def test_lookups_by_time_are_exact_also_in_a_restored_copy(node, stream, tmp_path):
+    conf, day = config(node), 86_400_000
+    start = int(time.time() * 1000) - 5 * day
+    times = [start + 10_000 * index for index in range(100)]
+    times[30], times[60] = start + 9 * day, start + 10 * day
+    create(conf, stream)
+    produce(conf, stream, [{"value": bytes(200_000), "timestamp": timestamp} for timestamp in times])
+    admin(conf, "delete_records", TopicPartition(stream, 0, 31))
+    cli(node.address, "backup", "run", stream, f"--stream={stream}", f"--to={tmp_path}")
+    cli(node.address, "backup", "restore", stream, f"--from={tmp_path}", f"--as={stream}-copy")
+
+    with consumer(conf) as client:
+        for topic in (stream, f"{stream}-copy"):
+            for wanted, offset in [(0, 31), (times[55], 55), (times[99], 60), (times[30], 60), (times[60] + 1, -1)]:
+                assert client.offsets_for_times([TopicPartition(topic, 0, wanted)], TIMEOUT)[0].offset == offset

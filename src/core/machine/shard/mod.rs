@@ -58,6 +58,7 @@ pub use mirror::KEPT_GAP_MAX;
 pub use moving::AdoptFault;
 pub use publish::producers::batch_digest;
 pub use schedules::timing::Timing;
+pub use store::times::{TIME_INDEX_PREFIX, indexed_time};
 
 /// The state machine of one shard.
 ///

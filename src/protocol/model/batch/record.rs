@@ -185,6 +185,23 @@ pub(super) fn decode_brief(content: &[u8]) -> Result<(&[u8], Option<&[u8]>), Rec
     Ok((subject, Some(take_message_id(&mut rest)?)))
 }
 
+/// Decodes only the event time.
+#[inline]
+pub(super) fn decode_event_time(content: &[u8]) -> Result<Option<TimeUs>, RecordError> {
+    let (flags, _, mut rest) = decode_start(content)?;
+    if flags & FLAG_EVENT_TIME == 0 {
+        return Ok(None);
+    }
+    if flags & FLAG_KEY != 0 {
+        take_key(&mut rest)?;
+    }
+    if flags & FLAG_MESSAGE_ID != 0 {
+        take_message_id(&mut rest)?;
+    }
+    let time = take_array::<8>(&mut rest, "event time")?;
+    Ok(Some(TimeUs::new(u64::from_le_bytes(*time))))
+}
+
 /// Decodes all fields. Validates lengths and the UTF-8 of header names, but leaves the subject and ID as bytes.
 #[inline]
 pub(super) fn decode(content: &[u8]) -> Result<Content<'_>, RecordError> {

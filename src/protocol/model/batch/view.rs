@@ -147,6 +147,13 @@ impl BatchView {
         Briefs { raws: self.raws() }
     }
 
+    /// Iterates over the event time of each record, in order. Stops at an invalid record.
+    #[doc(hidden)]
+    pub fn event_times(&self) -> impl Iterator<Item = Option<crate::model::TimeUs>> {
+        self.raws()
+            .map_while(|raw| record::decode_event_time(&raw.ok()?.1[RECORD_PREFIX_BYTES..]).ok())
+    }
+
     fn raws(&self) -> RawRecords<'_> {
         RawRecords {
             rest: &self.body,

@@ -11,3 +11,4 @@ pub mod subjects;
 
 pub use replicas::Replicas;
 mod last_values;
+mod timestamps;

@@ -472,6 +472,11 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             .first_at_local(shared, TimeUs::new(time))
             .await
             .map(|found| found.map(Sequence::get)),
+        pb::relay_lookup::What::Timestamp(search) => broker
+            .lookups
+            .next_by_timestamp_local(shared, search)
+            .await
+            .map(|found| found.map(Sequence::get)),
         pb::relay_lookup::What::LastBySubject(subject) => broker
             .lookups
             .last_by_subject_local(shared, &subject)

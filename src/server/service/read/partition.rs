@@ -12,7 +12,7 @@ use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
-use crate::broker::read::lookup::{Consistency, Start};
+use crate::broker::read::lookup::Consistency;
 use crate::broker::read::reader::{ShardReader, Step};
 use crate::control::view::ShardPlace;
 use crate::model::{RecordView, Sequence, TimeUs};
@@ -77,27 +77,18 @@ impl ReadHandler {
         Ok(self.ready_shard(stream, shard).await?.positions().visible_tail())
     }
 
-    /// Returns the sequences that a shard retains, without those that were appended before `since`.
+    /// Returns the sequences that a shard retains.
     pub async fn retained(
         &self,
         context: &RequestContext,
         stream: &StreamView,
         shard: u32,
-        since: Option<TimeUs>,
     ) -> Result<Range<Sequence>, ServiceError> {
         self.admission
             .ensure_accepting(context, Permission::visible(&stream.spec.namespace, &stream.spec.name))?;
         let access = self.ready_shard(stream, shard).await?;
-        let first = match since {
-            Some(time) => {
-                let lookups = self.broker.lookups();
-                lookups
-                    .start_of(&access, Start::Time(time), Consistency::Linearizable)
-                    .await?
-            }
-            None => start_of(stream, &access.positions()),
-        };
         let at = access.positions();
+        let first = start_of(stream, &at);
         // An unconfirmed message may have displaced the earlier ones, which a failover would restore.
         let has_moved = first == at.floor && first > first_sequence(stream);
         if has_moved && at.standby.replaced_below > at.visible_tail() {
@@ -105,6 +96,22 @@ impl ReadHandler {
         }
         let tail = access.positions().visible_tail();
         Ok(first.min(tail)..tail)
+    }
+
+    /// Returns a lower bound for the first retained message from the sequence `from` on whose event time, or else append
+    /// time, is at least `time`. Returns `None` if there is no such message.
+    pub async fn next_by_timestamp(
+        &self,
+        context: &RequestContext,
+        (stream, shard): (&StreamView, u32),
+        from: Sequence,
+        time: TimeUs,
+    ) -> Result<Option<Sequence>, ServiceError> {
+        self.admission
+            .ensure_accepting(context, Permission::visible(&stream.spec.namespace, &stream.spec.name))?;
+        let access = self.ready_shard(stream, shard).await?;
+        let from = from.max(access.positions().floor);
+        Ok(self.broker.lookups().next_by_timestamp(&access, from, time).await?)
     }
 
     /// Opens a reader at `next`. Fails with `NOT_RETAINED` only if the stream's writer does not have that position.

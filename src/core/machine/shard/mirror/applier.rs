@@ -273,7 +273,8 @@ impl MirrorApplier<'_> {
         let remembers_ids = self.dedup.is_in_window(self.config, batch.append_time);
         let (mut next, mut bytes, mut messages) = (self.store.tail(), 0, 0);
         let mut rejected = batch.rejected.iter().copied().peekable();
-        for brief in self.store.open(&batch)?.briefs() {
+        let view = self.store.open(&batch)?;
+        for brief in view.briefs() {
             let Ok(brief) = brief else { return Ok(None) };
             if rejected.next_if_eq(&brief.position).is_some() {
                 continue;
@@ -308,6 +309,7 @@ impl MirrorApplier<'_> {
             self.dedup
                 .follow_producer(sink, self.config, self.store.level(), number, &batch, deleted);
         }
+        self.store.index_times(sink, &batch, &view);
         self.store.append_mirrored(sink, batch, deleted, messages, bytes);
         Ok(Some(()))
     }

@@ -618,6 +618,7 @@ impl ShardMachine {
             self.retention.collect_ttls(&instructions.ttls, &batch);
             self.schedules.collect(&instructions.schedules, &batch);
         }
+        self.store.index_times(sink, &batch, &found.view);
         self.store.append(sink, batch, bytes);
         let records = (&mut scratch.subjects, scratch.groups.as_slice());
         self.rollups

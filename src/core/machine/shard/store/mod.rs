@@ -12,6 +12,7 @@ mod offload;
 mod per_subject;
 pub(super) mod read;
 mod recent_holes;
+pub(super) mod times;
 pub(super) mod trim;
 
 use std::collections::BTreeMap;
@@ -47,6 +48,7 @@ pub(crate) struct MessageStore {
     /// The sequences that may hold messages beyond a lowered `max_per_subject`.
     pub excess: Range<u64>,
     offloaded: pb::Offloaded,
+    time_index: Option<pb::TimeIndex>,
     /// Maximum number of stored batches that one log entry may read.
     batches_max: usize,
     /// Cache: the oldest retained batch.
@@ -109,6 +111,7 @@ impl MessageStore {
             batches_max: batches_max(config),
             excess: record.excess_from..record.excess_upto,
             offloaded: record.offloaded.unwrap_or_default(),
+            time_index: record.time_index,
             head: None,
             last_messages: LastMessageCache::default(),
             recent_holes: RecentHoles::default(),
@@ -122,6 +125,7 @@ impl MessageStore {
         record.messages = self.messages;
         record.bytes = self.bytes;
         record.offloaded = Some(self.offloaded).filter(|range| range.end > 0);
+        record.time_index = self.time_index;
         record.excess_from = self.excess.start;
         record.excess_upto = self.excess.end;
         record.last_time_us = self.last_time.get();
