@@ -7,16 +7,20 @@ use bytes::Bytes;
 use crate::error::{Code, Error, Result};
 use crate::model::batch::{BuildError, RecordError, RecordFields};
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON, is_removal};
-use crate::model::limits::BATCH_BYTES_MAX;
+use crate::model::limits::{BATCH_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX};
 use crate::model::subject::validate_subject;
 use crate::model::{BatchBuilder, Codec, RecordView, Sequence, TimeUs};
-use crate::records::{Batch, Compression, Record, TimestampType};
+use crate::records::{Batch, Compression, Header, Input, Record, TimestampType, encode_headers, read_headers};
 use crate::service::StreamView;
 use crate::topic_config::uses_append_time;
 use crate::wire::kafka::{EMPTY_KEY, FLAGS, key_prefix, keyed_subject};
 
 /// The subject of a record, if it is not the default.
 const SUBJECT: &str = "Mainstem-Subject";
+/// A key that is too long for a message. The message's own key is then a digest.
+const LONG_KEY: &str = "Mainstem-Kafka-Key";
+/// All headers of a record in Kafka's encoding, if a message cannot have them individually.
+const PACKED_HEADERS: &str = "Mainstem-Kafka-Headers";
 /// A null value is stored as a delete marker.
 const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
 /// Replaces the wildcards of a filter, if the stream accepts no literal subject.
@@ -38,6 +42,35 @@ pub fn timestamp_ms(message: &RecordView<'_>, append_time: TimeUs) -> i64 {
 /// Removes the last matching header. Others can follow it, because sources append their own.
 fn remove_last<T>(headers: &mut Vec<T>, matches: impl FnMut(&T) -> bool) -> Option<T> {
     headers.iter().rposition(matches).map(|at| headers.remove(at))
+}
+
+/// Returns the value of the header [`FLAGS`] for a record, and its `own` headers in packed form if a message cannot have them.
+fn describe_headers(record: &Record<'_>, own: &[Header<'_>], has_long_key: bool) -> (String, Option<Vec<u8>>) {
+    let empty_key = record.key.is_some_and(<[u8]>::is_empty).then(|| EMPTY_KEY.to_owned());
+    let nulls = own.iter().enumerate().filter(|(_, (_, value))| value.is_none());
+    let flags = Vec::from_iter(nulls.map(|(index, _)| index.to_string()).chain(empty_key.clone()));
+    let added = usize::from(!flags.is_empty()) + usize::from(has_long_key) + usize::from(record.value.is_none());
+    let has_valid_names = own
+        .iter()
+        .all(|(name, _)| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len()));
+    if has_valid_names && own.len() + added <= HEADERS_MAX {
+        (flags.join(","), None)
+    } else {
+        (empty_key.unwrap_or_default(), Some(encode_headers(own)))
+    }
+}
+
+/// Restores the key and the headers that a message has in headers of their own.
+fn unpack(record: &mut Record<'_>) {
+    if let Some((_, key)) = remove_last(&mut record.headers, |(name, _)| *name == LONG_KEY) {
+        record.key = key;
+    }
+    let mut unpacked = Vec::new();
+    if let Some(&(PACKED_HEADERS, Some(packed))) = record.headers.first()
+        && read_headers(Input(packed), &mut unpacked).is_ok()
+    {
+        record.headers.splice(..1, unpacked);
+    }
 }
 
 /// The mapping for one stream.
@@ -105,14 +138,15 @@ impl<'a> Mapping<'a> {
                 format!("record {position} for stream {:?}: {why}", self.stream.spec.name),
             )
         };
-        let (mut subject, mut headers, mut flags) = (None, Vec::new(), Vec::new());
+        let (mut subject, mut own) = (None, Vec::new());
         let keyed = if self.is_keyed {
             record.key.map(|key| keyed_subject(&self.subject, key))
         } else {
             None
         };
         for &(name, value) in &record.headers {
-            if name == FLAGS || (record.value.is_some() && [KV_OPERATION, MARKER_REASON].contains(&name)) {
+            let is_reserved = [FLAGS, LONG_KEY, PACKED_HEADERS].contains(&name);
+            if is_reserved || (record.value.is_some() && [KV_OPERATION, MARKER_REASON].contains(&name)) {
                 return Err(reject(Code::InvalidRecord, &format!("the header {name} is reserved")));
             }
             // Applications copy headers to other topics and keys. Such a header must not replace another key's record.
@@ -125,21 +159,18 @@ impl<'a> Mapping<'a> {
                 subject = Some(text);
                 continue;
             }
-            if value.is_none() {
-                flags.push(headers.len().to_string());
-            }
-            headers.push((name, value.unwrap_or_default()));
+            own.push((name, value));
         }
-        if record.key.is_some_and(<[u8]>::is_empty) {
-            flags.push(EMPTY_KEY.to_owned());
-        }
-        let flags = flags.join(",");
-        if !flags.is_empty() {
-            headers.push((FLAGS, flags.as_bytes()));
-        }
-        if record.value.is_none() {
-            headers.push(TOMBSTONE);
-        }
+        let long_key = record.key.filter(|key| key.len() > KEY_BYTES_MAX);
+        let digest = long_key.map(|key| keyed_subject("", key));
+        let (flags, packed) = describe_headers(record, &own, long_key.is_some());
+        let mut headers = match &packed {
+            Some(packed) => vec![(PACKED_HEADERS, &packed[..])],
+            None => Vec::from_iter(own.iter().map(|(name, value)| (*name, value.unwrap_or_default()))),
+        };
+        headers.extend(long_key.map(|key| (LONG_KEY, key)));
+        headers.extend((!flags.is_empty()).then_some((FLAGS, flags.as_bytes())));
+        headers.extend(record.value.is_none().then_some(TOMBSTONE));
         let needs_key = self.is_keyed || (self.stream.spec.compact_after_us.is_some() && record.key.is_none());
         let subject: Cow<'_, str> = match (subject, keyed) {
             (Some(subject), _) => subject.into(),
@@ -156,7 +187,11 @@ impl<'a> Mapping<'a> {
         }
         let fields = RecordFields {
             subject: &subject,
-            key: record.key.filter(|key| !key.is_empty()),
+            key: digest
+                .as_deref()
+                .map(str::as_bytes)
+                .or(record.key)
+                .filter(|key| !key.is_empty()),
             message_id: None,
             event_time: event_time.filter(|_| !self.uses_append_time),
             headers: &headers,
@@ -226,6 +261,7 @@ impl<'a> Mapping<'a> {
                     *value = None;
                 }
             }
+            unpack(&mut record);
         }
         let is_default = if self.is_former_default(message.subject, record.key) {
             true

@@ -12,7 +12,7 @@ const CHECKSUM_FROM: usize = 21;
 const FORMAT: u8 = 2;
 /// The attributes of transactional and control batches.
 const TRANSACTION_BITS: i16 = 0x30;
-/// Bounds the memory for one record. Streams have a lower limit.
+/// Bounds the memory for one record.
 const HEADERS_MAX: i64 = 1_024;
 /// The start of the framing of snappy-java, which two version numbers follow.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
@@ -121,8 +121,10 @@ pub struct Record<'a> {
     pub timestamp_type: TimestampType,
     pub key: Option<&'a [u8]>,
     pub value: Option<&'a [u8]>,
-    pub headers: Vec<(&'a str, Option<&'a [u8]>)>,
+    pub headers: Vec<Header<'a>>,
 }
+
+pub type Header<'a> = (&'a str, Option<&'a [u8]>);
 
 /// The header of a produced batch.
 pub struct Batch<'a> {
@@ -218,19 +220,35 @@ impl<'a> Batch<'a> {
         let (_attributes, time_delta, _offset_delta) = (input.take(1)?, input.signed()?, input.signed()?);
         record.timestamp_ms = self.first_timestamp_ms.wrapping_add(time_delta);
         (record.key, record.value) = (input.field()?, input.field()?);
-        record.headers.clear();
-        let count @ 0..=HEADERS_MAX = input.signed()? else {
-            return Err(RecordError::Malformed("a record has too many headers"));
-        };
-        for _ in 0..count {
-            let name = input.field()?.and_then(|name| str::from_utf8(name).ok());
-            record.headers.push((
-                name.ok_or(RecordError::Malformed("a header's name is not UTF-8"))?,
-                input.field()?,
-            ));
-        }
-        input.end("a record has trailing bytes")
+        read_headers(input, &mut record.headers)
     }
+}
+
+/// Replaces `headers` with those at the end of a record.
+pub fn read_headers<'a>(mut input: Input<'a>, headers: &mut Vec<Header<'a>>) -> Result<()> {
+    headers.clear();
+    let count @ 0..=HEADERS_MAX = input.signed()? else {
+        return Err(RecordError::Malformed("a record has too many headers"));
+    };
+    for _ in 0..count {
+        let name = input.field()?.and_then(|name| str::from_utf8(name).ok());
+        headers.push((
+            name.ok_or(RecordError::Malformed("a header's name is not UTF-8"))?,
+            input.field()?,
+        ));
+    }
+    input.end("a record has trailing bytes")
+}
+
+/// Encodes headers for [`read_headers`].
+pub fn encode_headers(headers: &[Header<'_>]) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_signed(&mut out, headers.len() as i64);
+    for (name, value) in headers {
+        put_field(&mut out, Some(name.as_bytes()));
+        put_field(&mut out, *value);
+    }
+    out
 }
 
 fn unsnap(stored: &[u8], bytes_max: usize) -> Result<Vec<u8>> {
