@@ -38,10 +38,15 @@ pub fn partition_permission<'a>(context: &RequestContext, stream: &'a StreamView
 /// Replacements also move the first retained sequence. Clients reset a position below the start, and would then skip the
 /// current values. A failover can also restore a replaced message. In such a stream, only a purge moves the start.
 fn start_of(stream: &StreamView, at: &Positions) -> Sequence {
-    if !stream.spec.replaces_messages() {
+    if !may_start_with_replaced(stream, at) {
         return at.floor;
     }
     first_sequence(stream).max(at.standby.purged_below).min(at.floor)
+}
+
+/// Returns whether replacements may have moved the first retained sequence, also before compaction was turned off.
+fn may_start_with_replaced(stream: &StreamView, at: &Positions) -> bool {
+    stream.spec.replaces_messages() || (stream.spec.compact_by_key && at.floor <= at.standby.replaced_below)
 }
 
 fn first_sequence(stream: &StreamView) -> Sequence {
@@ -218,8 +223,9 @@ impl PartitionReader {
                     messages += delivery.messages;
                     delivery.visit(|sequence, record| used += each(sequence, delivery.append_time, record))?;
                 }
-                // Replacements also move the first retained sequence. A reset would skip the current values.
-                Step::Truncated { .. } if self.stream.spec.replaces_messages() || self.stream.spec.allow_ttl => {}
+                // Replacements and TTLs also move the first retained sequence. A reset would skip the current values.
+                Step::Truncated { from, .. }
+                    if from >= start_of(&self.stream, &self.reader.positions()) || self.stream.spec.allow_ttl => {}
                 Step::Truncated { from, .. } => {
                     // The client resets its position, which a failover cannot undo.
                     self.confirmed().await?;
