@@ -167,6 +167,42 @@ impl Client {
         self.connection.call(Idempotency::Safe, call).await
     }
 
+    /// Converts the settings of a Kafka topic, and lists the obstacles to its import.
+    pub async fn convert_kafka_topic(
+        &self,
+        mut request: v1::ConvertKafkaTopicRequest,
+    ) -> Result<v1::ConvertKafkaTopicResponse, ClientError> {
+        request.namespace = self.namespace();
+        let call = async |c| backup(c).convert_kafka_topic(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Stores data of a Kafka partition in the stream that [`begin_restore`](Self::begin_restore) returned. If `stream` has
+    /// a spec but no ID, the records are only checked.
+    pub async fn import_kafka(
+        &self,
+        stream: &v1::Stream,
+        partition: u32,
+        content: v1::import_kafka_request::Content,
+    ) -> Result<v1::ImportKafkaResponse, ClientError> {
+        let (namespace, name) = name_of(stream);
+        let request = message!(v1::ImportKafkaRequest {
+            namespace,
+            name,
+            stream_id: stream.stream_id.clone(),
+            partition,
+            content: Some(content),
+            dry_run: stream.spec.clone().filter(|_| stream.stream_id.is_empty()),
+        });
+        let call = async |c| backup(c).import_kafka(self.request(request.clone())).await;
+        let key = format!("{}/{partition}", stream.stream_id);
+        let response = self.connection.call_leader(&key, Idempotency::Safe, call).await?;
+        if let Some(leader) = &response.leader {
+            self.connection.follow(&key, leader);
+        }
+        Ok(response)
+    }
+
     /// Makes a restored stream available, provided that each of its shards is in the expected state.
     pub async fn finish_restore(
         &self,

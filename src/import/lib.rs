@@ -1,5 +1,7 @@
-//! Copies streams, buckets and durable consumers from a running NATS JetStream, and keeps their sequences.
+//! Copies streams, buckets and durable consumers from a running NATS JetStream, and keeps their sequences. The module
+//! [`kafka`] does the same for topics.
 
+pub mod kafka;
 mod origins;
 mod settings;
 mod source;

@@ -171,6 +171,7 @@ features! {
     KeyCompaction = 6, "`--compact-by-key`, with which compaction can be enabled later";
     AddedShards = 6, "`stream edit --shards` and `CreatePartitions`";
     TimeIndex = 6, "A shard indexes event times, so that Kafka's lookups by time are exact.";
+    KafkaImport = 6, "`import kafka`";
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ impl SuccessorArgs {
         };
         spec.subjects = subjects.split(' ').map(str::to_owned).collect();
         self.switch(client, spec).await.map_err(|mut failure| {
-            failure.outcome = format!("the move is unfinished, and {old_name} may have released its subjects");
+            failure.outcome = format!("the move is unfinished, and {old_name} may have released its subjects").into();
             failure.hint("repeat the command")
         })?;
         output::line(format!(

@@ -12,6 +12,7 @@ mod fetch;
 mod frame;
 mod groups;
 mod handshake;
+pub mod import;
 mod legacy;
 mod list_offsets;
 mod message;

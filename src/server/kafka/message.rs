@@ -121,23 +121,38 @@ impl<'a> Mapping<'a> {
         builder.reserve(std::iter::once(
             body.len() + (self.subject.len() + 16) * body.len().min(batch.count as usize),
         ));
-        batch.visit(&body, |record| self.push(&mut builder, record))?;
-        let codec = match (self.stream.codec(), batch.compression) {
+        batch.visit(&body, |record| {
+            let (position, name) = (builder.len(), &self.stream.spec.name);
+            let needs_key = self.is_keyed || self.stream.spec.compact_after_us.is_some();
+            let pushed = self
+                .push(&mut builder, record, !self.uses_append_time)
+                .and_then(|has_subject| {
+                    if needs_key && record.key.is_none() && !has_subject {
+                        return Err(Error::new(Code::InvalidRecord, "a compacted topic needs a key"));
+                    }
+                    Ok(())
+                });
+            pushed.map_err(|error| {
+                Error::new(
+                    error.code,
+                    format!("record {position} for stream {name:?}: {}", error.message),
+                )
+            })
+        })?;
+        builder.build(self.codec(batch)).ok_or(Code::InvalidRecord.into())
+    }
+
+    /// Returns the codec for the messages of a batch.
+    pub fn codec(&self, batch: &Batch<'_>) -> Codec {
+        match (self.stream.codec(), batch.compression) {
             (Codec::None, Compression::Snappy | Compression::Lz4) => Codec::Lz4,
             (Codec::None, Compression::Gzip | Compression::Zstd) => Codec::Zstd,
             (codec, _) => codec,
-        };
-        builder.build(codec).ok_or(Code::InvalidRecord.into())
+        }
     }
 
-    fn push(&self, builder: &mut BatchBuilder, record: &Record<'_>) -> Result<()> {
-        let position = builder.len();
-        let reject = |code, why: &str| {
-            Error::new(
-                code,
-                format!("record {position} for stream {:?}: {why}", self.stream.spec.name),
-            )
-        };
+    /// Adds the message for a record. Returns whether the record names its own subject.
+    pub fn push(&self, builder: &mut BatchBuilder, record: &Record<'_>, keeps_timestamp: bool) -> Result<bool> {
         let (mut subject, mut own) = (None, Vec::new());
         let keyed = if self.is_keyed {
             record.key.map(|key| keyed_subject(&self.subject, key))
@@ -147,7 +162,10 @@ impl<'a> Mapping<'a> {
         for &(name, value) in &record.headers {
             let is_reserved = [FLAGS, LONG_KEY, PACKED_HEADERS].contains(&name);
             if is_reserved || (record.value.is_some() && [KV_OPERATION, MARKER_REASON].contains(&name)) {
-                return Err(reject(Code::InvalidRecord, &format!("the header {name} is reserved")));
+                return Err(Error::new(
+                    Code::InvalidRecord,
+                    format!("the header {name} is reserved"),
+                ));
             }
             // Applications copy headers to other topics and keys. Such a header must not replace another key's record.
             if name == SUBJECT
@@ -171,19 +189,18 @@ impl<'a> Mapping<'a> {
         headers.extend(long_key.map(|key| (LONG_KEY, key)));
         headers.extend((!flags.is_empty()).then_some((FLAGS, flags.as_bytes())));
         headers.extend(record.value.is_none().then_some(TOMBSTONE));
-        let needs_key = self.is_keyed || (self.stream.spec.compact_after_us.is_some() && record.key.is_none());
+        let has_subject = subject.is_some();
         let subject: Cow<'_, str> = match (subject, keyed) {
             (Some(subject), _) => subject.into(),
             (None, Some(keyed)) => keyed.into(),
-            (None, None) if needs_key => return Err(reject(Code::InvalidRecord, "a compacted topic needs a key")),
-            (None, _) => Cow::Borrowed(&self.subject),
+            (None, None) => Cow::Borrowed(&self.subject),
         };
         let event_time = u64::try_from(record.timestamp_ms)
             .ok()
             .and_then(|ms| ms.checked_mul(1_000))
             .map(TimeUs::new);
         if event_time.is_none() && record.timestamp_ms != -1 {
-            return Err(reject(Code::InvalidTimestamp, "the timestamp is out of range"));
+            return Err(Error::new(Code::InvalidTimestamp, "the timestamp is out of range"));
         }
         let fields = RecordFields {
             subject: &subject,
@@ -193,22 +210,22 @@ impl<'a> Mapping<'a> {
                 .or(record.key)
                 .filter(|key| !key.is_empty()),
             message_id: None,
-            event_time: event_time.filter(|_| !self.uses_append_time),
+            event_time: event_time.filter(|_| keeps_timestamp),
             headers: &headers,
             payload: record.value.unwrap_or_default(),
         };
-        builder.push(&fields).map(drop).map_err(|error| {
+        builder.push(&fields).map(|_| has_subject).map_err(|error| {
             let is_large = matches!(
                 error,
                 BuildError::Full { .. } | BuildError::Record(RecordError::TooLarge { .. })
             );
-            reject(
+            Error::new(
                 if is_large {
                     Code::MessageTooLarge
                 } else {
                     Code::InvalidRecord
                 },
-                &error.to_string(),
+                error.to_string(),
             )
         })
     }

@@ -12,6 +12,7 @@ const CHECKSUM_FROM: usize = 21;
 const FORMAT: u8 = 2;
 /// The attributes of transactional and control batches.
 const TRANSACTION_BITS: i16 = 0x30;
+const CONTROL_BIT: i16 = 0x20;
 /// Bounds the memory for one record.
 const HEADERS_MAX: i64 = 1_024;
 /// The start of the framing of snappy-java, which two version numbers follow.
@@ -126,21 +127,38 @@ pub struct Record<'a> {
 
 pub type Header<'a> = (&'a str, Option<&'a [u8]>);
 
-/// The header of a produced batch.
+/// The header of a batch.
 pub struct Batch<'a> {
     pub compression: Compression,
     pub count: u32,
     /// The ID, epoch and first sequence of an idempotent producer.
     pub producer: Option<(u64, u16, u32)>,
+    first_offset: i64,
     first_timestamp_ms: i64,
+    /// The timestamp of all records, if a broker has assigned it.
+    append_time_ms: Option<i64>,
     encoded: &'a [u8],
 }
 
 impl<'a> Batch<'a> {
-    /// Parses exactly one batch.
+    /// Parses exactly one batch of a producer.
     pub fn parse(encoded: &'a [u8]) -> Result<Self> {
+        let batch = Self::parse_without(encoded, TRANSACTION_BITS)?;
+        Ok(Self {
+            append_time_ms: None,
+            ..batch
+        })
+    }
+
+    /// Parses exactly one batch that a broker has stored. It may belong to a committed transaction.
+    pub fn parse_stored(encoded: &'a [u8]) -> Result<Self> {
+        Self::parse_without(encoded, CONTROL_BIT)
+    }
+
+    fn parse_without(encoded: &'a [u8], rejected_attributes: i16) -> Result<Self> {
         let mut input = Input(encoded);
-        let (_offset, length, _leader_epoch, [format]) = (input.take(8)?, input.i32()?, input.i32()?, input.array()?);
+        let first_offset = i64::from_be_bytes(input.array()?);
+        let (length, _leader_epoch, [format]) = (input.i32()?, input.i32()?, input.array()?);
         if format != FORMAT {
             return Err(RecordError::Format(format));
         }
@@ -148,10 +166,11 @@ impl<'a> Batch<'a> {
             return Err(RecordError::Malformed("a partition must have exactly one record batch"));
         }
         let (_checksum, attributes, _last_delta) = (input.i32()?, input.i16()?, input.i32()?);
-        if attributes & TRANSACTION_BITS != 0 {
+        if attributes & rejected_attributes != 0 {
             return Err(RecordError::Transactional);
         }
-        let (first_timestamp_ms, _max_timestamp) = (i64::from_be_bytes(input.array()?), input.take(8)?);
+        let first_timestamp_ms = i64::from_be_bytes(input.array()?);
+        let max_timestamp_ms = i64::from_be_bytes(input.array()?);
         let producer = match (i64::from_be_bytes(input.array()?), input.i16()?, input.i32()?) {
             (..0, ..) => None,
             (id, epoch @ 0.., sequence @ 0..) => Some((id as u64, epoch as u16, sequence as u32)),
@@ -172,7 +191,9 @@ impl<'a> Batch<'a> {
             compression,
             count: count as u32,
             producer,
+            first_offset,
             first_timestamp_ms,
+            append_time_ms: (attributes & TimestampType::Append as i16 != 0).then_some(max_timestamp_ms),
             encoded,
         })
     }
@@ -208,19 +229,33 @@ impl<'a> Batch<'a> {
         body: &'b [u8],
         mut each: impl FnMut(&Record<'b>) -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
+        self.visit_with_offsets(body, |_, record| each(record))
+    }
+
+    /// Like [`visit`](Self::visit), but also passes the offset of each record.
+    pub fn visit_with_offsets<'b, E: From<RecordError>>(
+        &self,
+        body: &'b [u8],
+        mut each: impl FnMut(i64, &Record<'b>) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
         let (mut input, mut record) = (Input(body), Record::default());
         for _ in 0..self.count {
-            self.read(Input(input.field()?.ok_or(TRUNCATED)?), &mut record)?;
-            each(&record)?;
+            let offset = self.read(Input(input.field()?.ok_or(TRUNCATED)?), &mut record)?;
+            each(offset, &record)?;
         }
         Ok(input.end("the batch has more records than it declares")?)
     }
 
-    fn read<'b>(&self, mut input: Input<'b>, record: &mut Record<'b>) -> Result<()> {
-        let (_attributes, time_delta, _offset_delta) = (input.take(1)?, input.signed()?, input.signed()?);
-        record.timestamp_ms = self.first_timestamp_ms.wrapping_add(time_delta);
+    /// Decodes a record, and returns its offset.
+    fn read<'b>(&self, mut input: Input<'b>, record: &mut Record<'b>) -> Result<i64> {
+        let (_attributes, time_delta, offset_delta) = (input.take(1)?, input.signed()?, input.signed()?);
+        (record.timestamp_type, record.timestamp_ms) = match self.append_time_ms {
+            Some(time_ms) => (TimestampType::Append, time_ms),
+            None => (TimestampType::Create, self.first_timestamp_ms.wrapping_add(time_delta)),
+        };
         (record.key, record.value) = (input.field()?, input.field()?);
-        read_headers(input, &mut record.headers)
+        read_headers(input, &mut record.headers)?;
+        Ok(self.first_offset.wrapping_add(offset_delta))
     }
 }
 

@@ -17,6 +17,7 @@ use crate::error::{Code, Error, Result, status};
 use crate::metadata::broker_id;
 use crate::model::limits::REPLICAS_MAX;
 use crate::request::{Request, distinct, each};
+use crate::service::Service;
 use crate::topic_config::TopicConfig;
 use crate::wire::v1::StreamSpec;
 
@@ -64,24 +65,24 @@ fn requested_factor(topic: &ReassignableTopic, partitions: usize) -> Result<usiz
     }
 }
 
-impl Request<'_> {
-    /// Sets the replicas of a stream from a replication factor.
-    pub fn set_factor(&self, spec: &mut StreamSpec, factor: i64) -> Result<()> {
-        let nodes = self.service.nodes().len() as u32;
-        let max = REPLICAS_MAX.min(nodes);
-        if !(1..=max.into()).contains(&factor) {
-            let why = format!("the replication factor must be between 1 and {max}, not {factor}");
-            return Err(Error::new(Code::InvalidReplicationFactor, why));
-        }
-        spec.kafka_config.remove(FACTOR);
-        spec.replicas = factor as u32;
-        if factor == 2 && nodes > 2 && Feature::KafkaConfig.is_active(self.service.feature_level()) {
-            spec.kafka_config.insert(FACTOR.to_owned(), factor.to_string());
-            spec.replicas = 3;
-        }
-        Ok(())
+/// Sets the replicas of a stream from a replication factor.
+pub fn set_factor(service: &Service, spec: &mut StreamSpec, factor: i64) -> Result<()> {
+    let nodes = service.nodes().len() as u32;
+    let max = REPLICAS_MAX.min(nodes);
+    if !(1..=max.into()).contains(&factor) {
+        let why = format!("the replication factor must be between 1 and {max}, not {factor}");
+        return Err(Error::new(Code::InvalidReplicationFactor, why));
     }
+    spec.kafka_config.remove(FACTOR);
+    spec.replicas = factor as u32;
+    if factor == 2 && nodes > 2 && Feature::KafkaConfig.is_active(service.feature_level()) {
+        spec.kafka_config.insert(FACTOR.to_owned(), factor.to_string());
+        spec.replicas = 3;
+    }
+    Ok(())
+}
 
+impl Request<'_> {
     pub async fn alter_partition_reassignments(
         &self,
         request: AlterPartitionReassignmentsRequest,
@@ -118,7 +119,7 @@ impl Request<'_> {
             ));
         }
         let edit = |config: TopicConfig, mut spec| {
-            self.set_factor(&mut spec, factor as i64)?;
+            set_factor(self.service, &mut spec, factor as i64)?;
             config.apply(spec)
         };
         self.edit_topic(&topic.name, false, &edit).await

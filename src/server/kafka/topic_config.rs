@@ -134,6 +134,7 @@ pub struct Context {
 }
 
 /// The settings of a topic.
+#[derive(Clone)]
 pub struct TopicConfig {
     /// The other settings have their defaults.
     declared: BTreeMap<&'static str, String>,
@@ -209,6 +210,24 @@ impl TopicConfig {
         }
         self.declared.insert(name, value.to_owned());
         Ok(())
+    }
+
+    /// Declares a setting that a topic inherits from its broker, if it governs the topic's contents and is not the default
+    /// here.
+    pub fn inherit(&mut self, name: &str, value: &str) -> Result<()> {
+        let adopted = [
+            POLICY,
+            RETENTION,
+            "retention.bytes",
+            "delete.retention.ms",
+            MIN_LAG,
+            MAX_LAG,
+            TIMESTAMP_TYPE,
+        ];
+        if !adopted.contains(&name) || self.is_declared(name) || self.is(name, value) {
+            return Ok(());
+        }
+        self.set(name, Some(value))
     }
 
     pub fn clear(&mut self) {

@@ -20,12 +20,25 @@ use crate::configs::describe;
 use crate::error::{Code, Error, Result, code, status};
 use crate::message::{offset_of, sequence_of};
 use crate::model::limits::SHARDS_MAX;
-use crate::replication::factor_of;
+use crate::replication::{factor_of, set_factor};
 use crate::request::{Request, distinct, each, partition, text};
 use crate::service::{Permission, StreamView};
 use crate::topic_config::TopicConfig;
 use crate::wire::kafka::{stream_name, topic_name};
 use crate::wire::{spec, v1};
+
+/// Returns the spec of a new topic, without its replicas and settings.
+pub fn topic_spec(namespace: &str, topic: &str, shards: u32) -> v1::StreamSpec {
+    let name = stream_name(topic);
+    v1::StreamSpec {
+        namespace: namespace.to_owned(),
+        kafka_topic: if name == topic { String::new() } else { topic.to_owned() },
+        name,
+        shards,
+        explicit_shards: true,
+        ..Default::default()
+    }
+}
 
 impl Request<'_> {
     pub async fn create_topics(&self, request: CreateTopicsRequest) -> CreateTopicsResponse {
@@ -85,21 +98,10 @@ impl Request<'_> {
                 return Err(Error::new(Code::InvalidPartitions, why));
             }
         };
-        let mut spec = v1::StreamSpec {
-            namespace: self.namespace.to_owned(),
-            kafka_topic: if name == wanted {
-                String::new()
-            } else {
-                wanted.to_owned()
-            },
-            name,
-            shards,
-            replicas: self.default_replicas(),
-            explicit_shards: true,
-            ..Default::default()
-        };
+        let mut spec = topic_spec(self.namespace, wanted, shards);
+        spec.replicas = self.default_replicas();
         if topic.replication_factor != -1 {
-            self.set_factor(&mut spec, topic.replication_factor.into())?;
+            set_factor(self.service, &mut spec, topic.replication_factor.into())?;
         }
         let mut config = TopicConfig::new(&spec, self.config_context());
         for setting in &topic.configs {

@@ -70,7 +70,7 @@ pub use self::access::{
 };
 pub use self::admin::access::AccessHandler;
 pub use self::admin::backup::BackupHandler;
-pub use self::admin::backup::import::{Imported, ImportedConsumer};
+pub use self::admin::backup::import::{self, Imported, ImportedConsumer};
 pub use self::admin::cluster::ClusterHandler;
 pub use self::admin::integrity::IntegrityHandler;
 pub use self::admin::mirrors::MirrorHandler;

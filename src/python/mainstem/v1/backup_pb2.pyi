@@ -311,3 +311,105 @@ class NatsConsumers(_message.Message):
     INFOS_FIELD_NUMBER: _ClassVar[int]
     infos: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, infos: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ConvertKafkaTopicRequest(_message.Message):
+    __slots__ = ("namespace", "topic", "partitions", "replication_factor", "settings", "inherited_settings", "groups", "restore_key")
+    class SettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class InheritedSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_KEY_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    topic: str
+    partitions: int
+    replication_factor: int
+    settings: _containers.ScalarMap[str, str]
+    inherited_settings: _containers.ScalarMap[str, str]
+    groups: _containers.RepeatedScalarFieldContainer[str]
+    restore_key: str
+    def __init__(self, namespace: _Optional[str] = ..., topic: _Optional[str] = ..., partitions: _Optional[int] = ..., replication_factor: _Optional[int] = ..., settings: _Optional[_Mapping[str, str]] = ..., inherited_settings: _Optional[_Mapping[str, str]] = ..., groups: _Optional[_Iterable[str]] = ..., restore_key: _Optional[str] = ...) -> None: ...
+
+class ConvertKafkaTopicResponse(_message.Message):
+    __slots__ = ("spec", "problems")
+    SPEC_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    spec: _types_pb2.StreamSpec
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ImportKafkaRequest(_message.Message):
+    __slots__ = ("namespace", "name", "stream_id", "partition", "records", "start_offset", "groups", "dry_run")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    START_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    name: str
+    stream_id: str
+    partition: int
+    records: KafkaRecords
+    start_offset: int
+    groups: KafkaGroups
+    dry_run: _types_pb2.StreamSpec
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., records: _Optional[_Union[KafkaRecords, _Mapping]] = ..., start_offset: _Optional[int] = ..., groups: _Optional[_Union[KafkaGroups, _Mapping]] = ..., dry_run: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ...) -> None: ...
+
+class KafkaRecords(_message.Message):
+    __slots__ = ("first_offset", "end_offset", "batches", "is_compacted")
+    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    IS_COMPACTED_FIELD_NUMBER: _ClassVar[int]
+    first_offset: int
+    end_offset: int
+    batches: _containers.RepeatedScalarFieldContainer[bytes]
+    is_compacted: bool
+    def __init__(self, first_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ..., is_compacted: bool = ...) -> None: ...
+
+class KafkaGroups(_message.Message):
+    __slots__ = ("groups",)
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    groups: _containers.RepeatedCompositeFieldContainer[KafkaGroupOffset]
+    def __init__(self, groups: _Optional[_Iterable[_Union[KafkaGroupOffset, _Mapping]]] = ...) -> None: ...
+
+class KafkaGroupOffset(_message.Message):
+    __slots__ = ("group", "offset", "metadata")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    offset: int
+    metadata: str
+    def __init__(self, group: _Optional[str] = ..., offset: _Optional[int] = ..., metadata: _Optional[str] = ...) -> None: ...
+
+class ImportKafkaResponse(_message.Message):
+    __slots__ = ("end_offset", "leader", "rejected", "problems")
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    end_offset: int
+    leader: _types_pb2.ShardLeader
+    rejected: int
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, end_offset: _Optional[int] = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ..., rejected: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...

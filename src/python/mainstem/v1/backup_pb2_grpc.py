@@ -49,6 +49,16 @@ class BackupServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.FromString,
                 )
+        self.ConvertKafkaTopic = channel.unary_unary(
+                '/mainstem.v1.BackupService/ConvertKafkaTopic',
+                request_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.FromString,
+                )
+        self.ImportKafka = channel.unary_unary(
+                '/mainstem.v1.BackupService/ImportKafka',
+                request_serializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.FromString,
+                )
         self.RecordBackup = channel.unary_unary(
                 '/mainstem.v1.BackupService/RecordBackup',
                 request_serializer=mainstem_dot_v1_dot_backup__pb2.RecordBackupRequest.SerializeToString,
@@ -125,6 +135,20 @@ class BackupServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConvertKafkaTopic(self, request, context):
+        """Converts the settings of a Kafka topic for BeginRestore, and checks that it can be imported. Changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportKafka(self, request, context):
+        """Like RestoreShard, but takes the records and committed offsets of a Kafka partition. Requires cluster version 6.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordBackup(self, request, context):
         """Records a successful run of a backup, so that the cluster can report when the next run is overdue.
         """
@@ -182,6 +206,16 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ImportNats,
                     request_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.SerializeToString,
+            ),
+            'ConvertKafkaTopic': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConvertKafkaTopic,
+                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.SerializeToString,
+            ),
+            'ImportKafka': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportKafka,
+                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.SerializeToString,
             ),
             'RecordBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordBackup,
@@ -324,6 +358,40 @@ class BackupService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ImportNats',
             mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.SerializeToString,
             mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ConvertKafkaTopic(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ConvertKafkaTopic',
+            mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.SerializeToString,
+            mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ImportKafka(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ImportKafka',
+            mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.SerializeToString,
+            mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -315,20 +315,29 @@ class MirrorConsumers(_message.Message):
     def __init__(self, followed: _Optional[int] = ..., behind_us: _Optional[int] = ..., conflicts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GatheredSource(_message.Message):
-    __slots__ = ("namespace", "name", "source", "missing", "problem", "skipped")
+    __slots__ = ("namespace", "name", "source", "missing", "problem", "skipped", "processed_below")
+    class ProcessedBelowEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    PROCESSED_BELOW_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     source: _types_pb2.StreamSource
     missing: int
     problem: str
     skipped: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., source: _Optional[_Union[_types_pb2.StreamSource, _Mapping]] = ..., missing: _Optional[int] = ..., problem: _Optional[str] = ..., skipped: _Optional[int] = ...) -> None: ...
+    processed_below: _containers.ScalarMap[int, int]
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., source: _Optional[_Union[_types_pb2.StreamSource, _Mapping]] = ..., missing: _Optional[int] = ..., problem: _Optional[str] = ..., skipped: _Optional[int] = ..., processed_below: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class RefusedCaller(_message.Message):
     __slots__ = ("cluster", "reason", "time_us", "node")

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
+use mainstem_kafka::import as kafka_import;
 use tonic::codec::CompressionEncoding;
 use tonic::server::NamedService as _;
 use tonic::service::Routes;
@@ -310,6 +311,20 @@ grpc!(BackupService {
         request: Request<v1::ImportNatsRequest>,
     ) -> Result<Response<v1::RestoreShardResponse>, Status> {
         Ok(Response::new(import::store(&self.0, &context_of(&request)?, request.into_inner()).await?))
+    }
+
+    async fn convert_kafka_topic(
+        &self,
+        request: Request<v1::ConvertKafkaTopicRequest>,
+    ) -> Result<Response<v1::ConvertKafkaTopicResponse>, Status> {
+        Ok(Response::new(kafka_import::convert_topic(&self.0, &context_of(&request)?, request.into_inner()).await?))
+    }
+
+    async fn import_kafka(
+        &self,
+        request: Request<v1::ImportKafkaRequest>,
+    ) -> Result<Response<v1::ImportKafkaResponse>, Status> {
+        Ok(Response::new(kafka_import::store(&self.0, &context_of(&request)?, request.into_inner()).await?))
     }
 
     async fn export_shard(

@@ -168,7 +168,7 @@ impl Slot {
     }
 }
 
-fn check_id(id: &str) -> Result<()> {
+pub fn check_id(id: &str) -> Result<()> {
     if id.is_empty() || id.len() > GROUP_BYTES_MAX {
         return Err(Error::new(
             Code::InvalidGroupId,

@@ -1,13 +1,15 @@
-//! Restores a single-shard stream from the data of another system, by converting that data to backup pieces.
+//! Restores a stream from the data of another system, by converting that data to backup pieces.
 
 mod check;
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::piece::encode_piece;
 use super::{BackupHandler, bad_request};
 use crate::broker::read::reader::{FILL_BYTES, Step};
 use crate::broker::{Consistency, ShardAccess, namespace_or_default};
+use crate::control::view::StreamView;
 use crate::model::batch::{BatchBuilder, Codec, RecordFields, erased_batch};
 use crate::model::{OF_SCHEDULE, Sequence};
 use crate::read::resolve_start;
@@ -16,7 +18,8 @@ use crate::wire::jetstream;
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError, require_one_shard};
 
-const RANGE_SEQUENCES_MAX: u64 = 1_000_000;
+/// Maximum number of sequences that one call stores.
+pub const RANGE_SEQUENCES_MAX: u64 = 1_000_000;
 /// A batch has one append time, so only messages within this time share a batch.
 const BATCH_SPAN_US: u64 = 1_000;
 const BATCH_BYTES: usize = 64 << 10;
@@ -48,6 +51,55 @@ pub enum Imported {
     Consumers(Vec<ImportedConsumer>),
 }
 
+/// A shard that is being imported.
+pub struct ImportTarget {
+    pub stream: Arc<StreamView>,
+    pub floor: u64,
+    pub tail: u64,
+    /// The earliest and the latest append time of further batches.
+    pub times_us: Range<u64>,
+    access: ShardAccess,
+}
+
+impl ImportTarget {
+    /// Returns the piece that deletes the messages below `floor`, which may be beyond the tail.
+    pub fn trim(&self, floor: u64) -> Content {
+        Content::State(pb::PieceState {
+            floor,
+            is_empty: floor >= self.tail,
+            ..Default::default()
+        })
+    }
+}
+
+/// Returns a batch of deleted messages for the start of `range`.
+pub fn gap_batch(range: Range<u64>) -> pb::MirroredBatch {
+    let record_count = (range.end - range.start).min(GAP_BATCH_MESSAGES) as u32;
+    pb::MirroredBatch {
+        base: range.start,
+        record_count,
+        deleted: (0..record_count).collect(),
+        batch: erased_batch(record_count).unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+/// Returns the piece that replaces all consumers of a shard.
+pub fn replace_consumers(checkpoints: &[pb::ConsumerCheckpoint]) -> Content {
+    let ids = checkpoints.iter().filter_map(|part| Some(part.consumer.as_ref()?.id));
+    let remove_others = pb::ConsumerChanges {
+        existing: Some(pb::ConsumerIds { ids: ids.collect() }),
+        ..Default::default()
+    };
+    let add = checkpoints.chunks(PIECE_CONSUMERS).map(|part| pb::ConsumerChanges {
+        checkpoints: part.to_vec(),
+        ..Default::default()
+    });
+    Content::Consumers(pb::PieceConsumers {
+        changes: std::iter::once(remove_others).chain(add).collect(),
+    })
+}
+
 /// Copies the positions of the sources, which an import knows only when it is about to finish.
 pub(super) fn copy_source_positions(from: &v1::StreamSpec, to: &mut v1::StreamSpec) {
     for source in &from.sources {
@@ -57,31 +109,57 @@ pub(super) fn copy_source_positions(from: &v1::StreamSpec, to: &mut v1::StreamSp
 }
 
 impl BackupHandler {
-    /// Adds the pieces for the result of `convert` to `request`, and restores them.
-    pub async fn import(
+    /// Admits a call of an import, and returns the current state of its shard.
+    pub async fn import_target(
         &self,
         context: &RequestContext,
-        mut request: v1::RestoreShardRequest,
-        convert: impl FnOnce(&v1::StreamSpec) -> Result<Imported, ServiceError>,
-    ) -> Result<v1::RestoreShardResponse, ServiceError> {
+        request: &v1::RestoreShardRequest,
+    ) -> Result<ImportTarget, ServiceError> {
         self.admit_restore(context, &request.namespace, &request.name)?;
         let stream = self
             .stream_with_id(&request.namespace, &request.name, &request.stream_id)
             .await?;
-        require_one_shard(&stream)?;
-        let access = self
-            .broker
-            .replicas()
-            .ready(&self.broker.shard(&stream, 0)?, Consistency::Linearizable)
-            .await?;
+        let access = self.broker.shard(&stream, request.shard)?;
+        let access = self.broker.replicas().ready(&access, Consistency::Linearizable).await?;
         let at = access.positions();
-        let tail = at.tail.get();
+        let last_us = at.last_time.map_or(1, |time| time.get());
+        Ok(ImportTarget {
+            stream,
+            floor: at.floor.get(),
+            tail: at.tail.get(),
+            times_us: last_us..self.broker.clock().now_us().max(last_us),
+            access,
+        })
+    }
+
+    /// Adds the pieces for `contents` to `request`, and restores them.
+    pub async fn import_contents(
+        &self,
+        context: &RequestContext,
+        mut request: v1::RestoreShardRequest,
+        stream: &StreamView,
+        contents: Vec<Content>,
+    ) -> Result<v1::RestoreShardResponse, ServiceError> {
+        let piece = |content| v1::BackupPiece {
+            data: encode_piece(stream, request.shard, content),
+            range: None,
+        };
+        request.pieces = contents.into_iter().map(piece).collect();
+        self.restore_shard(context, request).await
+    }
+
+    /// Restores the result of `convert` in a stream with one shard.
+    pub async fn import(
+        &self,
+        context: &RequestContext,
+        request: v1::RestoreShardRequest,
+        convert: impl FnOnce(&v1::StreamSpec) -> Result<Imported, ServiceError>,
+    ) -> Result<v1::RestoreShardResponse, ServiceError> {
+        let target = self.import_target(context, &request).await?;
+        let (stream, access, tail) = (&target.stream, &target.access, target.tail);
+        require_one_shard(stream)?;
         let contents = match convert(&stream.spec)? {
-            Imported::Floor(floor) => vec![Content::State(pb::PieceState {
-                floor,
-                is_empty: floor >= tail,
-                ..Default::default()
-            })],
+            Imported::Floor(floor) => vec![target.trim(floor)],
             Imported::Consumers(mut consumers) => {
                 // A position can be past messages that have exhausted their deliveries. Where acks delete messages,
                 // treating those as acknowledged would lose them.
@@ -91,12 +169,12 @@ impl BackupHandler {
                 );
                 for consumer in &mut consumers {
                     if deletes_on_ack && consumer.spec.max_deliver > 0 {
-                        consumer.next = at.floor.get();
+                        consumer.next = target.floor;
                     }
                     if let Some((start, max)) = consumer.start.take().filter(|(_, max)| *max > consumer.next) {
                         let (start, mut shards) = (Some(v1::StartPosition { at: Some(start) }), [access.clone()]);
                         let starts =
-                            resolve_start(&self.broker, &stream, &mut shards, start, Consistency::Linearizable).await?;
+                            resolve_start(&self.broker, stream, &mut shards, start, Consistency::Linearizable).await?;
                         consumer.next = starts[0].get().clamp(consumer.next, max);
                     }
                 }
@@ -105,8 +183,8 @@ impl BackupHandler {
             Imported::Range(range, messages) => {
                 check_range(&range, &messages, tail)?;
                 let (old, new) = messages.split_at(messages.partition_point(|message| message.sequence < tail));
-                let deleted = self.deletions(&access, range.start..range.end.min(tail), old).await?;
-                let batches = batches(tail..range.end, new, at.last_time.map_or(1, |time| time.get()))?;
+                let deleted = self.deletions(access, range.start..range.end.min(tail), old).await?;
+                let batches = batches(tail..range.end, new, target.times_us.start)?;
                 let new = pb::PieceMessages {
                     batches,
                     has_ttls: stream.spec.allow_ttl,
@@ -119,12 +197,7 @@ impl BackupHandler {
                 ]
             }
         };
-        let piece = |content| v1::BackupPiece {
-            data: encode_piece(&stream, 0, content),
-            range: None,
-        };
-        request.pieces = contents.into_iter().map(piece).collect();
-        self.restore_shard(context, request).await
+        self.import_contents(context, request, stream, contents).await
     }
 
     /// Returns the stored messages in `range` that are not in `retained`.
@@ -190,9 +263,7 @@ fn batches(
             .peek()
             .map_or((range.end, 0), |next| (next.sequence, next.append_time_us));
         if next > range.start {
-            batch.record_count = (next - range.start).min(GAP_BATCH_MESSAGES) as u32;
-            batch.deleted = (0..batch.record_count).collect();
-            batch.batch = erased_batch(batch.record_count).unwrap_or_default();
+            batch = gap_batch(range.start..next);
         } else {
             let fits = |builder: &BatchBuilder, next: &v1::StoredMessage| {
                 let is_near = next.sequence == range.start + u64::from(builder.len())
@@ -265,18 +336,5 @@ fn consumers_piece(consumers: Vec<ImportedConsumer>) -> Content {
         acknowledged: imported.delivered,
         ..Default::default()
     };
-    let checkpoints: Vec<_> = consumers.into_iter().map(checkpoint).collect();
-    let remove_all = pb::ConsumerChanges {
-        existing: Some(pb::ConsumerIds::default()),
-        checkpoints: Vec::new(),
-        settings_only: false,
-    };
-    let add = checkpoints.chunks(PIECE_CONSUMERS).map(|part| pb::ConsumerChanges {
-        existing: None,
-        checkpoints: part.to_vec(),
-        settings_only: false,
-    });
-    Content::Consumers(pb::PieceConsumers {
-        changes: std::iter::once(remove_all).chain(add).collect(),
-    })
+    replace_consumers(&Vec::from_iter(consumers.into_iter().map(checkpoint)))
 }

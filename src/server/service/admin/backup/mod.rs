@@ -3,7 +3,7 @@
 
 mod consumers;
 pub(crate) mod export;
-pub(crate) mod import;
+pub mod import;
 pub(crate) mod piece;
 mod proposed_tails;
 mod restore;

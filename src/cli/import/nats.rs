@@ -1,34 +1,18 @@
-//! `mainstem import`.
+//! `mainstem import nats`.
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::Args;
+use mainstem_client::current::Client;
 use mainstem_import::{DROPPABLE_SETTINGS, Error, Options, Outcome, Progress, Source, SourceOptions, import};
 
-use crate::connect::{Connect, Globals};
+use super::{STOP, import_each};
 use crate::failure::{Exit, Failure};
 use crate::output;
 use crate::units::show_count;
 
 #[derive(Debug, Args)]
-pub struct ImportArgs {
-    #[command(subcommand)]
-    command: ImportCommand,
-    #[command(flatten)]
-    connect: Connect,
-}
-
-#[derive(Debug, Subcommand)]
-enum ImportCommand {
-    /// Copy streams, buckets and durable consumers from a running JetStream, and keep their sequences
-    ///
-    /// The source is only read. Repeat the command to resume it. To keep the downtime short, run it with --no-finish
-    /// while the applications are running, stop them, and run it again without that flag.
-    Nats(Box<NatsArgs>),
-}
-
-#[derive(Debug, Args)]
-struct NatsArgs {
+pub struct NatsArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// Import only these streams, separated by commas; bucket NAME is the stream KV_NAME
@@ -81,14 +65,13 @@ impl SourceArgs {
     }
 }
 
-impl ImportArgs {
-    pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
-        let ImportCommand::Nats(args) = self.command;
-        let (client, source) = (self.connect.client(globals)?, args.source.connect().await?);
-        let names = if args.stream.is_empty() {
+impl NatsArgs {
+    pub async fn run(self, client: &Client) -> Result<(), Failure> {
+        let source = self.source.connect().await?;
+        let names = if self.stream.is_empty() {
             source.stream_names().await?
         } else {
-            args.stream.clone()
+            self.stream.clone()
         };
         if names.is_empty() {
             return Err(Failure::new(
@@ -97,41 +80,25 @@ impl ImportArgs {
             ));
         }
         let mut options = Options::default();
-        options.replicas = args.replicas;
-        options.no_finish = args.no_finish;
-        options.dry_run = args.dry_run;
-        options.drop_settings = args.drop_setting;
+        options.replicas = self.replicas;
+        options.no_finish = self.no_finish;
+        options.dry_run = self.dry_run;
+        options.drop_settings = self.drop_setting;
         options.streams.clone_from(&names);
-        let mut failed = Vec::new();
-        for name in &names {
+        let hint = options
+            .dry_run
+            .then_some("change or delete these items in NATS, or omit a setting with --drop-setting");
+        import_each("streams", &names, hint, async |name| {
             let on_progress = |at: Progress| {
                 let (sequence, last) = (show_count(at.sequence), show_count(at.last_sequence));
                 output::status(format!("{name}: at sequence {sequence} of {last}"));
             };
             let on_warning = |warning: String| output::warning(format!("{name}: {warning}"));
-            match import(&client, &source, name, &options, on_progress, on_warning).await {
-                Ok(outcome) => output::line(format!("{name}: {}", describe(outcome)))?,
-                Err(error) => {
-                    Failure::from(error).context(name).report();
-                    failed.push(name.as_str());
-                }
-            }
-        }
-        if failed.is_empty() {
-            return Ok(());
-        }
-        let message = format!(
-            "{} of {} streams failed: {}",
-            failed.len(),
-            names.len(),
-            failed.join(", ")
-        );
-        if options.dry_run {
-            return Err(Failure::new(Exit::Failed, message)
-                .hint("change or delete these items in NATS, or omit a setting with --drop-setting"));
-        }
-        Err(Failure::new(Exit::Failed, message)
-            .hint("a partly imported stream stays unavailable until you resume its import or remove it"))
+            Ok(describe(
+                import(client, &source, name, &options, on_progress, on_warning).await?,
+            ))
+        })
+        .await
     }
 }
 
@@ -156,7 +123,6 @@ fn describe(outcome: Outcome) -> String {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        const STOP: &str = "stop the applications that use the source, and repeat the command";
         let message = error.to_string();
         match error {
             Error::Client(error) => error.into(),

@@ -1,0 +1,174 @@
+//! `mainstem import kafka`.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use mainstem_client::current::Client;
+use mainstem_import::Options;
+use mainstem_import::kafka::{Error, Login, Mechanism, Outcome, Progress, Source, SourceOptions, import};
+
+use super::{STOP, import_each};
+use crate::failure::{Exit, Failure};
+use crate::output;
+use crate::units::show_count;
+
+const PASSWORD_VARIABLE: &str = "KAFKA_PASSWORD";
+
+#[derive(Debug, Args)]
+pub struct KafkaArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Import only these topics, separated by commas
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    topic: Vec<String>,
+    /// Number of replicas, instead of each topic's replication factor
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
+    replicas: Option<u32>,
+    /// Leave the streams unavailable, so that a later run can catch up with the source
+    #[arg(long)]
+    no_finish: bool,
+    /// Only check that the topics, their groups and all their records can be imported
+    #[arg(long)]
+    dry_run: bool,
+    /// Import topics without these settings, separated by commas
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    drop_setting: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+struct SourceArgs {
+    /// Addresses of Kafka brokers, separated by commas
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
+    from: Vec<String>,
+    /// Connect to the brokers with TLS, which --from-ca and --from-cert imply
+    #[arg(long)]
+    from_tls: bool,
+    /// CA that signs the brokers' certificates (PEM)
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Client certificate for the brokers (PEM)
+    #[arg(long, value_name = "FILE", requires = "from_key")]
+    from_cert: Option<PathBuf>,
+    /// Private key of that certificate (PEM)
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+    /// Kafka user, whose password is in --from-password-file or in KAFKA_PASSWORD
+    #[arg(long, value_name = "NAME", requires = "from_mechanism")]
+    from_user: Option<String>,
+    /// SASL mechanism of that user
+    #[arg(long, value_name = "NAME", requires = "from_user", ignore_case = true)]
+    from_mechanism: Option<MechanismName>,
+    /// File with the password of that user
+    #[arg(long, value_name = "FILE", requires = "from_user")]
+    from_password_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum MechanismName {
+    Plain,
+    #[value(name = "scram-sha-256")]
+    ScramSha256,
+    #[value(name = "scram-sha-512")]
+    ScramSha512,
+}
+
+impl SourceArgs {
+    fn password(&self) -> Result<String, Failure> {
+        let Some(path) = &self.from_password_file else {
+            let missing = || Failure::usage(format!("--from-user needs --from-password-file or {PASSWORD_VARIABLE}"));
+            return std::env::var(PASSWORD_VARIABLE).map_err(|_| missing());
+        };
+        let text =
+            std::fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+        Ok(text
+            .trim_start_matches('\u{feff}')
+            .trim_end_matches(['\r', '\n'])
+            .to_owned())
+    }
+
+    async fn connect(self) -> Result<Source, Failure> {
+        let mut options = SourceOptions::default();
+        if let Some((user, name)) = self.from_user.clone().zip(self.from_mechanism) {
+            let mechanism = match name {
+                MechanismName::Plain => Mechanism::Plain,
+                MechanismName::ScramSha256 => Mechanism::ScramSha256,
+                MechanismName::ScramSha512 => Mechanism::ScramSha512,
+            };
+            options.login = Some(Login::new(mechanism, user, self.password()?));
+        }
+        options.tls = self.from_tls;
+        options.ca = self.from_ca;
+        options.identity = self.from_cert.zip(self.from_key);
+        Source::connect(self.from, options).await.map_err(|error| match error {
+            Error::Unavailable(_) => {
+                Failure::from(error).hint("check the address, and whether the listener needs --from-tls or --from-user")
+            }
+            error => error.into(),
+        })
+    }
+}
+
+impl KafkaArgs {
+    pub async fn run(self, client: &Client) -> Result<(), Failure> {
+        let source = self.source.connect().await?;
+        let names = if self.topic.is_empty() {
+            source.topic_names().await?
+        } else {
+            self.topic
+        };
+        if names.is_empty() {
+            return Err(Failure::new(
+                Exit::NotFound,
+                "the source has no topics that this user can read",
+            ));
+        }
+        let mut options = Options::default();
+        options.replicas = self.replicas;
+        options.no_finish = self.no_finish;
+        options.dry_run = self.dry_run;
+        options.drop_settings = self.drop_setting;
+        options.streams.clone_from(&names);
+        let hint = options
+            .dry_run
+            .then_some("change these topics in Kafka, omit a setting with --drop-setting, or pass --replicas");
+        import_each("topics", &names, hint, async |name| {
+            let on_progress = |at: Progress| {
+                output::status(format!(
+                    "{name}: read {} of {} offsets",
+                    show_count(at.copied),
+                    show_count(at.total)
+                ));
+            };
+            Ok(describe(import(client, &source, name, &options, on_progress).await?))
+        })
+        .await
+    }
+}
+
+fn describe(outcome: Outcome) -> String {
+    match outcome {
+        Outcome::Supported { records, groups } => {
+            format!("can be imported (records: {}, groups: {groups})", show_count(records))
+        }
+        Outcome::AlreadyImported => "was imported earlier; nothing was copied".to_owned(),
+        Outcome::Copied => "copied; unavailable until a run without --no-finish".to_owned(),
+        Outcome::Imported { partitions, groups } => format!("imported (partitions: {partitions}, groups: {groups})"),
+        other => format!("{other:?}"),
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        match error {
+            Error::Client(error) => error.into(),
+            Error::InvalidOption(_) => Failure::usage(message),
+            Error::Unavailable(_) => Failure::new(Exit::Unavailable, message),
+            Error::UnknownTopic => Failure::new(Exit::NotFound, message),
+            Error::AlreadyFinished => Failure::new(Exit::Failed, message)
+                .hint("a finished import cannot catch up; remove the imported stream, and import it again"),
+            Error::InUse(_) => Failure::new(Exit::Failed, message).hint(STOP),
+            _ => Failure::new(Exit::Failed, message),
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! Imports one topic through the calls that restore a backup.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{join, try_join_all};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mainstem_client::current::Client;
+use mainstem_client::current::proto::import_kafka_request::Content;
+use mainstem_client::current::proto::{
+    BeginRestoreRequest, ConvertKafkaTopicRequest, KafkaGroupOffset, KafkaGroups, KafkaRecords, RestoredShard, Stream,
+};
+use sha2::{Digest as _, Sha256};
+
+use super::batches::committed;
+use super::groups::Groups;
+use super::source::{Offsets, Topic};
+use super::{Error, Outcome, Progress, Source};
+use crate::Options;
+
+/// Number of partitions that are copied concurrently. Each holds two fetches in memory.
+const PARTITIONS: usize = 4;
+/// Time for which the source must not change before the import finishes.
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of reasons that a dry run reports for the records of a topic.
+const PROBLEMS_MAX: usize = 20;
+/// The `config_source` of a setting that is set on the topic.
+const SET_ON_TOPIC: i8 = 1;
+
+pub async fn run(
+    client: &Client,
+    source: &Source,
+    name: &str,
+    options: &Options,
+    on_progress: &dyn Fn(Progress),
+) -> Result<Outcome, Error> {
+    let topic = source.topic(name).await?;
+    let groups = source.groups(&topic).await?;
+    let request = describe(source, &topic, &groups, options).await?;
+    let restore_key = request.restore_key.clone();
+    let converted = client.convert_kafka_topic(request).await?;
+    let mut problems = converted.problems;
+    let collides = |other: &&String| *other != name && other.replace('.', "_") == name.replace('.', "_");
+    let collisions = options.streams.iter().filter(collides);
+    problems.extend(collisions.map(|other| format!("it collides with topic {other:?}, because '.' is stored as '_'")));
+    let mut transfer = Transfer {
+        client,
+        source,
+        target: Stream::default(),
+        ends: topic.partitions().map(|_| Cell::new(0)).collect(),
+        topic,
+        checked: RefCell::default(),
+        reported: Cell::new(Instant::now()),
+        on_progress,
+    };
+    let offsets = transfer.offsets().await?;
+    if options.dry_run {
+        transfer.target.spec = converted.spec;
+        transfer.catch_up(&offsets).await?;
+        return transfer.checked.take().outcome(problems, groups.len());
+    }
+    if !problems.is_empty() {
+        return Err(Error::Unsupported(problems));
+    }
+    let request = BeginRestoreRequest {
+        spec: converted.spec,
+        restore_key,
+        keep_settings: true,
+    };
+    let begun = client.begin_restore(request).await?;
+    transfer.target = begun.stream.unwrap_or_default();
+    transfer.ends = begun.tails.iter().map(|tail| Cell::new(tail - 1)).collect();
+    if begun.finished {
+        let has_all = offsets.iter().zip(&transfer.ends).all(|(at, end)| at.end <= end.get());
+        return has_all
+            .then_some(Outcome::AlreadyImported)
+            .ok_or(Error::AlreadyFinished);
+    }
+    transfer.catch_up(&offsets).await?;
+    if options.no_finish {
+        return Ok(Outcome::Copied);
+    }
+    transfer.finish().await
+}
+
+/// Returns the request that converts a topic.
+async fn describe(
+    source: &Source,
+    topic: &Topic,
+    groups: &Groups,
+    options: &Options,
+) -> Result<ConvertKafkaTopicRequest, Error> {
+    let mut request = ConvertKafkaTopicRequest::default();
+    request.topic.clone_from(&topic.name);
+    request.partitions = topic.partitions().end;
+    request.replication_factor = options.replicas.unwrap_or(topic.replication_factor);
+    request.groups = groups.keys().cloned().collect();
+    let mut own = BTreeMap::new();
+    for setting in source.settings(topic).await? {
+        let name = setting.name.to_string();
+        let Some(value) = setting.value.filter(|_| !options.drop_settings.contains(&name)) else {
+            continue;
+        };
+        if setting.config_source == SET_ON_TOPIC {
+            own.insert(name, value.to_string());
+        } else {
+            request.inherited_settings.insert(name, value.to_string());
+        }
+    }
+    // A run does not resume if the topic was recreated or edited.
+    let digest = Sha256::digest(format!("{} {} {own:?}", request.partitions, request.replication_factor));
+    request.restore_key = format!("kafka {} {digest:x}", topic.identity);
+    request.settings = own.into_iter().collect();
+    Ok(request)
+}
+
+/// The results of the calls of a dry run.
+#[derive(Default)]
+struct Checked {
+    records: u64,
+    rejected: u64,
+    problems: Vec<String>,
+}
+
+impl Checked {
+    fn outcome(self, mut problems: Vec<String>, groups: usize) -> Result<Outcome, Error> {
+        let unnamed = self.rejected - self.problems.len() as u64;
+        problems.extend(self.problems);
+        problems.extend((unnamed > 0).then(|| format!("{unnamed} further records cannot be imported")));
+        if !problems.is_empty() {
+            return Err(Error::Unsupported(problems));
+        }
+        Ok(Outcome::Supported {
+            records: self.records,
+            groups,
+        })
+    }
+}
+
+struct Transfer<'a> {
+    client: &'a Client,
+    source: &'a Source,
+    topic: Topic,
+    /// Has no ID in a dry run.
+    target: Stream,
+    /// The offset up to which each partition has been copied.
+    ends: Vec<Cell<u64>>,
+    checked: RefCell<Checked>,
+    reported: Cell<Instant>,
+    on_progress: &'a dyn Fn(Progress),
+}
+
+impl Transfer<'_> {
+    async fn each_partition<T>(&self, work: impl AsyncFn(u32) -> Result<T, Error>) -> Result<Vec<T>, Error> {
+        let started = stream::iter(self.topic.partitions()).map(|partition| work(partition));
+        started.buffered(PARTITIONS).try_collect().await
+    }
+
+    async fn offsets(&self) -> Result<Vec<Offsets>, Error> {
+        self.each_partition(async |partition| self.source.offsets(&self.topic, partition).await)
+            .await
+    }
+
+    async fn catch_up(&self, offsets: &[Offsets]) -> Result<(), Error> {
+        // Partitions differ in size, so each worker takes the next one when it is done.
+        let remaining = RefCell::new(self.topic.partitions());
+        let next = || remaining.borrow_mut().next();
+        let worker = async |_| {
+            while let Some(partition) = next() {
+                self.copy(partition, offsets).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        try_join_all((0..PARTITIONS).map(worker)).await.map(drop)
+    }
+
+    /// Copies a partition up to its stable offset in `all`.
+    async fn copy(&self, partition: u32, all: &[Offsets]) -> Result<(), Error> {
+        let (mut at, end) = (all[partition as usize], &self.ends[partition as usize]);
+        loop {
+            if at.end < end.get() {
+                return Err(Error::Source(format!(
+                    "partition {partition} ends at offset {}, but was copied up to {}; remove the stream, and import it again",
+                    at.end,
+                    end.get()
+                )));
+            }
+            self.trim(partition, at.start).await?;
+            let fetch = async |offset| self.source.fetch(&self.topic, partition, offset).await;
+            let mut fetched = if end.get() < at.stable {
+                fetch(end.get()).await?
+            } else {
+                None
+            };
+            while let Some(data) = fetched {
+                let (records, count) = committed(data, end.get())?;
+                let next = records.end_offset;
+                let prefetch = async { if next < at.stable { fetch(next).await } else { Ok(None) } };
+                let (stored, prefetched) = join(self.store(partition, records), prefetch).await;
+                stored?;
+                fetched = prefetched?;
+                self.checked.borrow_mut().records += count;
+                self.report(all);
+            }
+            if end.get() >= at.stable {
+                return Ok(());
+            }
+            // Retention has overtaken the copy.
+            at.start = self.source.offsets(&self.topic, partition).await?.start;
+            if at.start <= end.get() {
+                return Err(Error::Source(format!(
+                    "partition {partition} no longer has offset {}",
+                    end.get()
+                )));
+            }
+        }
+    }
+
+    async fn trim(&self, partition: u32, start: u64) -> Result<(), Error> {
+        if start > 0 && !self.target.stream_id.is_empty() {
+            self.client
+                .import_kafka(&self.target, partition, Content::StartOffset(start))
+                .await?;
+        }
+        let end = &self.ends[partition as usize];
+        end.set(end.get().max(start));
+        Ok(())
+    }
+
+    async fn store(&self, partition: u32, records: KafkaRecords) -> Result<(), Error> {
+        let end = &self.ends[partition as usize];
+        while end.get() < records.end_offset {
+            let stored = self
+                .client
+                .import_kafka(&self.target, partition, Content::Records(records.clone()));
+            let stored = match stored.await {
+                Err(error) if error.reason == "BAD_REQUEST" => {
+                    return Err(Error::Unsupported(vec![format!("partition {partition}: {error}")]));
+                }
+                stored => stored?,
+            };
+            end.set(stored.end_offset.min(records.end_offset));
+            let mut checked = self.checked.borrow_mut();
+            checked.rejected += stored.rejected;
+            let problems = stored
+                .problems
+                .iter()
+                .map(|why| format!("partition {partition}: {why}"));
+            checked.problems.extend(problems);
+            checked.problems.truncate(PROBLEMS_MAX);
+        }
+        Ok(())
+    }
+
+    fn report(&self, all: &[Offsets]) {
+        if self.reported.get().elapsed() < REPORT_INTERVAL {
+            return;
+        }
+        self.reported.set(Instant::now());
+        let copied = all
+            .iter()
+            .zip(&self.ends)
+            .map(|(at, end)| end.get().min(at.stable).saturating_sub(at.start));
+        (self.on_progress)(Progress {
+            copied: copied.sum(),
+            total: all.iter().map(|at| at.stable.saturating_sub(at.start)).sum(),
+        });
+    }
+
+    /// Copies the remaining records and the groups, and makes the stream available unless the source is in use.
+    async fn finish(&self) -> Result<Outcome, Error> {
+        let (groups, offsets) = (self.source.groups(&self.topic).await?, self.offsets().await?);
+        if let Some((id, _)) = groups.iter().find(|(_, group)| group.has_members) {
+            return Err(Error::InUse(format!("group {id:?} has members")));
+        }
+        if let Some(partition) = offsets.iter().position(|at| at.stable < at.end) {
+            return Err(Error::InUse(format!("partition {partition} has an open transaction")));
+        }
+        self.catch_up(&offsets).await?;
+        self.each_partition(async |partition| self.store_groups(partition, &groups).await)
+            .await?;
+        tokio::time::sleep(QUIET_PERIOD).await;
+        if self.source.groups(&self.topic).await? != groups {
+            return Err(Error::InUse("a group is committing offsets".to_owned()));
+        }
+        let mut current = self.offsets().await?.into_iter().zip(&offsets);
+        if let Some(partition) = current.position(|(now, before)| now.end != before.end) {
+            return Err(Error::InUse(format!("partition {partition} is receiving records")));
+        }
+        self.source
+            .retry(async || self.source.refresh(&self.topic).await)
+            .await?;
+        let expected = offsets.iter().map(|at| RestoredShard {
+            tail: at.end + 1,
+            messages: None,
+        });
+        self.client.finish_restore(&self.target, expected.collect()).await?;
+        Ok(Outcome::Imported {
+            partitions: offsets.len(),
+            groups: groups.len(),
+        })
+    }
+
+    async fn store_groups(&self, partition: u32, groups: &Groups) -> Result<(), Error> {
+        let mut all = KafkaGroups::default();
+        for (id, group) in groups {
+            let mut one = KafkaGroupOffset::default();
+            one.group.clone_from(id);
+            if let Some((offset, metadata)) = group.offsets.get(&partition) {
+                one.offset = Some(*offset);
+                one.metadata.clone_from(metadata);
+            }
+            all.groups.push(one);
+        }
+        self.client
+            .import_kafka(&self.target, partition, Content::Groups(all))
+            .await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+//! Converts a broker's record batches to messages whose sequence is the offset plus one.
+
+use std::ops::Range;
+
+use crate::error::{Code, Error, Result};
+use crate::message::Mapping;
+use crate::model::batch::{BatchBuilder, Codec};
+use crate::records::{Batch, Record};
+use crate::service::StreamView;
+use crate::service::import::{RANGE_SEQUENCES_MAX, gap_batch};
+use crate::wire::{internal as pb, v1};
+
+/// Maximum size of a batch after decompression.
+const BODY_BYTES_MAX: usize = 64 << 20;
+/// Size of the converted messages after which a call ends.
+const CALL_BYTES: usize = 16 << 20;
+/// Size after which a batch of messages ends.
+const BATCH_BYTES: usize = 256 << 10;
+/// Maximum number of reasons in the result of a check.
+const PROBLEMS_MAX: usize = 5;
+
+/// Calls `each` with the offset of each record of a batch.
+fn visit(encoded: &[u8], mut each: impl FnMut(&Batch<'_>, u64, &Record<'_>) -> Result<()>) -> Result<()> {
+    let batch = Batch::parse_stored(encoded)?;
+    let body = batch.body(BODY_BYTES_MAX)?;
+    batch.visit_with_offsets(&body, |offset, record| {
+        let offset = u64::try_from(offset).map_err(|_| Error::new(Code::InvalidRecord, "a negative offset"))?;
+        each(&batch, offset, record)
+    })
+}
+
+fn at(offset: u64, error: &Error) -> Error {
+    Error::new(error.code, format!("offset {offset}: {}", error.message))
+}
+
+/// Counts the records that cannot be converted.
+pub fn check(stream: &StreamView, records: &v1::KafkaRecords) -> v1::ImportKafkaResponse {
+    let mapping = Mapping::new(stream);
+    let mut result = v1::ImportKafkaResponse {
+        end_offset: records.end_offset,
+        ..Default::default()
+    };
+    let mut reject = |error: Error| {
+        result.rejected += 1;
+        if result.problems.len() < PROBLEMS_MAX {
+            result.problems.push(error.message);
+        }
+    };
+    for encoded in &records.batches {
+        let visited = visit(encoded, |_, offset, record| {
+            if offset >= records.first_offset
+                && let Err(error) = mapping.push(&mut BatchBuilder::new(), record, true)
+            {
+                reject(at(offset, &error));
+            }
+            Ok(())
+        });
+        if let Err(error) = visited {
+            let why = format!("a batch at or after offset {}: {}", records.first_offset, error.message);
+            reject(Error::new(error.code, why));
+        }
+    }
+    result
+}
+
+/// Returns consecutive batches from the sequence `tail` on. They may end before the records do.
+pub fn convert(
+    stream: &StreamView,
+    records: &v1::KafkaRecords,
+    tail: u64,
+    times_us: Range<u64>,
+) -> Result<Vec<pb::MirroredBatch>> {
+    let mapping = Mapping::new(stream);
+    let mut output = Output {
+        batches: Vec::new(),
+        builder: BatchBuilder::new(),
+        codec: Codec::None,
+        next: tail,
+        end: records.end_offset.saturating_add(1).min(tail + RANGE_SEQUENCES_MAX),
+        bytes: 0,
+        times_us,
+    };
+    for encoded in &records.batches {
+        visit(encoded, |batch, offset, record| {
+            output.codec = mapping.codec(batch);
+            output
+                .add(&mapping, offset + 1, record)
+                .map_err(|error| at(offset, &error))
+        })?;
+        if output.next >= output.end {
+            break;
+        }
+    }
+    output.end_batch();
+    output.skip_to(output.end);
+    Ok(output.batches)
+}
+
+struct Output {
+    batches: Vec<pb::MirroredBatch>,
+    builder: BatchBuilder,
+    codec: Codec,
+    /// The sequences that remain to be converted.
+    next: u64,
+    end: u64,
+    bytes: usize,
+    /// Append times must ascend, and must not be in the future. The start is the latest timestamp so far.
+    times_us: Range<u64>,
+}
+
+impl Output {
+    fn add(&mut self, mapping: &Mapping<'_>, sequence: u64, record: &Record<'_>) -> Result<()> {
+        if !(self.next..self.end).contains(&sequence) {
+            return Ok(());
+        }
+        self.skip_to(sequence);
+        if mapping.push(&mut self.builder, record, true).is_err() {
+            // The record may fit in a batch of its own.
+            self.end_batch();
+            mapping.push(&mut self.builder, record, true)?;
+        }
+        self.next += 1;
+        // The age of a record without a timestamp starts now.
+        let time_us = u64::try_from(record.timestamp_ms).map_or(u64::MAX, |ms| ms.saturating_mul(1_000));
+        self.times_us.start = time_us.clamp(self.times_us.start, self.times_us.end);
+        if self.builder.bytes() >= BATCH_BYTES {
+            self.end_batch();
+        }
+        if self.bytes >= CALL_BYTES {
+            self.end = self.next;
+        }
+        Ok(())
+    }
+
+    /// Adds deleted messages below `sequence`.
+    fn skip_to(&mut self, sequence: u64) {
+        while self.next < sequence {
+            self.end_batch();
+            let gap = gap_batch(self.next..sequence);
+            self.next += u64::from(gap.record_count);
+            self.batches.push(pb::MirroredBatch {
+                append_time_us: self.times_us.start,
+                ..gap
+            });
+        }
+    }
+
+    fn end_batch(&mut self) {
+        let (record_count, bytes) = (self.builder.len(), self.builder.bytes());
+        let Some(batch) = self.builder.build(self.codec) else {
+            return;
+        };
+        self.bytes += bytes;
+        self.batches.push(pb::MirroredBatch {
+            base: self.next - u64::from(record_count),
+            append_time_us: self.times_us.start,
+            record_count,
+            batch,
+            ..Default::default()
+        });
+    }
+}

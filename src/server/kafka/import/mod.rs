@@ -1,0 +1,235 @@
+//! The server's part of `mainstem import kafka`: converts settings, records and committed offsets for a restore.
+
+mod batches;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstem_protocol::feature::Feature;
+
+use crate::base::blocking::run_blocking;
+use crate::base::{boxed, reason};
+use crate::groups::check_id;
+use crate::model::StreamId;
+use crate::model::partition::ShardMap;
+use crate::replication::set_factor;
+use crate::service::import::{ImportTarget, replace_consumers};
+use crate::service::{Imported, Permission, RequestContext, Service, ServiceError, StreamView};
+use crate::topic_config::{Context, TopicConfig};
+use crate::topics::topic_spec;
+use crate::wire::internal::shard_piece::Content as Piece;
+use crate::wire::kafka::consumer_name;
+use crate::wire::v1::import_kafka_request::Content;
+use crate::wire::{consumer_spec, internal as pb, spec, v1};
+
+/// Kafka's default. The spec stores the resulting age limit, so a node's own default does not matter.
+const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 86_400);
+
+fn invalid(why: impl ToString) -> ServiceError {
+    ServiceError::new(reason::BAD_REQUEST, why.to_string())
+}
+
+fn admit(service: &Service, context: &RequestContext, namespace: &str, name: &str) -> Result<(), ServiceError> {
+    context.require(Permission::stream(v1::Action::Manage, namespace, name))?;
+    if Feature::KafkaImport.is_active(service.feature_level()) {
+        return Ok(());
+    }
+    Err(invalid(
+        "`import kafka` needs cluster version 6; see `mainstem cluster upgrade`",
+    ))
+}
+
+/// Returns the spec for a topic, and every obstacle to its import.
+#[boxed]
+pub async fn convert_topic(
+    service: &Service,
+    context: &RequestContext,
+    request: v1::ConvertKafkaTopicRequest,
+) -> Result<v1::ConvertKafkaTopicResponse, ServiceError> {
+    let mut base = topic_spec(&request.namespace, &request.topic, request.partitions);
+    admit(service, context, &request.namespace, &base.name)?;
+    let mut problems = Vec::new();
+    let factor = set_factor(service, &mut base, request.replication_factor.into());
+    problems.extend(factor.err().map(|error| error.message));
+    let base = spec::normalise(&base).map_err(invalid)?;
+    let defaults = Context {
+        default_retention: DEFAULT_RETENTION,
+        feature_level: service.feature_level(),
+    };
+    let mut config = TopicConfig::new(&base, defaults);
+    let own = request.settings.iter().map(|setting| (setting, true));
+    let mut settings = Vec::from_iter(own.chain(request.inherited_settings.iter().map(|setting| (setting, false))));
+    settings.sort();
+    // Each setting is applied on its own, so that one obstacle hides no other.
+    for ((name, value), is_own) in settings {
+        let mut changed = config.clone();
+        let set = if is_own {
+            changed.set(name, Some(value))
+        } else {
+            changed.inherit(name, value)
+        };
+        match set.and_then(|()| changed.apply(base.clone())) {
+            Ok(_) => config = changed,
+            Err(error) => problems.push(error.message),
+        }
+    }
+    let mut spec = config.apply(base).map_err(|error| invalid(error.message))?;
+    spec.compact_by_key = spec.compact_after_us.is_some();
+    let groups = request.groups.iter().map(|group| group_spec(&spec, group));
+    problems.extend(groups.filter_map(Result::err).map(|error| error.message));
+    let nothing = Imported::Consumers(Vec::new());
+    let checked = service
+        .backups
+        .check_import(context, &spec, &request.restore_key, &nothing);
+    match checked.await {
+        Err(error)
+            if [reason::NAME_TAKEN, reason::SUBJECTS_OVERLAP, reason::NOT_ENOUGH_NODES].contains(&error.reason) =>
+        {
+            problems.push(error.message);
+        }
+        checked => checked?,
+    }
+    Ok(v1::ConvertKafkaTopicResponse {
+        spec: Some(spec),
+        problems,
+    })
+}
+
+/// Stores data of one partition, or only checks its records.
+#[boxed]
+pub async fn store(
+    service: &Service,
+    context: &RequestContext,
+    request: v1::ImportKafkaRequest,
+) -> Result<v1::ImportKafkaResponse, ServiceError> {
+    admit(service, context, &request.namespace, &request.name)?;
+    let content = request.content.ok_or_else(|| invalid("the request has no content"))?;
+    if let Some(spec) = request.dry_run {
+        let Content::Records(records) = content else {
+            return Err(invalid("a dry run checks only records"));
+        };
+        let stream = view_of(&spec)?;
+        let checked = run_blocking(move || batches::check(&stream, &records)).await;
+        return checked.map_err(|_| ServiceError::stopping());
+    }
+    let restore = v1::RestoreShardRequest {
+        namespace: request.namespace,
+        name: request.name,
+        stream_id: request.stream_id,
+        shard: request.partition,
+        ..Default::default()
+    };
+    let target = service.backups.import_target(context, &restore).await?;
+    let piece = match content {
+        Content::Records(records) => convert_records(&target, records).await?,
+        Content::StartOffset(offset) => target.trim(offset.saturating_add(1)),
+        Content::Groups(all) => {
+            let groups = all.groups.into_iter();
+            let checkpoints = groups.map(|group| checkpoint(&target, request.partition, group));
+            replace_consumers(&checkpoints.collect::<Result<Vec<_>, _>>()?)
+        }
+    };
+    let stored = service
+        .backups
+        .import_contents(context, restore, &target.stream, vec![piece]);
+    let stored = stored.await?;
+    Ok(v1::ImportKafkaResponse {
+        end_offset: stored.tail - 1,
+        leader: stored.leader,
+        ..Default::default()
+    })
+}
+
+/// Returns a stream that does not exist, to convert records for it.
+fn view_of(spec: &v1::StreamSpec) -> Result<StreamView, ServiceError> {
+    let record = pb::StreamRecord {
+        stream_id: StreamId::new(1).to_string(),
+        spec: Some(spec::normalise(spec).map_err(invalid)?),
+        map: Some((&ShardMap::even(1).map_err(invalid)?).into()),
+        ..Default::default()
+    };
+    StreamView::compile(&record).map_err(invalid)
+}
+
+async fn convert_records(target: &ImportTarget, records: v1::KafkaRecords) -> Result<Piece, ServiceError> {
+    let end = target.tail - 1;
+    if records.first_offset > end {
+        return Err(invalid(format!("the records must start at or before offset {end}")));
+    }
+    if records.is_compacted && records.end_offset > end && may_miss_tombstones(target) {
+        return Err(invalid(
+            "the import is behind by more than delete.retention.ms, so Kafka may have removed tombstones for copied \
+             records; raise that setting in Kafka, remove the stream, and import the topic again",
+        ));
+    }
+    let (stream, tail, times_us) = (Arc::clone(&target.stream), target.tail, target.times_us.clone());
+    let converted = run_blocking(move || batches::convert(&stream, &records, tail, times_us)).await;
+    let batches = converted.map_err(|_| ServiceError::stopping())?;
+    Ok(Piece::Messages(pb::PieceMessages {
+        batches: batches.map_err(|error| invalid(error.message))?,
+        ..Default::default()
+    }))
+}
+
+/// Kafka keeps a tombstone for `delete.retention.ms` after it has removed the key's value. If that value was copied, the
+/// removal was after the start of the import. It was also after the last copied record, which precedes the tombstone.
+fn may_miss_tombstones(target: &ImportTarget) -> bool {
+    let earliest_us = target.times_us.start.max(target.stream.created.get());
+    let behind_us = target.times_us.end.saturating_sub(earliest_us);
+    target.floor < target.tail
+        && target
+            .stream
+            .spec
+            .tombstone_ttl_us
+            .is_some_and(|ttl_us| behind_us > ttl_us)
+}
+
+fn group_spec(stream: &v1::StreamSpec, group: &str) -> Result<v1::ConsumerSpec, ServiceError> {
+    let reject = |why: String| invalid(format!("group {group:?}: {why}"));
+    check_id(group).map_err(|error| reject(error.message))?;
+    let spec = v1::ConsumerSpec {
+        namespace: stream.namespace.clone(),
+        stream: stream.name.clone(),
+        name: consumer_name(group),
+        kafka_group: group.to_owned(),
+        start: Some(v1::StartPosition {
+            at: Some(v1::start_position::At::New(v1::New {})),
+        }),
+        ..Default::default()
+    };
+    consumer_spec::normalise(&spec).map_err(|error| reject(error.to_string()))
+}
+
+fn checkpoint(
+    target: &ImportTarget,
+    partition: u32,
+    group: v1::KafkaGroupOffset,
+) -> Result<pb::ConsumerCheckpoint, ServiceError> {
+    let stream = &target.stream;
+    // The start of a partition advances past aborted records. A client would reset a lower offset, by default to the end.
+    let lowest = if stream.spec.compact_after_us.is_some() {
+        1
+    } else {
+        target.floor
+    };
+    let committed = group.offset.map(|offset| pb::CommittedOffset {
+        next: offset.saturating_add(1).max(lowest),
+        metadata: group.metadata,
+    });
+    Ok(pb::ConsumerCheckpoint {
+        consumer: Some(pb::ConsumerRecord {
+            // All shards and all runs must choose the same ID.
+            id: xxhash_rust::xxh3::xxh3_64_with_seed(group.group.as_bytes(), stream.created.get()).max(1),
+            revision: 1,
+            starts: vec![1; if partition == 0 { stream.shards.len() } else { 0 }],
+            spec: Some(group_spec(&stream.spec, &group.group)?),
+            created_us: stream.created.get(),
+            ..Default::default()
+        }),
+        next: committed
+            .as_ref()
+            .map_or(target.tail, |offset| offset.next.min(target.tail)),
+        committed,
+        ..Default::default()
+    })
+}
