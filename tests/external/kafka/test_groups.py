@@ -79,7 +79,7 @@ def test_offsets_are_native_consumers(node, stream, tmp_path):
     assert b"Kafka group" in subprocess.run(consume, capture_output=True, check=False, timeout=TIMEOUT).stderr
 
     cli(node.address, "backup", "run", native, "--to", f"{tmp_path}/backup")
-    assert '"format":2' in next(tmp_path.glob("backup/runs/*/*.json")).read_text()
+    assert '"format":3' in next(tmp_path.glob("backup/runs/*/*.json")).read_text()
     with listener(tmp_path / "restored") as restored:
         cli(restored.address, "backup", "restore", native, "--from", f"{tmp_path}/backup")
         conf = config(restored)
