@@ -74,7 +74,7 @@ pub async fn convert_topic(
         }
     }
     let mut spec = config.apply(base).map_err(|error| invalid(error.message))?;
-    spec.compact_by_key = spec.compact_after_us.is_some();
+    spec.compact_by_key = spec.compact_after_us.is_some() && service.streams.can_compact_by_key();
     let groups = request.groups.iter().map(|group| group_spec(&spec, group));
     problems.extend(groups.filter_map(Result::err).map(|error| error.message));
     let nothing = Imported::Consumers(Vec::new());
