@@ -18,6 +18,7 @@ const MIN_LAG: &str = "min.compaction.lag.ms";
 const MAX_LAG: &str = "max.compaction.lag.ms";
 const MIN_REPLICAS: &str = "min.insync.replicas";
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+const TIMESTAMP_LIMITS: [&str; 2] = ["message.timestamp.after.max.ms", "message.timestamp.before.max.ms"];
 const APPEND_TIME: &str = "LogAppendTime";
 const UNLIMITED: &str = "9223372036854775807";
 
@@ -36,6 +37,8 @@ const CONVERTED: &[(&str, &str)] = &[
     ("local.retention.ms", "-2"),
     (MAX_LAG, UNLIMITED),
     ("max.message.bytes", "4194304"),
+    (TIMESTAMP_LIMITS[0], UNLIMITED),
+    (TIMESTAMP_LIMITS[1], UNLIMITED),
     (TIMESTAMP_TYPE, "CreateTime"),
     (MIN_LAG, "0"),
     (MIN_REPLICAS, ""),
@@ -45,7 +48,7 @@ const CONVERTED: &[(&str, &str)] = &[
     ("unclean.leader.election.enable", "false"),
 ];
 
-/// Settings that tune Kafka's files. A stream syncs every write, and deletes messages individually and continuously.
+/// Settings that tune Kafka's files and reassignments. A stream syncs every write, and deletes messages individually and continuously.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("compression.gzip.level", "-1"),
     ("compression.lz4.level", "9"),
@@ -53,7 +56,9 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("file.delete.delay.ms", "60000"),
     ("flush.messages", UNLIMITED),
     ("flush.ms", UNLIMITED),
+    ("follower.replication.throttled.replicas", ""),
     ("index.interval.bytes", "4096"),
+    ("leader.replication.throttled.replicas", ""),
     ("min.cleanable.dirty.ratio", "0.5"),
     ("preallocate", "false"),
     ("segment.bytes", "1073741824"),
@@ -314,6 +319,9 @@ impl TopicConfig {
     fn convert(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec> {
         if !self.is(TIMESTAMP_TYPE, "CreateTime") && !self.is(TIMESTAMP_TYPE, APPEND_TIME) {
             return Err(self.unsupported(TIMESTAMP_TYPE, "CreateTime or LogAppendTime"));
+        }
+        if let Some(name) = TIMESTAMP_LIMITS.into_iter().find(|name| !self.is(name, UNLIMITED)) {
+            return Err(self.unsupported(name, "no limit"));
         }
         if self.is("unclean.leader.election.enable", "true") {
             return Err(self.unsupported("unclean.leader.election.enable", "false"));
