@@ -10,9 +10,14 @@ use crate::current::Client;
 use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::backup_service_client::BackupServiceClient;
+use crate::wire::v1::kafka_import_service_client::KafkaImportServiceClient;
 
 fn backup(channel: Channel) -> BackupServiceClient<Channel> {
     BackupServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+}
+
+fn kafka_import(channel: Channel) -> KafkaImportServiceClient<Channel> {
+    KafkaImportServiceClient::new(channel)
 }
 
 /// Returns the namespace and the name of a stream.
@@ -173,7 +178,7 @@ impl Client {
         mut request: v1::ConvertKafkaTopicRequest,
     ) -> Result<v1::ConvertKafkaTopicResponse, ClientError> {
         request.namespace = self.namespace();
-        let call = async |c| backup(c).convert_kafka_topic(self.request(request.clone())).await;
+        let call = async |c| kafka_import(c).convert_kafka_topic(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
     }
 
@@ -194,7 +199,7 @@ impl Client {
             content: Some(content),
             dry_run: stream.spec.clone().filter(|_| stream.stream_id.is_empty()),
         });
-        let call = async |c| backup(c).import_kafka(self.request(request.clone())).await;
+        let call = async |c| kafka_import(c).import_kafka(self.request(request.clone())).await;
         let key = format!("{}/{partition}", stream.stream_id);
         let response = self.connection.call_leader(&key, Idempotency::Safe, call).await?;
         if let Some(leader) = &response.leader {

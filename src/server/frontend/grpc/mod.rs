@@ -43,6 +43,7 @@ use stubs::integrity_service_server::{IntegrityService, IntegrityServiceServer};
 use stubs::key_value_service_server::KeyValueServiceServer;
 use stubs::link_policy_service_server::{LinkPolicyService, LinkPolicyServiceServer};
 use stubs::publish_service_server::{PublishService, PublishServiceServer};
+use stubs::kafka_import_service_server::{KafkaImportService, KafkaImportServiceServer};
 use stubs::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
 use stubs::read_service_server::{ReadService, ReadServiceServer};
 use stubs::region_service_server::{RegionService, RegionServiceServer};
@@ -313,6 +314,16 @@ grpc!(BackupService {
         Ok(Response::new(import::store(&self.0, &context_of(&request)?, request.into_inner()).await?))
     }
 
+    async fn export_shard(
+        &self,
+        request: Request<v1::ExportShardRequest>,
+    ) -> Result<Response<v1::ExportShardResponse>, Status> {
+        let (response, memory) = self.0.backups.export_shard(&context_of(&request)?, request.into_inner()).await?;
+        Ok(response_with_permit(response, Some(memory)))
+    }
+);
+
+grpc!(KafkaImportService {}
     async fn convert_kafka_topic(
         &self,
         request: Request<v1::ConvertKafkaTopicRequest>,
@@ -325,14 +336,6 @@ grpc!(BackupService {
         request: Request<v1::ImportKafkaRequest>,
     ) -> Result<Response<v1::ImportKafkaResponse>, Status> {
         Ok(Response::new(kafka_import::store(&self.0, &context_of(&request)?, request.into_inner()).await?))
-    }
-
-    async fn export_shard(
-        &self,
-        request: Request<v1::ExportShardRequest>,
-    ) -> Result<Response<v1::ExportShardResponse>, Status> {
-        let (response, memory) = self.0.backups.export_shard(&context_of(&request)?, request.into_inner()).await?;
-        Ok(response_with_permit(response, Some(memory)))
     }
 );
 
@@ -460,6 +463,7 @@ pub fn routes(service: Arc<Service>) -> Routes {
         AccessServiceServer::new(grpc()).into_parts(),
         SharedUserServiceServer::new(grpc()).into_parts(),
         BackupServiceServer::new(grpc()).into_parts(),
+        KafkaImportServiceServer::new(grpc()).into_parts(),
         UpgradeServiceServer::new(grpc()).into_parts(),
     ];
     let mut router = Routes::default().into_axum_router();
