@@ -1,5 +1,7 @@
 //! The committed offset of a Kafka group. Its clients read the shard themselves, so the consumer has no runs.
 
+use std::ops::Range;
+
 use super::{Consumed, ConsumerState};
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
@@ -28,6 +30,15 @@ impl ConsumerState {
             settled: vec![u64::from(is_accepted)],
             revision: self.consumer.revision,
             ..Consumed::default()
+        }
+    }
+
+    /// Adopts the offset of another cluster's group with the same ID if it is lower, so that the members of neither group
+    /// skip a message. The result is within `retained`, because clients would otherwise reset it.
+    pub fn merge_offset(&mut self, other: u64, retained: Range<Sequence>) {
+        let other = Sequence::new(other).max(retained.start).min(retained.end);
+        if self.is_kafka_group() && self.committed.as_ref().is_none_or(|own| own.next > other.get()) {
+            (self.next, self.committed) = (other.get(), Some(at(other)));
         }
     }
 }

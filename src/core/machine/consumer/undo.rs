@@ -22,7 +22,7 @@ pub fn set_own_positions(new: &mut pb::ConsumerRecord, own: Option<&ConsumerStat
 }
 
 impl ConsumerState {
-    fn is_kafka_group(&self) -> bool {
+    pub(super) fn is_kafka_group(&self) -> bool {
         !self.spec().kafka_group.is_empty()
     }
 

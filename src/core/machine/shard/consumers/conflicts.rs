@@ -78,8 +78,16 @@ impl ConsumerTable {
 }
 
 impl ShardMachine {
-    /// Removes the local consumers that must yield to those of the origin at a promotion.
+    /// Removes the local consumers that must yield to those of the origin at a promotion, and merges Kafka groups.
     pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink) {
+        let originals = self.consumers.values();
+        let offsets = originals.filter_map(|state| Some((state.consumer().id, state.shadowed()?.committed)));
+        for (id, committed) in Vec::from_iter(offsets.filter(|(_, committed)| *committed > 0)) {
+            if let Some(state) = self.consumers.get_mut(id) {
+                state.merge_offset(committed, self.store.floor()..self.store.tail());
+                self.write_consumer(sink, id);
+            }
+        }
         let is_forced = self.config.awaits_consumers;
         loop {
             let ids = self.consumers.yielding(self.config.retention(), is_forced);
