@@ -7,6 +7,8 @@ use super::{Epoch, Sequence, StreamId};
 const VERSION_PLAIN: u8 = 1;
 /// The cursor format that also stores [`Cursor::marks`].
 const VERSION_WITH_MARKS: u8 = 2;
+/// Marks an entry of [`Cursor::next`] that is not a position. Earlier releases keep it, and ignore it like an unknown shard.
+const KNOWN_MARKER: u32 = 1 << 31;
 
 /// A reader's position: the next sequence to read in each shard of one stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +25,25 @@ pub struct Cursor {
 }
 
 impl Cursor {
+    /// Records that the expiry of a shard's delete markers up to `sequence` does not concern the reader.
+    pub fn push_known_marker(&mut self, shard: u32, sequence: Sequence) {
+        self.next.push((shard | KNOWN_MARKER, sequence));
+        self.marks.resize(self.next.len(), 0);
+    }
+
+    /// Returns what [`push_known_marker`](Self::push_known_marker) has recorded for a shard.
+    pub fn known_marker(&self, shard: u32) -> Option<Sequence> {
+        let entry = self.next.iter().find(|(index, _)| *index == shard | KNOWN_MARKER);
+        entry.map(|(_, sequence)| *sequence)
+    }
+
+    /// Returns the cursor with only the entries that are positions.
+    pub fn without_known_markers(mut self) -> Self {
+        self.next.retain(|(index, _)| index & KNOWN_MARKER == 0);
+        self.marks.truncate(self.next.len());
+        self
+    }
+
     /// Encodes the cursor in little-endian order: format version, stream ID, stream epoch, shard count, the (shard,
     /// sequence) pairs, `marks` (version 2 only) and a CRC.
     pub fn encode(&self) -> Bytes {

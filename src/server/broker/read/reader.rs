@@ -4,6 +4,7 @@
 //! it, or sliced to the requested records. A reader at the tail is woken by the next apply and does not poll.
 
 mod ahead;
+mod compacted;
 mod deletions;
 mod delivery;
 mod end;
@@ -28,6 +29,7 @@ use scan::Scan;
 use source::Source;
 use watch::Watch;
 
+pub use compacted::ALL_MARKERS;
 pub(crate) use deletions::Intact;
 pub use delivery::{Delivery, OwnedRecord};
 pub(crate) use watch::expired_marker;
@@ -168,6 +170,7 @@ pub struct ShardReader {
     decoding: bool,
     consistency: Consistency,
     watch: Option<Box<Watch>>,
+    compacted: Option<compacted::Compacted>,
     hides_unconfirmed: bool,
     /// The standby must have the messages below this sequence before a client receives the reader's results.
     required_tail: Sequence,
@@ -202,6 +205,7 @@ impl ShardReader {
             decoding: false,
             consistency: Consistency::Linearizable,
             watch: None,
+            compacted: None,
             hides_unconfirmed: false,
             required_tail: Sequence::FIRST,
         }
@@ -350,10 +354,11 @@ impl ShardReader {
     /// least one whole message.
     #[boxed]
     pub async fn step(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
-        match self.snapshot_end() {
+        match (self.snapshot_end(), self.compacted) {
             // Boxed, so that the futures of other readers stay small.
-            Some(end) => Box::pin(self.step_watch(end, messages, bytes)).await,
-            None => self.step_stored(messages, bytes).await,
+            (Some(end), _) => Box::pin(self.step_watch(end, messages, bytes)).await,
+            (None, Some(state)) => Box::pin(self.step_compacted(state, messages, bytes)).await,
+            (None, None) => self.step_stored(messages, bytes).await,
         }
     }
 

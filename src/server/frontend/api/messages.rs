@@ -116,7 +116,12 @@ pub(super) async fn read(call: Call) -> Result<Response, ApiError> {
 pub(super) fn check_start(start: Option<&v1::StartPosition>, cursor: &[u8]) -> Result<(), ApiError> {
     if let Some(&At::Sequence(start)) = start.and_then(|start| start.at.as_ref())
         && let Ok(cursor) = Cursor::decode(cursor)
-        && let Some(next) = cursor.next.iter().map(|(_, next)| next.get()).max()
+        && let Some(next) = cursor
+            .without_known_markers()
+            .next
+            .iter()
+            .map(|(_, next)| next.get())
+            .max()
         && next < start
     {
         let message = format!(

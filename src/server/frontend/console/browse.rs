@@ -254,7 +254,7 @@ impl Search<'_> {
         };
         let (page, memory) = self.call.service().read.fetch(&self.call.context, request).await?;
         let cursor = Cursor::decode(&page.cursor).map_err(|why| ServiceError::new(reason::BAD_CURSOR, why))?;
-        Ok((page, cursor, memory))
+        Ok((page, cursor.without_known_markers(), memory))
     }
 }
 

@@ -4,6 +4,7 @@ pub(super) mod backlog;
 mod credit;
 pub(super) mod decode;
 mod get;
+mod markers;
 mod memory_alarm;
 pub(super) mod ordered;
 pub(super) mod partition;
@@ -162,6 +163,8 @@ impl ReadHandler {
                     .with_consistency(consistency);
                 let mut reader = reader.with_unverified_epoch(unverified_epoch(start.as_ref(), access, next));
                 reader.hide_unconfirmed(&stream);
+                let known = markers::known_marker(start.as_ref(), access.place.index);
+                reader.report_missed_deletions(&stream, broker.view().feature_level(), known);
                 (access.place, reader.share_read_ahead(accesses.len()).decoding())
             })
             .collect();
@@ -212,12 +215,7 @@ impl ReadHandler {
             confirmations.extend(reader.confirmation().await);
         }
         futures_util::future::try_join_all(confirmations).await?;
-        let cursor = Cursor {
-            stream: stream.id,
-            epoch: stream.epoch,
-            next: readers.iter().map(|(place, r)| (place.index, r.next())).collect(),
-            marks: readers.iter().map(|(_, r)| r.epoch_token()).collect(),
-        };
+        let cursor = markers::cursor_of(&stream, readers.iter().map(|(place, reader)| (place.index, reader)));
         let read = page.messages.len() as u64;
         let response = v1::FetchResponse {
             messages: page.messages,

@@ -554,12 +554,10 @@ impl Session {
     }
 
     fn position(&self) -> Cursor {
-        Cursor {
-            stream: self.stream.id,
-            epoch: self.stream.epoch,
-            next: self.readers.iter().map(|(shard, r)| (*shard, r.next())).collect(),
-            marks: self.readers.iter().map(|(_, r)| r.epoch_token()).collect(),
-        }
+        super::markers::cursor_of(
+            &self.stream,
+            self.readers.iter().map(|(shard, reader)| (*shard, reader)),
+        )
     }
 }
 

@@ -177,13 +177,22 @@ impl ShardMachine {
                 RetentionPolicy::Interest | RetentionPolicy::WorkQueue
             );
             let record = (retains && Feature::CompleteCopies.is_active(level)).then(|| part.consumer.clone());
-            let is_group = part.consumer.spec.as_ref().is_some_and(|spec| !spec.kafka_group.is_empty());
+            let is_group = part
+                .consumer
+                .spec
+                .as_ref()
+                .is_some_and(|spec| !spec.kafka_group.is_empty());
             let committed = match &part.encoded.committed {
                 _ if !is_group || !Feature::CompleteCopies.is_active(level) => 0,
                 Some(offset) if !settings_only => offset.next,
                 _ => Sequence::FIRST.get(),
             };
-            let shadowed = pb::ShadowedConsumer { id, digest, record, committed };
+            let shadowed = pb::ShadowedConsumer {
+                id,
+                digest,
+                record,
+                committed,
+            };
             self.set_shadowed(sink, local, Some(shadowed));
             return Some(false);
         }

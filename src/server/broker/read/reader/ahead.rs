@@ -76,8 +76,8 @@ impl ShardReader {
         if at.removed || start < at.floor || self.is_read_ahead_stale() {
             return taken;
         }
-        // Only a step detects that a watch has missed an expired delete marker.
-        let may_skip_deleted = self.watch.is_none() || self.is_in_snapshot();
+        // Only a step detects that the reader has missed an expired delete marker.
+        let may_skip_deleted = (self.watch.is_none() && self.compacted.is_none()) || self.is_in_snapshot();
         for _ in 0..batches {
             let Some(ahead) = self.ahead.front() else { break };
             let batch = &ahead.batch;

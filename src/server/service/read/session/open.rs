@@ -73,6 +73,10 @@ pub(super) async fn open(
                 reader = reader.decoding();
             }
             reader.hide_unconfirmed(&stream);
+            if open.watch.is_none() {
+                let known = crate::read::markers::known_marker(open.start.as_ref(), access.place.index);
+                reader.report_missed_deletions(&stream, handler.broker.view().feature_level(), known);
+            }
             if open.stop_at_tail {
                 reader.stop_at_tail(&stream);
             }
