@@ -17,7 +17,6 @@ const CONTROL: i16 = 0x20;
 
 /// The fields of a batch in format 2.
 struct Header {
-    first_offset: u64,
     end_offset: u64,
     attributes: i16,
     producer: i64,
@@ -32,7 +31,6 @@ impl Header {
             return Err(Error::Unsupported(vec![why]));
         }
         Ok(Self {
-            first_offset,
             attributes: (&batch[21..]).get_i16(),
             end_offset: first_offset.saturating_add(u64::from((&batch[23..]).get_u32()) + 1),
             producer: (&batch[43..]).get_i64(),
@@ -60,10 +58,6 @@ pub fn committed(data: PartitionData, offset: u64) -> Result<(KafkaRecords, u64)
         while let Some(started) = aborted.next_if(|next| (next.first_offset as u64) < header.end_offset) {
             aborting.insert(started.producer_id.0);
         }
-        let expected = header
-            .end_offset
-            .saturating_sub(header.first_offset.min(selected.end_offset));
-        selected.is_compacted |= header.count < expected;
         selected.end_offset = selected.end_offset.max(header.end_offset);
         let is_aborted = header.attributes & TRANSACTIONAL != 0 && aborting.contains(&header.producer);
         if header.attributes & CONTROL != 0 {

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::{join, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -279,6 +279,11 @@ impl Transfer<'_> {
             return Err(Error::InUse(format!("partition {partition} has an open transaction")));
         }
         self.catch_up(&offsets).await?;
+        if self.may_have_missed_tombstones() {
+            // Another pass deletes the copied records that Kafka has removed since.
+            self.ends.iter().for_each(|end| end.set(0));
+            self.catch_up(&offsets).await?;
+        }
         self.each_partition(async |partition| self.store_groups(partition, &groups).await)
             .await?;
         tokio::time::sleep(QUIET_PERIOD).await;
@@ -301,6 +306,14 @@ impl Transfer<'_> {
             partitions: offsets.len(),
             groups: groups.len(),
         })
+    }
+
+    /// Kafka keeps a tombstone for `delete.retention.ms` after it has removed the key's value. Half of that time is a margin
+    /// for differences between clocks.
+    fn may_have_missed_tombstones(&self) -> bool {
+        let created = UNIX_EPOCH + Duration::from_micros(self.target.created_us);
+        let ttl_us = self.target.spec.as_ref().and_then(|spec| spec.tombstone_ttl_us);
+        ttl_us.is_some_and(|ttl_us| created.elapsed().unwrap_or_default() >= Duration::from_micros(ttl_us / 2))
     }
 
     async fn store_groups(&self, partition: u32, groups: &Groups) -> Result<(), Error> {

@@ -145,20 +145,34 @@ def test_a_compacted_topic_keeps_its_gaps(node, source, topic):
     until(lambda: contents(node, topic)[0][0] == 16)
 
 
-def test_a_run_that_may_have_missed_a_tombstone_fails(node, source, topic):
+def test_a_key_stays_deleted_if_its_tombstone_expires_between_runs(node, source, topic):
     create(config(source), topic, 1, {**COMPACTED, "delete.retention.ms": "100"})
-    produce(config(source), topic, [{"key": "deleted", "value": "old"}])
+    produce(config(source), topic, [{"key": "deleted", "value": "old"}, {"key": "kept", "value": "v"}])
     succeed(node, source, topic, "--no-finish")
     produce(config(source), topic, [{"key": "deleted", "value": None}])
+
+    def keys(server):
+        return {key for _, key, *_ in contents(server, topic)}
 
     def is_removed():
         produce(config(source), topic, [{"key": "roll", "value": "x"}])
         time.sleep(0.2)
-        return contents(source, topic)[0][1] == b"roll"
+        return keys(source) == {b"kept", b"roll"}
 
     until(is_removed)
-    code, output = run(node, source, topic)
-    assert code != 0 and "may have removed tombstones" in output
+    succeed(node, source, topic)
+    assert keys(node) == {b"kept", b"roll"}
+
+
+@pytest.mark.parametrize("policy", ["delete", "compact"])
+def test_old_timestamps_delete_no_unread_record(node, other, topic, policy):
+    create(config(other), topic, 1, {"cleanup.policy": policy})
+    old = int(time.time() - 30 * 86_400) * 1000
+    produce(config(other), topic, [{"key": key, "value": value, "timestamp": old} for key, value in ["a1", ("a", None), "b1"]])
+    succeed(node, other, topic)
+    # Expiry would have begun within this time.
+    time.sleep(1.5)
+    assert contents(node, topic) == contents(other, topic)
 
 
 def test_an_import_does_not_finish_while_a_group_has_members(node, source, topic):

@@ -1,7 +1,5 @@
 //! Converts a broker's record batches to messages whose sequence is the offset plus one.
 
-use std::ops::Range;
-
 use crate::error::{Code, Error, Result};
 use crate::message::Mapping;
 use crate::model::batch::{BatchBuilder, Codec};
@@ -63,13 +61,15 @@ pub fn check(stream: &StreamView, records: &v1::KafkaRecords) -> v1::ImportKafka
     result
 }
 
-/// Returns consecutive batches from the sequence `tail` on. They may end before the records do.
-pub fn convert(
-    stream: &StreamView,
-    records: &v1::KafkaRecords,
-    tail: u64,
-    times_us: Range<u64>,
-) -> Result<Vec<pb::MirroredBatch>> {
+pub struct Converted {
+    /// Consecutive batches from the shard's tail on. They may end before the records do.
+    pub batches: Vec<pb::MirroredBatch>,
+    /// The sequences of the records below the tail.
+    pub earlier: Vec<u64>,
+}
+
+/// Converts records for a shard whose next sequence is `tail`. `time_us` is their append time.
+pub fn convert(stream: &StreamView, records: &v1::KafkaRecords, tail: u64, time_us: u64) -> Result<Converted> {
     let mapping = Mapping::new(stream);
     let mut output = Output {
         batches: Vec::new(),
@@ -78,22 +78,27 @@ pub fn convert(
         next: tail,
         end: records.end_offset.saturating_add(1).min(tail + RANGE_SEQUENCES_MAX),
         bytes: 0,
-        times_us,
+        time_us,
     };
+    let mut earlier = Vec::new();
     for encoded in &records.batches {
         visit(encoded, |batch, offset, record| {
+            earlier.extend(Some(offset + 1).filter(|sequence| *sequence < tail));
             output.codec = mapping.codec(batch);
             output
                 .add(&mapping, offset + 1, record)
                 .map_err(|error| at(offset, &error))
         })?;
-        if output.next >= output.end {
+        if output.next >= output.end && output.next > tail {
             break;
         }
     }
     output.end_batch();
     output.skip_to(output.end);
-    Ok(output.batches)
+    Ok(Converted {
+        batches: output.batches,
+        earlier,
+    })
 }
 
 struct Output {
@@ -104,8 +109,7 @@ struct Output {
     next: u64,
     end: u64,
     bytes: usize,
-    /// Append times must ascend, and must not be in the future. The start is the latest timestamp so far.
-    times_us: Range<u64>,
+    time_us: u64,
 }
 
 impl Output {
@@ -120,9 +124,6 @@ impl Output {
             mapping.push(&mut self.builder, record, true)?;
         }
         self.next += 1;
-        // The age of a record without a timestamp starts now.
-        let time_us = u64::try_from(record.timestamp_ms).map_or(u64::MAX, |ms| ms.saturating_mul(1_000));
-        self.times_us.start = time_us.clamp(self.times_us.start, self.times_us.end);
         if self.builder.bytes() >= BATCH_BYTES {
             self.end_batch();
         }
@@ -139,7 +140,7 @@ impl Output {
             let gap = gap_batch(self.next..sequence);
             self.next += u64::from(gap.record_count);
             self.batches.push(pb::MirroredBatch {
-                append_time_us: self.times_us.start,
+                append_time_us: self.time_us,
                 ..gap
             });
         }
@@ -153,7 +154,7 @@ impl Output {
         self.bytes += bytes;
         self.batches.push(pb::MirroredBatch {
             base: self.next - u64::from(record_count),
-            append_time_us: self.times_us.start,
+            append_time_us: self.time_us,
             record_count,
             batch,
             ..Default::default()

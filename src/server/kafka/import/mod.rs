@@ -120,18 +120,18 @@ pub async fn store(
         ..Default::default()
     };
     let target = service.backups.import_target(context, &restore).await?;
-    let piece = match content {
-        Content::Records(records) => convert_records(&target, records).await?,
-        Content::StartOffset(offset) => target.trim(offset.saturating_add(1)),
+    let pieces = match content {
+        Content::Records(records) => convert_records(service, &target, records).await?,
+        Content::StartOffset(offset) => vec![target.trim(offset.saturating_add(1))],
         Content::Groups(all) => {
             let groups = all.groups.into_iter();
             let checkpoints = groups.map(|group| checkpoint(&target, request.partition, group));
-            replace_consumers(&checkpoints.collect::<Result<Vec<_>, _>>()?)
+            vec![replace_consumers(&checkpoints.collect::<Result<Vec<_>, _>>()?)]
         }
     };
     let stored = service
         .backups
-        .import_contents(context, restore, &target.stream, vec![piece]);
+        .import_contents(context, restore, &target.stream, pieces);
     let stored = stored.await?;
     Ok(v1::ImportKafkaResponse {
         end_offset: stored.tail - 1,
@@ -151,37 +151,31 @@ fn view_of(spec: &v1::StreamSpec) -> Result<StreamView, ServiceError> {
     StreamView::compile(&record).map_err(invalid)
 }
 
-async fn convert_records(target: &ImportTarget, records: v1::KafkaRecords) -> Result<Piece, ServiceError> {
-    let end = target.tail - 1;
-    if records.first_offset > end {
-        return Err(invalid(format!("the records must start at or before offset {end}")));
+async fn convert_records(
+    service: &Service,
+    target: &ImportTarget,
+    records: v1::KafkaRecords,
+) -> Result<Vec<Piece>, ServiceError> {
+    let range = records.first_offset.saturating_add(1)..records.end_offset.saturating_add(1);
+    if range.start > target.tail {
+        return Err(invalid(format!(
+            "the records must start at or before offset {}",
+            target.tail - 1
+        )));
     }
-    if records.is_compacted && records.end_offset > end && may_miss_tombstones(target) {
-        return Err(invalid(
-            "the import is behind by more than delete.retention.ms, so Kafka may have removed tombstones for copied \
-             records; raise that setting in Kafka, remove the stream, and import the topic again",
-        ));
-    }
-    let (stream, tail, times_us) = (Arc::clone(&target.stream), target.tail, target.times_us.clone());
-    let converted = run_blocking(move || batches::convert(&stream, &records, tail, times_us)).await;
-    let batches = converted.map_err(|_| ServiceError::stopping())?;
-    Ok(Piece::Messages(pb::PieceMessages {
-        batches: batches.map_err(|error| invalid(error.message))?,
+    // Producers choose timestamps freely, so an age that counted from them could delete unread records immediately.
+    let (stream, tail, now_us) = (Arc::clone(&target.stream), target.tail, target.now_us);
+    let converted = run_blocking(move || batches::convert(&stream, &records, tail, now_us)).await;
+    let converted = converted.map_err(|_| ServiceError::stopping())?;
+    let converted = converted.map_err(|error| invalid(error.message))?;
+    let mut pieces = vec![Piece::Messages(pb::PieceMessages {
+        batches: converted.batches,
         ..Default::default()
-    }))
-}
-
-/// Kafka keeps a tombstone for `delete.retention.ms` after it has removed the key's value. If that value was copied, the
-/// removal was after the start of the import. It was also after the last copied record, which precedes the tombstone.
-fn may_miss_tombstones(target: &ImportTarget) -> bool {
-    let earliest_us = target.times_us.start.max(target.stream.created.get());
-    let behind_us = target.times_us.end.saturating_sub(earliest_us);
-    target.floor < target.tail
-        && target
-            .stream
-            .spec
-            .tombstone_ttl_us
-            .is_some_and(|ttl_us| behind_us > ttl_us)
+    })];
+    if range.start < tail && target.stream.spec.compact_after_us.is_some() {
+        pieces.push(service.backups.deletions(target, range, &converted.earlier).await?);
+    }
+    Ok(pieces)
 }
 
 fn group_spec(stream: &v1::StreamSpec, group: &str) -> Result<v1::ConsumerSpec, ServiceError> {

@@ -56,8 +56,10 @@ pub struct ImportTarget {
     pub stream: Arc<StreamView>,
     pub floor: u64,
     pub tail: u64,
-    /// The earliest and the latest append time of further batches.
-    pub times_us: Range<u64>,
+    /// The append time of the last batch.
+    pub last_us: u64,
+    /// The current time, but not before `last_us`.
+    pub now_us: u64,
     access: ShardAccess,
 }
 
@@ -127,7 +129,8 @@ impl BackupHandler {
             stream,
             floor: at.floor.get(),
             tail: at.tail.get(),
-            times_us: last_us..self.broker.clock().now_us().max(last_us),
+            last_us,
+            now_us: self.broker.clock().now_us().max(last_us),
             access,
         })
     }
@@ -183,30 +186,29 @@ impl BackupHandler {
             Imported::Range(range, messages) => {
                 check_range(&range, &messages, tail)?;
                 let (old, new) = messages.split_at(messages.partition_point(|message| message.sequence < tail));
-                let deleted = self.deletions(access, range.start..range.end.min(tail), old).await?;
-                let batches = batches(tail..range.end, new, target.times_us.start)?;
+                let old = Vec::from_iter(old.iter().map(|message| message.sequence));
+                let deleted = self.deletions(&target, range.clone(), &old).await?;
+                let batches = batches(tail..range.end, new, target.last_us)?;
                 let new = pb::PieceMessages {
                     batches,
                     has_ttls: stream.spec.allow_ttl,
                     has_schedules: stream.spec.allow_schedules,
                     ..Default::default()
                 };
-                vec![
-                    Content::Deletions(pb::PieceDeletions { deleted }),
-                    Content::Messages(new),
-                ]
+                vec![deleted, Content::Messages(new)]
             }
         };
         self.import_contents(context, request, stream, contents).await
     }
 
-    /// Returns the stored messages in `range` that are not in `retained`.
-    async fn deletions(
+    /// Returns the piece that deletes the stored messages in `range`, except for the ascending sequences `retained`.
+    pub async fn deletions(
         &self,
-        access: &ShardAccess,
+        target: &ImportTarget,
         range: Range<u64>,
-        retained: &[v1::StoredMessage],
-    ) -> Result<Vec<pb::DeletedRecords>, ServiceError> {
+        retained: &[u64],
+    ) -> Result<Content, ServiceError> {
+        let (access, range) = (&target.access, range.start..range.end.min(target.tail));
         let (from, to) = (Sequence::new(range.start), Sequence::new(range.end));
         let mut reader = self.broker.replicas().reader(access, from, None);
         reader.read_range(from, to);
@@ -214,11 +216,7 @@ impl BackupHandler {
         while reader.next() < to {
             match reader.step(u64::MAX, FILL_BYTES as u64).await? {
                 Step::Deliver(delivery) => delivery.visit(|sequence, _| {
-                    if range.contains(&sequence.get())
-                        && retained
-                            .binary_search_by_key(&sequence.get(), |message| message.sequence)
-                            .is_err()
-                    {
+                    if range.contains(&sequence.get()) && retained.binary_search(&sequence.get()).is_err() {
                         deleted
                             .entry(delivery.base.get())
                             .or_default()
@@ -229,10 +227,12 @@ impl BackupHandler {
                 Step::AtTail(_) => break,
             }
         }
-        Ok(deleted
+        let deleted = deleted
             .into_iter()
-            .map(|(base, offsets)| pb::DeletedRecords { base, offsets })
-            .collect())
+            .map(|(base, offsets)| pb::DeletedRecords { base, offsets });
+        Ok(Content::Deletions(pb::PieceDeletions {
+            deleted: deleted.collect(),
+        }))
     }
 }
 
