@@ -11,6 +11,7 @@ use mainstem_client::current::proto::import_kafka_request::Content;
 use mainstem_client::current::proto::{
     BeginRestoreRequest, ConvertKafkaTopicRequest, KafkaGroupOffset, KafkaGroups, KafkaRecords, RestoredShard, Stream,
 };
+use mainstem_protocol::wire::topics::IMPORTED_END;
 use sha2::{Digest as _, Sha256};
 
 use super::batches::committed;
@@ -69,7 +70,7 @@ pub async fn run(
         restore_key,
         keep_settings: true,
     };
-    let begun = client.begin_restore(request).await?;
+    let begun = client.begin_restore(request.clone()).await?;
     transfer.target = begun.stream.unwrap_or_default();
     transfer.ends = begun.tails.iter().map(|tail| Cell::new(tail - 1)).collect();
     if begun.finished {
@@ -82,7 +83,7 @@ pub async fn run(
     if options.no_finish {
         return Ok(Outcome::Copied);
     }
-    transfer.finish().await
+    transfer.finish(request).await
 }
 
 /// Returns the request that converts a topic.
@@ -270,7 +271,7 @@ impl Transfer<'_> {
     }
 
     /// Copies the remaining records and the groups, and makes the stream available unless the source is in use.
-    async fn finish(&self) -> Result<Outcome, Error> {
+    async fn finish(&self, mut begin: BeginRestoreRequest) -> Result<Outcome, Error> {
         let (groups, offsets) = (self.source.groups(&self.topic).await?, self.offsets().await?);
         if let Some((id, _)) = groups.iter().find(|(_, group)| group.has_members) {
             return Err(Error::InUse(format!("group {id:?} has members")));
@@ -297,6 +298,10 @@ impl Transfer<'_> {
         self.source
             .retry(async || self.source.refresh(&self.topic).await)
             .await?;
+        let end = offsets.iter().map(|at| at.end).max().unwrap_or(0);
+        let settings = &mut begin.spec.get_or_insert_default().kafka_config;
+        settings.insert(IMPORTED_END.to_owned(), end.to_string());
+        self.client.begin_restore(begin).await?;
         let expected = offsets.iter().map(|at| RestoredShard {
             tail: at.end + 1,
             messages: None,

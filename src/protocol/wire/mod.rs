@@ -8,6 +8,7 @@ mod convert_partition;
 mod durability;
 pub mod jetstream_keys;
 pub mod options;
+pub mod topics;
 pub mod unary;
 mod version;
 

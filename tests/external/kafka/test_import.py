@@ -104,6 +104,7 @@ def test_the_guide_moves_records_settings_and_offsets(node, source, topic):
         assert ends(node, topic, partition) == ends(source, topic, partition)
         assert contents(node, topic, partition) == contents(source, topic, partition)
     assert ends(node, topic) == (15, 51)
+    assert contents(node, topic, offset=14) == contents(source, topic)
     assert declared.items() <= settings(node, topic).items()
     found = committed(config(node), f"{topic}-group", topic)
     assert (found.offset, found.metadata) == (30, "later")
@@ -256,10 +257,15 @@ def test_aborted_and_open_transactions_are_not_copied(node, kafka, topic):
     first.abort_transaction(TIMEOUT)
     until(lambda: run(node, kafka, topic)[0] == 0)
 
-    resumed = contents(node, topic, offset=committed(config(node), topic, topic).offset)
+    assert committed(config(node), topic, topic).offset == 0
+    resumed = contents(node, topic, offset=0)
     assert resumed == contents(kafka, topic)
     assert [value[:7] for _, _, value, _, _ in resumed] == [b"winner!"] * 8
     assert ends(node, topic)[1] == ends(kafka, topic)[1]
+    # Kafka Streams deletes the records below its commit, which can be the offset of a marker.
+    commit_offset = resumed[1][0] + 1
+    admin(config(node), "delete_records", TopicPartition(topic, 0, commit_offset))
+    assert contents(node, topic, offset=commit_offset) == resumed[2:]
 
 
 @pytest.mark.parametrize(

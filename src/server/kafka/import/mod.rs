@@ -200,14 +200,8 @@ fn checkpoint(
     group: v1::KafkaGroupOffset,
 ) -> Result<pb::ConsumerCheckpoint, ServiceError> {
     let stream = &target.stream;
-    // The start of a partition advances past aborted records. A client would reset a lower offset, by default to the end.
-    let lowest = if stream.spec.compact_after_us.is_some() {
-        1
-    } else {
-        target.floor
-    };
     let committed = group.offset.map(|offset| pb::CommittedOffset {
-        next: offset.saturating_add(1).max(lowest),
+        next: offset.saturating_add(1),
         metadata: group.metadata,
     });
     Ok(pb::ConsumerCheckpoint {

@@ -5,6 +5,8 @@ mod check;
 use std::ops::Range;
 use std::sync::Arc;
 
+use mainstem_protocol::wire::topics::IMPORTED_END;
+
 use super::piece::encode_piece;
 use super::{BackupHandler, bad_request};
 use crate::broker::read::reader::{FILL_BYTES, Step};
@@ -54,7 +56,6 @@ pub enum Imported {
 /// A shard that is being imported.
 pub struct ImportTarget {
     pub stream: Arc<StreamView>,
-    pub floor: u64,
     pub tail: u64,
     /// The append time of the last batch.
     pub last_us: u64,
@@ -102,8 +103,11 @@ pub fn replace_consumers(checkpoints: &[pb::ConsumerCheckpoint]) -> Content {
     })
 }
 
-/// Copies the positions of the sources, which an import knows only when it is about to finish.
-pub(super) fn copy_source_positions(from: &v1::StreamSpec, to: &mut v1::StreamSpec) {
+/// Copies the positions that an import knows only when it is about to finish.
+pub(super) fn copy_final_positions(from: &v1::StreamSpec, to: &mut v1::StreamSpec) {
+    if let Some(end) = from.kafka_config.get(IMPORTED_END) {
+        to.kafka_config.insert(IMPORTED_END.to_owned(), end.clone());
+    }
     for source in &from.sources {
         let position = jetstream::start(from, source).resume_sequence;
         jetstream::set_start(to, source, |start| &mut start.resume_sequence, position);
@@ -127,7 +131,6 @@ impl BackupHandler {
         let last_us = at.last_time.map_or(1, |time| time.get());
         Ok(ImportTarget {
             stream,
-            floor: at.floor.get(),
             tail: at.tail.get(),
             last_us,
             now_us: self.broker.clock().now_us().max(last_us),
@@ -172,7 +175,7 @@ impl BackupHandler {
                 );
                 for consumer in &mut consumers {
                     if deletes_on_ack && consumer.spec.max_deliver > 0 {
-                        consumer.next = target.floor;
+                        consumer.next = access.positions().floor.get();
                     }
                     if let Some((start, max)) = consumer.start.take().filter(|(_, max)| *max > consumer.next) {
                         let (start, mut shards) = (Some(v1::StartPosition { at: Some(start) }), [access.clone()]);

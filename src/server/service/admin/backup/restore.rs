@@ -251,12 +251,15 @@ impl BackupHandler {
         wanted: &v1::StreamSpec,
         paths: &[String],
     ) -> Result<Arc<StreamView>, ServiceError> {
-        if paths.is_empty() || !stream.is_restoring() {
+        if !stream.is_restoring() {
             return Ok(stream.clone());
         }
-        let changed = spec::apply_mask(&stream.spec, wanted, paths);
+        let changed = match paths {
+            [] => Ok(stream.spec.clone()),
+            paths => spec::apply_mask(&stream.spec, wanted, paths),
+        };
         let mut changed = changed.map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
-        super::import::copy_source_positions(wanted, &mut changed);
+        super::import::copy_final_positions(wanted, &mut changed);
         if changed == stream.spec {
             return Ok(stream.clone());
         }
