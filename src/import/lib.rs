@@ -27,6 +27,8 @@ pub struct Options {
     pub dry_run: bool,
     /// The [`DROPPABLE_SETTINGS`] that streams and consumers are imported without.
     pub drop_settings: Vec<String>,
+    /// Whether a Kafka topic may exceed its `retention.bytes`, which then deletes its oldest records.
+    pub trim: bool,
     /// All streams of this run. A source that is neither among them nor in the cluster causes a warning.
     pub streams: Vec<String>,
 }

@@ -33,6 +33,9 @@ pub struct KafkaArgs {
     /// Import topics without these settings, separated by commas
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     drop_setting: Vec<String>,
+    /// Let retention.bytes, which applies before compression, delete the oldest records of an imported topic
+    #[arg(long)]
+    trim: bool,
 }
 
 #[derive(Debug, Args)]
@@ -125,6 +128,7 @@ impl KafkaArgs {
         let mut options = Options::default();
         options.replicas = self.replicas;
         options.no_finish = self.no_finish;
+        options.trim = self.trim;
         options.dry_run = self.dry_run;
         options.drop_settings = self.drop_setting;
         options.streams.clone_from(&names);
@@ -150,7 +154,7 @@ fn describe(outcome: Outcome) -> String {
         Outcome::Supported { records, groups } => {
             format!("can be imported (records: {}, groups: {groups})", show_count(records))
         }
-        Outcome::AlreadyImported => "was imported earlier; nothing was copied".to_owned(),
+        Outcome::AlreadyImported => "was imported earlier; neither records nor later commits were copied".to_owned(),
         Outcome::Copied => "copied; unavailable until a run without --no-finish".to_owned(),
         Outcome::Imported { partitions, groups } => format!("imported (partitions: {partitions}, groups: {groups})"),
         other => format!("{other:?}"),

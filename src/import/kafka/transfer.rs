@@ -52,6 +52,7 @@ pub async fn run(
         target: Stream::default(),
         ends: topic.partitions().map(|_| Cell::new(0)).collect(),
         topic,
+        may_trim: options.trim,
         checked: RefCell::default(),
         reported: Cell::new(Instant::now()),
         on_progress,
@@ -60,7 +61,9 @@ pub async fn run(
     if options.dry_run {
         transfer.target.spec = converted.spec;
         transfer.catch_up(&offsets).await?;
-        return transfer.checked.take().outcome(problems, groups.len());
+        let checked = transfer.checked.take();
+        problems.extend(transfer.excess(checked.bytes.clone()));
+        return checked.outcome(problems, groups.len());
     }
     if !problems.is_empty() {
         return Err(Error::Unsupported(problems));
@@ -81,6 +84,7 @@ pub async fn run(
     }
     transfer.catch_up(&offsets).await?;
     if options.no_finish {
+        transfer.check_size().await?;
         return Ok(Outcome::Copied);
     }
     transfer.finish(request).await
@@ -121,6 +125,8 @@ async fn describe(
 #[derive(Default)]
 struct Checked {
     records: u64,
+    /// The size of each partition.
+    bytes: BTreeMap<u32, u64>,
     rejected: u64,
     problems: Vec<String>,
 }
@@ -144,6 +150,7 @@ struct Transfer<'a> {
     client: &'a Client,
     source: &'a Source,
     topic: Topic,
+    may_trim: bool,
     /// Has no ID in a dry run.
     target: Stream,
     /// The offset up to which each partition has been copied.
@@ -244,6 +251,7 @@ impl Transfer<'_> {
             };
             end.set(stored.end_offset.min(records.end_offset));
             let mut checked = self.checked.borrow_mut();
+            *checked.bytes.entry(partition).or_default() += stored.bytes;
             checked.rejected += stored.rejected;
             let problems = stored
                 .problems
@@ -253,6 +261,29 @@ impl Transfer<'_> {
             checked.problems.truncate(PROBLEMS_MAX);
         }
         Ok(())
+    }
+
+    /// Describes the first partition from which `retention.bytes` would delete records, given their sizes.
+    fn excess(&self, sizes: impl IntoIterator<Item = (u32, u64)>) -> Option<String> {
+        let max = self
+            .target
+            .spec
+            .as_ref()?
+            .limits?
+            .max_bytes
+            .filter(|_| !self.may_trim)?;
+        let (partition, bytes) = sizes.into_iter().find(|(_, bytes)| *bytes > max)?;
+        Some(format!(
+            "partition {partition} has {bytes} bytes before compression, so retention.bytes={max} would delete its oldest records; \
+             accept that with --trim, or import it with --drop-setting retention.bytes"
+        ))
+    }
+
+    async fn check_size(&self) -> Result<(), Error> {
+        let name = self.target.spec.as_ref().map_or("", |spec| &spec.name);
+        let shards = self.client.get_stream(name).await?.shards;
+        let excess = self.excess(shards.iter().map(|shard| (shard.index, shard.bytes)));
+        excess.map_or(Ok(()), |why| Err(Error::Unsupported(vec![why])))
     }
 
     fn report(&self, all: &[Offsets]) {
@@ -285,6 +316,7 @@ impl Transfer<'_> {
             self.ends.iter().for_each(|end| end.set(0));
             self.catch_up(&offsets).await?;
         }
+        self.check_size().await?;
         self.each_partition(async |partition| self.store_groups(partition, &groups).await)
             .await?;
         tokio::time::sleep(QUIET_PERIOD).await;

@@ -126,7 +126,7 @@ impl<'a> Mapping<'a> {
             let needs_key = self.is_keyed || self.stream.spec.compact_after_us.is_some();
             let pushed = self
                 .push(&mut builder, record, !self.uses_append_time)
-                .and_then(|has_subject| {
+                .and_then(|(_, has_subject)| {
                     if needs_key && record.key.is_none() && !has_subject {
                         return Err(Error::new(Code::InvalidRecord, "a compacted topic needs a key"));
                     }
@@ -151,8 +151,8 @@ impl<'a> Mapping<'a> {
         }
     }
 
-    /// Adds the message for a record. Returns whether the record names its own subject.
-    pub fn push(&self, builder: &mut BatchBuilder, record: &Record<'_>, keeps_timestamp: bool) -> Result<bool> {
+    /// Adds the message for a record. Returns its size, and whether the record names its own subject.
+    pub fn push(&self, builder: &mut BatchBuilder, record: &Record<'_>, keeps_timestamp: bool) -> Result<(u32, bool)> {
         let (mut subject, mut own) = (None, Vec::new());
         let keyed = if self.is_keyed {
             record.key.map(|key| keyed_subject(&self.subject, key))
@@ -214,20 +214,23 @@ impl<'a> Mapping<'a> {
             headers: &headers,
             payload: record.value.unwrap_or_default(),
         };
-        builder.push(&fields).map(|_| has_subject).map_err(|error| {
-            let is_large = matches!(
-                error,
-                BuildError::Full { .. } | BuildError::Record(RecordError::TooLarge { .. })
-            );
-            Error::new(
-                if is_large {
-                    Code::MessageTooLarge
-                } else {
-                    Code::InvalidRecord
-                },
-                error.to_string(),
-            )
-        })
+        builder
+            .push(&fields)
+            .map(|bytes| (bytes, has_subject))
+            .map_err(|error| {
+                let is_large = matches!(
+                    error,
+                    BuildError::Full { .. } | BuildError::Record(RecordError::TooLarge { .. })
+                );
+                Error::new(
+                    if is_large {
+                        Code::MessageTooLarge
+                    } else {
+                        Code::InvalidRecord
+                    },
+                    error.to_string(),
+                )
+            })
     }
 
     /// Returns whether a subject was the default of this key before compaction or the stream's name changed.

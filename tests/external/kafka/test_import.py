@@ -176,6 +176,17 @@ def test_old_timestamps_delete_no_unread_record(node, other, topic, policy):
     assert contents(node, topic) == contents(other, topic)
 
 
+def test_retention_by_size_deletes_records_only_on_request(node, kafka, topic):
+    create(config(kafka), topic, 1, {"retention.bytes": "100000", "max.message.bytes": "2000"})
+    produce(config(kafka, compression_type="zstd", batch_num_messages=10), topic, ["x" * 1_000] * 200 + ["x" * 3_000])
+    for flags in (["--dry-run"], ["--no-finish"], []):
+        code, output = run(node, kafka, topic, *flags)
+        assert code != 0 and "would delete its oldest records" in output
+    assert "offset 200: a producer could not send" in run(node, kafka, topic, "--dry-run", "--trim")[1]
+    succeed(node, kafka, topic, "--trim")
+    until(lambda: ends(node, topic)[0] > 0)
+
+
 def test_an_import_does_not_finish_while_a_group_has_members(node, source, topic):
     create(config(source), topic)
     produce(config(source), topic, ["a"])

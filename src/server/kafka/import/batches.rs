@@ -38,6 +38,8 @@ pub fn check(stream: &StreamView, records: &v1::KafkaRecords) -> v1::ImportKafka
         end_offset: records.end_offset,
         ..Default::default()
     };
+    let size_max = stream.spec.limits.and_then(|limits| limits.max_message_bytes);
+    let (size_max, mut bytes) = (size_max.unwrap_or(u32::MAX), 0);
     let mut reject = |error: Error| {
         result.rejected += 1;
         if result.problems.len() < PROBLEMS_MAX {
@@ -46,10 +48,18 @@ pub fn check(stream: &StreamView, records: &v1::KafkaRecords) -> v1::ImportKafka
     };
     for encoded in &records.batches {
         let visited = visit(encoded, |_, offset, record| {
-            if offset >= records.first_offset
-                && let Err(error) = mapping.push(&mut BatchBuilder::new(), record, true)
-            {
-                reject(at(offset, &error));
+            if offset < records.first_offset {
+                return Ok(());
+            }
+            match mapping.push(&mut BatchBuilder::new(), record, true) {
+                Ok((size, _)) if size > size_max => {
+                    let why = format!(
+                        "a producer could not send this record again, because max.message.bytes applies to its {size} uncompressed bytes"
+                    );
+                    reject(at(offset, &Error::new(Code::MessageTooLarge, why)));
+                }
+                Ok((size, _)) => bytes += u64::from(size),
+                Err(error) => reject(at(offset, &error)),
             }
             Ok(())
         });
@@ -58,7 +68,7 @@ pub fn check(stream: &StreamView, records: &v1::KafkaRecords) -> v1::ImportKafka
             reject(Error::new(error.code, why));
         }
     }
-    result
+    v1::ImportKafkaResponse { bytes, ..result }
 }
 
 pub struct Converted {
