@@ -47,6 +47,7 @@ fn obstacle(stream: &Stream, spec: &StreamSpec) -> Option<&'static str> {
         (!stream.written_in.is_empty(), "another cluster writes it"),
         (BucketName::of_stream(&spec.name).is_some(), "it stores a bucket"),
         (spec.sealed, "it is sealed"),
+        (spec.compact_by_key, "the values of a key could be in different shards"),
         (spec.counters, "its counters would restart"),
         (spec.transform.is_some(), "its subject transform needs its subjects"),
         (!spec.sources.is_empty(), "its sources would be copied again"),
@@ -123,7 +124,7 @@ impl SuccessorArgs {
         }
         let retired = StreamSpec {
             name: self.name.clone(),
-            subjects: vec![format!("{}-retired", self.name)],
+            subjects: vec![mainstem_protocol::wire::topics::retired_subject(&self.name)],
             ..StreamSpec::default()
         };
         client.update_stream(retired, vec!["subjects".into()], None).await?;

@@ -131,6 +131,12 @@ impl Request<'_> {
         if !self.context.allows(publish) {
             self.context.require(publish)?;
         }
+        if mainstem_protocol::wire::topics::is_retired(&stream.spec) {
+            return Err(Error::new(
+                Code::PolicyViolation,
+                format!("stream {name:?} has a successor"),
+            ));
+        }
         if stream.shards.len() > 1 && !stream.spec.explicit_shards {
             let why = format!(
                 "Kafka clients cannot write to stream {name:?}, because it has several shards and was created without --explicit-shards"

@@ -93,3 +93,10 @@ def test_unsafe_growth_is_rejected(node, stream):
     assert "must be empty" in error_of(grow, conf, stream, 4)
     cli(node.address, "stream", "create", native)
     assert "INVALID_PARTITIONS" in error_of(grow, conf, native, 2)
+
+
+def test_a_stream_with_a_successor_rejects_records(node, stream):
+    cli(node.address, "stream", "create", stream)
+    produce(config(node), stream, ["before"])
+    cli(node.address, "stream", "successor", stream, f"{stream}-v2")
+    assert "POLICY_VIOLATION" in error_of(produce, config(node), stream, ["after"])
