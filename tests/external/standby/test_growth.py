@@ -54,3 +54,14 @@ def test_former_writer_sets_aside_the_shards_that_its_successor_has_missed(deplo
 
     assert counts(eu) == [1, 1]
     assert counts(eu, "orders-aside-1") == [1, 1, 1]
+
+
+def test_mirror_with_too_few_nodes_adds_the_shards(deployment):
+    eu, us = deployment.add("eu", "--kafka-listen", ANY_PORT), deployment.add("us", nodes=3)
+    eu.client.create_stream("orders", explicit_shards=True)
+    us.run("mirror create orders --from eu --replicas 3")
+    us.nodes[2].kill()
+    eventually(lambda: "error" not in us.run("node rm us3 --force --yes", succeeds=None))
+    eu.run("stream edit orders --shards 2")
+    produce(eu, 1)
+    eventually(lambda: counts(us) == [0, 1])

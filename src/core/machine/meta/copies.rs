@@ -115,6 +115,7 @@ impl MetaMachine {
             spec.clone()
         };
         let mut cluster = self.cluster.edit()?;
+        self.nodes.check_enough(&mirror_spec, &set.unreachable_nodes, true)?;
         let shards = self.placer().place_shards(
             sink,
             &mut cluster,

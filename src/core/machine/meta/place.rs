@@ -109,7 +109,8 @@ impl Placer<'_> {
     /// Assigns the shards of a stream, from the index `first` on, to groups and updates the groups' shard counts.
     ///
     /// Each shard goes to the least loaded shared group with the same replica count and placement, or to a new group if
-    /// the stream is dedicated. The caller must write the modified `cluster`.
+    /// the stream is dedicated. A new group has fewer replicas if there are too few nodes. The caller must write the modified
+    /// `cluster`.
     pub fn place_shards(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -117,7 +118,6 @@ impl Placer<'_> {
         (spec, first): (&StreamSpec, u32),
         absent: Unavailable<'_>,
     ) -> Result<Vec<pb::ShardPlacement>, MetaRejection> {
-        self.nodes.check_enough(spec, absent.nodes, true)?;
         let mut builder = GroupBuilder {
             placer: self,
             spec,

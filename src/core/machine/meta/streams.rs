@@ -85,6 +85,7 @@ impl MetaMachine {
         if spec.replicas == 0 {
             return Err(bad("it has no replicas"));
         }
+        self.nodes.check_enough(spec, &create.unreachable_nodes, true)?;
         let shards = self.placer().place_shards(
             sink,
             &mut cluster,
@@ -178,6 +179,17 @@ impl MetaMachine {
         self.placer().check_dedicated_groups(&stream, new)?;
         let (mut shards, mut cluster) = (stream.shards.clone(), None);
         if new.shards > old.shards {
+            // A mirror cannot refuse its origin's shards. Their missing replicas are added when it has further nodes.
+            let replicas = if accepts_publishes(stream.copy.as_ref()) {
+                new.replicas
+            } else {
+                1
+            };
+            let needed = StreamSpec {
+                replicas,
+                ..new.clone()
+            };
+            self.nodes.check_enough(&needed, &update.unreachable_nodes, true)?;
             let cluster = cluster.insert(self.cluster.edit()?);
             let absent = Unavailable {
                 nodes: &update.unreachable_nodes,
