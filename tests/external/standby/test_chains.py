@@ -82,3 +82,20 @@ def test_mirror_of_an_unfinished_mirror_has_never_been_complete(deployment):
 
     plan = "region failover --from us orders --force --dry-run"
     eventually(lambda: "never been complete" in ap.run(plan, succeeds=None), 5)
+
+
+def test_jobs_survive_if_a_local_consumer_in_the_middle_hides_their_consumer(deployment):
+    eu, us, ap = (deployment.add(name) for name in ("eu", "us", "ap"))
+    us.protect(eu)
+    create_stream(eu, us, "orders", "quorum", retention="interest")
+    us.client.create_consumer("orders", "billing")
+    for name in ("billing", "audit"):
+        eu.client.create_consumer("orders", name)
+    ap.client.create_mirror("orders", "us")
+    eu.client.publish("orders", "job")
+    eu.finish_jobs("orders", "audit", 1)
+    eventually(lambda: len(list(ap.client.consumers("orders"))) == 2 and ap.payloads("orders") == ["job"])
+    deployment.lose(eu)
+    deployment.lose(us)
+    ap.client.promote_mirror("orders", force=True)
+    assert ap.finish_jobs("orders", "billing", 1) == ["job"]

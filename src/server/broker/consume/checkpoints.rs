@@ -12,7 +12,7 @@ use crate::error::ReadError;
 use crate::machine::GroupOutcome;
 use crate::machine::consumer::ConsumerState;
 use crate::machine::shard::IMPORT_PARTS_MAX;
-use crate::model::{GroupId, ShardId, micros};
+use crate::model::{GroupId, Sequence, ShardId, micros};
 use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
 use crate::read::reader::storage;
 use crate::wire::internal as pb;
@@ -211,7 +211,7 @@ impl Consumers {
         let found = shared.changed_consumers(since, EXPORT_CONSUMERS_MAX);
         let found = found.ok_or(ReadError::ReplicaUnavailable)?;
         let ids = found.consumers.iter().map(|(_, id)| *id).collect();
-        let (mut export, count) = self.read_checkpoints(shared, ids).await?;
+        let (mut export, count) = self.read_checkpoints(shared, ids, found.follows).await?;
         let mut cursor = found.cursor;
         if let Some((position, _)) = found.consumers.get(count) {
             cursor.position = position - 1;
@@ -230,7 +230,7 @@ impl Consumers {
     async fn export_page(&self, shared: &ShardHandle, after: u64) -> Result<pb::ConsumerExport, ReadError> {
         let ids = shared.consumer_ids_after(after, EXPORT_CONSUMERS_MAX);
         let ids = ids.ok_or(ReadError::ReplicaUnavailable)?;
-        let (export, count) = self.read_checkpoints(shared, ids.clone()).await?;
+        let (export, count) = self.read_checkpoints(shared, ids.clone(), false).await?;
         Ok(pb::ConsumerExport {
             last_id: ids[..count].last().copied().unwrap_or(after),
             more: count < ids.len() || count == EXPORT_CONSUMERS_MAX,
@@ -238,22 +238,32 @@ impl Consumers {
         })
     }
 
-    /// Reads the checkpoints of `ids` up to the size limit. Also returns how many of the IDs are covered.
+    /// Reads the checkpoints of `ids` up to the size limit. Also returns how many of the IDs are covered. With
+    /// `as_originals`, a local consumer is replaced with the original that it hides, which has no known position.
     async fn read_checkpoints(
         &self,
         shared: &ShardHandle,
         ids: Vec<u64>,
+        as_originals: bool,
     ) -> Result<(pb::ConsumerExport, usize), ReadError> {
-        let start = (pb::ConsumerExport::default(), 0, 0);
-        let add = |(export, total, last): &mut (pb::ConsumerExport, usize, usize), state: ConsumerState| {
+        type Packed = (pb::ConsumerExport, usize, usize);
+        fn add((export, total, last): &mut Packed, state: ConsumerState) -> bool {
             for part in state.checkpoint() {
                 export.tail = export.tail.max(part.next);
                 *total += part.encoded_len();
                 pack(&mut export.changes, last, part);
             }
             *total < EXPORT_BYTES
-        };
-        let ((export, ..), count) = self.fold_stored(shared, ids, start, add).await?;
+        }
+        fn add_original(packed: &mut Packed, state: ConsumerState) -> bool {
+            let original = state.shadowed().and_then(|shadowed| shadowed.record.clone());
+            add(
+                packed,
+                original.map_or(state, |record| ConsumerState::new(record, Sequence::FIRST)),
+            )
+        }
+        let add = if as_originals { add_original } else { add };
+        let ((export, ..), count) = self.fold_stored(shared, ids, Packed::default(), add).await?;
         Ok((export, count))
     }
 

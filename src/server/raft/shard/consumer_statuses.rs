@@ -46,6 +46,8 @@ pub struct ChangedConsumers {
     pub consumers: Vec<(u64, u64)>,
     /// The IDs of all consumers, if any consumer may have been removed.
     pub existing: Option<Vec<u64>>,
+    /// Whether the shard is a mirror, whose local consumers stand for the originals that they hide.
+    pub follows: bool,
     pub cursor: pb::ConsumerCursor,
     /// Whether there are changes after `cursor`.
     pub more: bool,
@@ -101,6 +103,12 @@ impl ConsumerStatuses {
         status.standby || !self.role.follows
     }
 
+    /// Returns the ID of the origin's consumer that a local consumer hides, if that consumer retains messages.
+    fn original_of(&self, status: &ConsumerStatus) -> Option<u64> {
+        let original = status.shadowed.as_ref()?.record.as_ref()?;
+        self.role.follows.then_some(original.id)
+    }
+
     /// Refreshes the status of the consumers that were created, changed or removed by a log entry. Returns whether an
     /// active consumer became a standby consumer.
     fn update(&mut self, machine: &ShardMachine, changed: &[u64]) -> bool {
@@ -126,6 +134,12 @@ impl ConsumerStatuses {
         let old = self.by_id.insert(id, (status.clone(), self.cursor.position));
         if let Some((old, position)) = &old {
             self.by_change.remove(position);
+            if self
+                .original_of(old)
+                .is_some_and(|id| Some(id) != self.original_of(&status))
+            {
+                self.last_removal = self.cursor.position;
+            }
             if old.name() == status.name() {
                 return Some(old.clone());
             }
@@ -155,14 +169,18 @@ impl ConsumerStatuses {
         let is_known = since.history == self.cursor.history;
         let after = if is_known { since.position } else { 0 };
         let changes = self.by_change.range((Bound::Excluded(after), Bound::Unbounded));
+        let is_exported = |status: &ConsumerStatus| self.is_followed(status) || self.original_of(status).is_some();
+        let originals = self.by_id.values().filter_map(|(status, _)| self.original_of(status));
         let mut followed = changes
-            .filter(|(_, id)| self.by_id.get(*id).is_some_and(|(status, _)| self.is_followed(status)))
+            .filter(|(_, id)| self.by_id.get(*id).is_some_and(|(status, _)| is_exported(status)))
             .map(|(position, id)| (*position, *id));
         let consumers = followed.by_ref().take(max).collect();
         let omitted = followed.next();
         ChangedConsumers {
             consumers,
-            existing: (!is_known || self.last_removal > after).then(|| self.by_id.keys().copied().collect()),
+            existing: (!is_known || self.last_removal > after)
+                .then(|| self.by_id.keys().copied().chain(originals).collect()),
+            follows: self.role.follows,
             cursor: pb::ConsumerCursor {
                 position: omitted.map_or(self.cursor.position, |(position, _)| position - 1),
                 ..self.cursor
