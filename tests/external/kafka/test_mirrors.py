@@ -27,3 +27,19 @@ def test_a_promotion_keeps_the_lower_offset_of_groups_with_one_id(tmp_path, monk
             eu.kill()
         run(us, f"region failover --from eu --yes {flags}")
         assert [committed(config(us), group, "t").offset for group in ("ahead", "behind")] == [3, 2]
+
+
+def test_a_promotion_makes_a_group_start_at_the_beginning_of_an_added_partition(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with region("eu") as eu, region("us") as us:
+        link(eu, us)
+        retry(us, "region protect --from eu */*")
+        retry(eu, "stream create t --explicit-shards")
+        retry(eu, "stream edit t --shards 2")
+        commit(config(eu), "g", "t", 0)
+        retry(us, "consumer info t g")
+        eu.kill()
+        run(us, "region failover --from eu --yes --force")
+        # The mirror may have missed the growth.
+        retry(us, "stream edit t --shards 2")
+        assert committed(config(us), "g", "t", 1).offset == 0

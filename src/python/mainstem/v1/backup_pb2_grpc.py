@@ -49,16 +49,6 @@ class BackupServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.FromString,
                 )
-        self.ConvertKafkaTopic = channel.unary_unary(
-                '/mainstem.v1.BackupService/ConvertKafkaTopic',
-                request_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.SerializeToString,
-                response_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.FromString,
-                )
-        self.ImportKafka = channel.unary_unary(
-                '/mainstem.v1.BackupService/ImportKafka',
-                request_serializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.SerializeToString,
-                response_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.FromString,
-                )
         self.RecordBackup = channel.unary_unary(
                 '/mainstem.v1.BackupService/RecordBackup',
                 request_serializer=mainstem_dot_v1_dot_backup__pb2.RecordBackupRequest.SerializeToString,
@@ -135,20 +125,6 @@ class BackupServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ConvertKafkaTopic(self, request, context):
-        """Converts the settings of a Kafka topic for BeginRestore, and checks that it can be imported. Changes nothing.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ImportKafka(self, request, context):
-        """Like RestoreShard, but takes the records and committed offsets of a Kafka partition. Requires cluster version 6.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def RecordBackup(self, request, context):
         """Records a successful run of a backup, so that the cluster can report when the next run is overdue.
         """
@@ -206,16 +182,6 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ImportNats,
                     request_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportNatsRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_backup__pb2.RestoreShardResponse.SerializeToString,
-            ),
-            'ConvertKafkaTopic': grpc.unary_unary_rpc_method_handler(
-                    servicer.ConvertKafkaTopic,
-                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.FromString,
-                    response_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.SerializeToString,
-            ),
-            'ImportKafka': grpc.unary_unary_rpc_method_handler(
-                    servicer.ImportKafka,
-                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.FromString,
-                    response_serializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.SerializeToString,
             ),
             'RecordBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordBackup,
@@ -362,40 +328,6 @@ class BackupService(object):
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
     @staticmethod
-    def ConvertKafkaTopic(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ConvertKafkaTopic',
-            mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.SerializeToString,
-            mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def ImportKafka(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ImportKafka',
-            mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.SerializeToString,
-            mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
     def RecordBackup(request,
             target,
             options=(),
@@ -443,5 +375,104 @@ class BackupService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.BackupService/ForgetBackup',
             mainstem_dot_v1_dot_backup__pb2.ForgetBackupRequest.SerializeToString,
             mainstem_dot_v1_dot_backup__pb2.ForgetBackupResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+
+class KafkaImportServiceStub(object):
+    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore. They need cluster version 6.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.ConvertKafkaTopic = channel.unary_unary(
+                '/mainstem.v1.KafkaImportService/ConvertKafkaTopic',
+                request_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.FromString,
+                )
+        self.ImportKafka = channel.unary_unary(
+                '/mainstem.v1.KafkaImportService/ImportKafka',
+                request_serializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.FromString,
+                )
+
+
+class KafkaImportServiceServicer(object):
+    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore. They need cluster version 6.
+    """
+
+    def ConvertKafkaTopic(self, request, context):
+        """Converts the settings of a Kafka topic for BeginRestore, and checks that it can be imported. Changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportKafka(self, request, context):
+        """Like RestoreShard, but takes the records and committed offsets of a Kafka partition.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_KafkaImportServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'ConvertKafkaTopic': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConvertKafkaTopic,
+                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.SerializeToString,
+            ),
+            'ImportKafka': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportKafka,
+                    request_deserializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'mainstem.v1.KafkaImportService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+
+
+ # This class is part of an EXPERIMENTAL API.
+class KafkaImportService(object):
+    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore. They need cluster version 6.
+    """
+
+    @staticmethod
+    def ConvertKafkaTopic(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.KafkaImportService/ConvertKafkaTopic',
+            mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicRequest.SerializeToString,
+            mainstem_dot_v1_dot_backup__pb2.ConvertKafkaTopicResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ImportKafka(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.KafkaImportService/ImportKafka',
+            mainstem_dot_v1_dot_backup__pb2.ImportKafkaRequest.SerializeToString,
+            mainstem_dot_v1_dot_backup__pb2.ImportKafkaResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

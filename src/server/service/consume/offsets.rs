@@ -124,13 +124,12 @@ impl GroupOffsets<'_> {
                 .is_some_and(|record| record.id == self.record.id)
         });
         // Without an offset in a shard that is newer than the group, `auto.offset.reset=latest` would skip its first records.
-        let start =
-            (shard as usize >= self.record.starts.len() && shard >= self.stream.spec.original_shards()).then(|| {
-                pb::CommittedOffset {
-                    next: self.stream.spec.first_sequence.max(1),
-                    ..Default::default()
-                }
-            });
+        // After a promotion, the group's record can list a shard that was lost and has been added again.
+        let is_newer = shard as usize >= self.record.starts.len() || self.record.starts_before_epoch != 0;
+        let start = (is_newer && shard >= self.stream.spec.original_shards()).then(|| pb::CommittedOffset {
+            next: self.stream.spec.first_sequence.max(1),
+            ..Default::default()
+        });
         Ok(found.and_then(|found| found.committed).or(start))
     }
 
