@@ -102,12 +102,11 @@ impl SourceArgs {
         options.tls = self.from_tls;
         options.ca = self.from_ca;
         options.identity = self.from_cert.zip(self.from_key);
-        Source::connect(self.from, options).await.map_err(|error| match error {
-            Error::Unavailable(_) => {
-                Failure::from(error).hint("check the address, and whether the listener needs --from-tls or --from-user")
-            }
-            error => error.into(),
-        })
+        match Source::connect(self.from, options).await {
+            Err(error @ Error::Unavailable(_)) => Err(Failure::from(error)
+                .hint("check the address, and whether the listener needs --from-tls or --from-user")),
+            connected => Ok(connected?),
+        }
     }
 }
 
@@ -172,7 +171,7 @@ impl From<Error> for Failure {
             Error::AlreadyFinished => Failure::new(Exit::Failed, message)
                 .hint("a finished import cannot catch up; remove the imported stream, and import it again"),
             Error::InUse(_) => Failure::new(Exit::Failed, message).hint(STOP),
-            _ => Failure::new(Exit::Failed, message),
+            Error::Source(_) | Error::Unsupported(_) | _ => Failure::new(Exit::Failed, message),
         }
     }
 }

@@ -83,7 +83,8 @@ class StreamSettings(TypedDict, total=False):
     explicit_shards: bool
     """Lets producers choose the shard. Kafka producers need this if there are several shards."""
     compact_after: Span | None
-    """Deletes the earlier messages of a subject once a newer one has this age. Enabling it later needs `compact_by_key`."""
+    """Deletes the earlier messages of a subject once a newer one has this age. To enable it later, also set
+    `compact_by_key`."""
     compact_by_key: bool
     """Makes compaction compare keys instead of subjects. Cannot be undone."""
     tombstone_ttl: Span | None

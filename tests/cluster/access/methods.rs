@@ -145,13 +145,10 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "BeginRestore" => ("", request!(BeginRestoreRequest, spec: spec(stream, &[]))),
         "RestoreShard" => ("", request!(RestoreShardRequest, name: stream)),
         "ImportNats" => ("", request!(ImportNatsRequest, name: stream)),
-        "ImportKafka" => (
-            "",
-            request!(ImportKafkaRequest, name: stream, content: Some(v1::import_kafka_request::Content::StartOffset(0))),
-        ),
+        "ImportKafka" => ("", encode(json!({"name": stream, "start_offset": "0"}))),
         "ConvertKafkaTopic" => (
             "",
-            request!(ConvertKafkaTopicRequest, topic: stream, partitions: 1u32, replication_factor: 1u32),
+            encode(json!({"topic": stream, "partitions": 1, "replication_factor": 1})),
         ),
         "ConvertNatsStream" => (
             "manage",

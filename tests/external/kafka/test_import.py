@@ -1,7 +1,7 @@
 """`mainstem import kafka`.
 
-Most tests run with two sources: Mainstem's own listener, and the broker in KAFKA_REFERENCE if that is set. Transactions,
-TLS and SCRAM need the broker.
+Most tests run with two sources: Mainstem's own listener, and the broker in KAFKA_REFERENCE if that is set.
+Transactions, TLS and SCRAM need the broker.
 """
 
 import os
@@ -18,7 +18,20 @@ from confluent_kafka.admin import ConfigResource
 
 from broker import PASSWORD, USER, broker  # noqa: F401
 from servers import program, until
-from support import TIMEOUT, Members, admin, commit, committed, config, consumer, create, error_of, listener, produce, read
+from support import (
+    TIMEOUT,
+    Members,
+    admin,
+    commit,
+    committed,
+    config,
+    consumer,
+    create,
+    error_of,
+    listener,
+    produce,
+    read,
+)
 
 GUIDE = Path(__file__).parents[3] / "docs/start/coming-from-kafka.md"
 COMPACTED = {"cleanup.policy": "compact", "max.compaction.lag.ms": "500", "min.cleanable.dirty.ratio": "0"}
@@ -90,7 +103,10 @@ def test_the_guide_moves_records_settings_and_offsets(node, source, topic):
     commit(conf, f"{topic}-group", topic, 20, "note")
 
     text = GUIDE.read_text().replace("kafka.example.com:9092", f"{source.kafka} --topic {topic}")
-    check, copy, finish = ([program(), "--server", node.address, *shlex.split(line)] for line in re.findall("^ +mainstem (import .*)", text, re.M))
+    check, copy, finish = (
+        [program(), "--server", node.address, *shlex.split(line)]
+        for line in re.findall("^ +mainstem (import .*)", text, re.M)
+    )
     assert "can be imported" in subprocess.check_output(check, text=True)
     assert topic not in admin_topics(node)
     subprocess.run(copy, check=True)
@@ -169,7 +185,11 @@ def test_a_key_stays_deleted_if_its_tombstone_expires_between_runs(node, source,
 def test_old_timestamps_delete_no_unread_record(node, other, topic, policy):
     create(config(other), topic, 1, {"cleanup.policy": policy})
     old = int(time.time() - 30 * 86_400) * 1000
-    produce(config(other), topic, [{"key": key, "value": value, "timestamp": old} for key, value in ["a1", ("a", None), "b1"]])
+    produce(
+        config(other),
+        topic,
+        [{"key": key, "value": value, "timestamp": old} for key, value in ["a1", ("a", None), "b1"]],
+    )
     succeed(node, other, topic)
     # Expiry would have begun within this time.
     time.sleep(1.5)

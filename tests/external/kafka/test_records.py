@@ -1,10 +1,10 @@
 """Producing and consuming, also across protocols."""
 
-import time
 import asyncio
 import socket
 import struct
 import subprocess
+import time
 import urllib.request
 
 import aiokafka
@@ -118,8 +118,8 @@ def test_offsets_by_time_and_after_deletion(node, stream):
     assert admin(conf, "delete_records", TopicPartition(stream, 0, 1)).low_watermark == 1
     with consumer(conf) as client:
         assert client.get_watermark_offsets(TopicPartition(stream, 0), TIMEOUT) == (1, 3)
-        for time, offset in [(0, 1), (201, 2), (301, -1)]:
-            assert client.offsets_for_times([TopicPartition(stream, 0, time)], TIMEOUT)[0].offset == offset
+        for time_ms, offset in [(0, 1), (201, 2), (301, -1)]:
+            assert client.offsets_for_times([TopicPartition(stream, 0, time_ms)], TIMEOUT)[0].offset == offset
     for offset in (0, 4):
         assert "out of range" in error_of(read, conf, stream, offset)
 

@@ -32,7 +32,7 @@ impl ShardReader {
                 Source::Local { .. } if known_marker == ALL_MARKERS => {
                     self.last_expired_marker().map_or(ALL_MARKERS, Sequence::new)
                 }
-                _ => known_marker,
+                Source::Local { .. } | Source::Remote(_) => known_marker,
             },
             has_known_trims: !has_limits && stream.copy.is_none() && Feature::CompleteCopies.is_active(level),
         });
@@ -71,12 +71,10 @@ impl ShardReader {
                 return Ok(step);
             }
         }
-        Ok(match step {
-            Step::Truncated { .. } if state.has_known_trims && from >= self.positions().standby.purged_below => {
-                Step::Skipped
-            }
-            step => step,
-        })
+        let is_replaced = matches!(step, Step::Truncated { .. })
+            && state.has_known_trims
+            && from >= self.positions().standby.purged_below;
+        Ok(if is_replaced { Step::Skipped } else { step })
     }
 
     fn know(&mut self, state: Compacted, known_marker: Sequence) {
