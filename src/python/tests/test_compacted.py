@@ -2,7 +2,7 @@
 
 import pytest
 
-from mainstem import Start, Truncated
+from mainstem import Message, Start, Truncated
 from servers import cli, until
 
 
@@ -52,5 +52,25 @@ def test_replaced_messages_are_not_reported(server, client, stream, keys):
     until(lambda: client.stream(stream).messages == 1)
     assert payloads(client.read(stream, start=start)) == "x"
     cli(server.address, "stream", "purge", stream, "--yes")
+    with pytest.raises(Truncated):
+        payloads(client.read(stream, start=start))
+
+
+def test_a_cursor_inside_a_batch_is_told_about_a_deletion(client, stream, keys):
+    client.publish_atomic([Message(f"{stream}.{name}", name) for name in "yxz"])
+    start = cursor_after(client, stream, 2)
+    keys("-y", "w")
+    until(lambda: client.stream(stream).messages == 3)
+    with pytest.raises(Truncated):
+        payloads(client.read(stream, start=start))
+
+
+def test_messages_that_an_earlier_limit_deleted_are_reported(client, stream, keys):
+    keys("x")
+    start = cursor_after(client, stream, 1)
+    client.update_stream(stream, max_messages=1)
+    keys("y", "z")
+    until(lambda: client.stream(stream).messages == 1)
+    client.update_stream(stream, max_messages=None)
     with pytest.raises(Truncated):
         payloads(client.read(stream, start=start))

@@ -163,11 +163,15 @@ impl ReadHandler {
                     .with_consistency(consistency);
                 let mut reader = reader.with_unverified_epoch(unverified_epoch(start.as_ref(), access, next));
                 reader.hide_unconfirmed(&stream);
-                let known = markers::known_marker(start.as_ref(), access.place.index);
-                reader.report_missed_deletions(&stream, broker.view().feature_level(), known);
                 (access.place, reader.share_read_ahead(accesses.len()).decoding())
             })
             .collect();
+        for (place, reader) in &mut readers {
+            let known = markers::known_marker(start.as_ref(), place.index);
+            reader
+                .report_missed_deletions(&stream, broker.view().feature_level(), known)
+                .await?;
+        }
         let first = readers.iter().position(|(place, _)| Some(place.index) == turn);
         readers.rotate_left(first.unwrap_or(0));
         // Reserve memory only while there is something to read, so that a waiting reader holds none.

@@ -3,6 +3,8 @@
 //! A replaced message is no loss, because the reader later receives its replacement. An expired delete marker is one, if
 //! the client may have read the deleted key.
 
+use std::ops::Range;
+
 use mainstem_protocol::feature::Feature;
 
 use super::{ShardReader, Source, Step};
@@ -10,12 +12,12 @@ use crate::control::view::StreamView;
 use crate::error::ReadError;
 use crate::model::Sequence;
 
-/// The known marker of a reader that has read nothing. Its first step replaces it with the shard's last expired marker.
+/// The known marker of a reader that has read nothing. It is replaced with the shard's last expired marker.
 pub const ALL_MARKERS: Sequence = Sequence::new(u64::MAX);
 
 #[derive(Clone, Copy)]
 pub(super) struct Compacted {
-    /// The markers up to this sequence had expired before the client began, or it has been told about them.
+    /// The markers up to this sequence had expired before the client began.
     known_marker: Sequence,
     /// Whether only compaction and recorded purges move the first retained sequence.
     has_known_trims: bool,
@@ -23,19 +25,31 @@ pub(super) struct Compacted {
 
 impl ShardReader {
     /// Makes the reader of a compacted stream report missed deletions, instead of replaced messages.
-    pub fn report_missed_deletions(&mut self, stream: &StreamView, level: u32, known_marker: Sequence) {
+    pub async fn report_missed_deletions(
+        &mut self,
+        stream: &StreamView,
+        level: u32,
+        mut known_marker: Sequence,
+    ) -> Result<(), ReadError> {
+        if stream.spec.compact_after_us.is_none() || self.watch.is_some() {
+            return Ok(());
+        }
+        if known_marker == ALL_MARKERS {
+            if let Source::Remote(remote) = &self.source {
+                // Only a fetch returns the last expired marker.
+                Box::pin(remote.fetch(self.next, 1)).await?;
+            }
+            known_marker = Sequence::new(self.last_expired_marker()?);
+        }
         let limits = stream.spec.limits.unwrap_or_default();
         let has_limits = limits.max_age_us.or(limits.max_bytes).or(limits.max_messages).is_some();
-        self.compacted = stream.spec.compact_after_us.map(|_| Compacted {
-            // A remote replica reports its last expired marker only with messages.
-            known_marker: match self.source {
-                Source::Local { .. } if known_marker == ALL_MARKERS => {
-                    self.last_expired_marker().map_or(ALL_MARKERS, Sequence::new)
-                }
-                Source::Local { .. } | Source::Remote(_) => known_marker,
-            },
-            has_known_trims: !has_limits && stream.copy.is_none() && Feature::CompleteCopies.is_active(level),
+        // An earlier revision may have had limits.
+        let is_original = stream.revision.get() == 1 && stream.copy.is_none();
+        self.compacted = Some(Compacted {
+            known_marker,
+            has_known_trims: !has_limits && is_original && Feature::CompleteCopies.is_active(level),
         });
+        Ok(())
     }
 
     /// Returns the known marker if a cursor needs it.
@@ -43,6 +57,8 @@ impl ShardReader {
         Some(self.compacted?.known_marker).filter(|marker| *marker >= self.next)
     }
 
+    /// Reports the gap of the last expired marker, which a reader that has missed any marker reaches. An earlier gap would
+    /// not do, because clients ignore a report about messages that they have read.
     pub(super) async fn step_compacted(
         &mut self,
         state: Compacted,
@@ -56,19 +72,10 @@ impl ShardReader {
         } else {
             0
         };
-        let has_gap = self.skipped_deleted && self.next > from.plus(delivered);
-        if state.known_marker == ALL_MARKERS {
-            if self.next > from {
-                self.know(state, Sequence::new(self.last_expired_marker()?));
-            }
-        } else if has_gap {
+        if self.skipped_deleted && self.next > from.plus(delivered) {
             let marker = Sequence::new(self.last_expired_marker()?);
-            if marker > state.known_marker && marker >= from {
-                let step = self.stop_at_gap(from, step, bytes).await?;
-                if let Step::Truncated { .. } = step {
-                    self.know(state, marker);
-                }
-                return Ok(step);
+            if marker > state.known_marker && (from..self.next).contains(&marker) {
+                return self.stop_at_gap(from..marker, step, bytes).await;
             }
         }
         let is_replaced = matches!(step, Step::Truncated { .. })
@@ -77,33 +84,29 @@ impl ShardReader {
         Ok(if is_replaced { Step::Skipped } else { step })
     }
 
-    fn know(&mut self, state: Compacted, known_marker: Sequence) {
-        self.compacted = Some(Compacted { known_marker, ..state });
-    }
-
-    /// Reduces a step that began at `from` to its first gap, or to the messages before that.
-    async fn stop_at_gap(&mut self, from: Sequence, step: Step, bytes: u64) -> Result<Step, ReadError> {
-        let Step::Deliver(delivery) = step else {
-            return Ok(Step::Truncated { from, to: self.next });
-        };
-        let mut sequences = Vec::new();
-        delivery.visit(|sequence, _| sequences.push(sequence))?;
-        if let Some(&to) = sequences.first().filter(|first| **first > from) {
+    /// Reduces a step to its messages in `before`, or else to the gap that includes the end of that range.
+    async fn stop_at_gap(&mut self, before: Range<Sequence>, step: Step, bytes: u64) -> Result<Step, ReadError> {
+        let (from, mut sequences) = (before.start, Vec::new());
+        if let Step::Deliver(delivery) = step {
+            delivery.visit(|sequence, _| sequences.push(sequence))?;
+        }
+        let count = sequences.partition_point(|sequence| *sequence < before.end);
+        if count == 0 {
+            // The step may have delivered the marker just before it expired.
+            let to = sequences
+                .into_iter()
+                .find(|sequence| *sequence > before.end)
+                .unwrap_or(self.next);
             self.seek(to);
             return Ok(Step::Truncated { from, to });
         }
-        let consecutive = (0..)
-            .zip(&sequences)
-            .take_while(|(index, sequence)| from.plus(*index) == **sequence);
-        let count = consecutive.count() as u64;
+        let until = std::mem::replace(&mut self.until, before.end);
         self.seek(from);
-        let step = self.step_stored(count, bytes).await?;
-        if let Step::Deliver(delivery) = &step {
-            // The step may have passed the gap after its last message.
-            let mut next = from;
-            delivery.visit(|sequence, _| next = sequence.plus(1))?;
-            self.seek(next);
-        }
-        Ok(step)
+        let step = self.step_stored(count as u64, bytes).await;
+        self.until = until;
+        Ok(match step? {
+            Step::AtTail(_) => Step::Skipped,
+            step @ (Step::Deliver(_) | Step::Skipped | Step::Truncated { .. }) => step,
+        })
     }
 }

@@ -73,18 +73,17 @@ pub(super) async fn open(
                 reader = reader.decoding();
             }
             reader.hide_unconfirmed(&stream);
-            if open.watch.is_none() {
-                let known = crate::read::markers::known_marker(open.start.as_ref(), access.place.index);
-                reader.report_missed_deletions(&stream, handler.broker.view().feature_level(), known);
-            }
             if open.stop_at_tail {
                 reader.stop_at_tail(&stream);
             }
             (access.place.index, reader.share_read_ahead(accesses.len()))
         })
         .collect();
-    for (_, reader) in &mut readers {
+    for (shard, reader) in &mut readers {
         reader.check_tier().await.map_err(ServiceError::from)?;
+        let known = crate::read::markers::known_marker(open.start.as_ref(), *shard);
+        let reporting = reader.report_missed_deletions(&stream, handler.broker.view().feature_level(), known);
+        reporting.await.map_err(ServiceError::from)?;
     }
     let credit = open.credit.unwrap_or_default();
     let mut session = Session {
