@@ -11,7 +11,7 @@ use mainstem_client::current::proto::import_kafka_request::Content;
 use mainstem_client::current::proto::{
     BeginRestoreRequest, ConvertKafkaTopicRequest, KafkaGroupOffset, KafkaGroups, KafkaRecords, RestoredShard, Stream,
 };
-use mainstem_protocol::wire::topics::IMPORTED_END;
+use mainstem_protocol::wire::topics::{IMPORTED_ENDS, imported_end};
 use sha2::{Digest as _, Sha256};
 
 use super::batches::committed;
@@ -77,7 +77,10 @@ pub async fn run(
     transfer.target = begun.stream.unwrap_or_default();
     transfer.ends = begun.tails.iter().map(|tail| Cell::new(tail - 1)).collect();
     if begun.finished {
-        let has_all = offsets.iter().zip(&transfer.ends).all(|(at, end)| at.end <= end.get());
+        let spec = transfer.target.spec.unwrap_or_default();
+        let has_all = (0..)
+            .zip(&offsets)
+            .all(|(partition, at)| at.end <= imported_end(&spec, partition));
         return has_all
             .then_some(Outcome::AlreadyImported)
             .ok_or(Error::AlreadyFinished);
@@ -330,9 +333,9 @@ impl Transfer<'_> {
         self.source
             .retry(async || self.source.refresh(&self.topic).await)
             .await?;
-        let end = offsets.iter().map(|at| at.end).max().unwrap_or(0);
+        let ends = Vec::from_iter(offsets.iter().map(|at| at.end.to_string()));
         let settings = &mut begin.spec.get_or_insert_default().kafka_config;
-        settings.insert(IMPORTED_END.to_owned(), end.to_string());
+        settings.insert(IMPORTED_ENDS.to_owned(), ends.join(","));
         self.client.begin_restore(begin).await?;
         let expected = offsets.iter().map(|at| RestoredShard {
             tail: at.end + 1,

@@ -2,13 +2,14 @@
 
 use super::v1::StreamSpec;
 
-/// The entry of `kafka_config` with the highest end offset of a topic's partitions at its import.
-pub const IMPORTED_END: &str = "mainstem.imported.end";
+/// The entry of `kafka_config` with the end offsets of a topic's partitions at its import, separated by commas.
+pub const IMPORTED_ENDS: &str = "mainstem.imported.ends";
 
-/// Returns whether an offset may be from before the stream's import.
-pub fn may_be_imported(spec: &StreamSpec, offset: u64) -> bool {
-    let end = spec.kafka_config.get(IMPORTED_END).and_then(|end| end.parse().ok());
-    end.is_some_and(|end: u64| offset < end)
+/// Returns the end offset of a partition at the stream's import, or 0.
+pub fn imported_end(spec: &StreamSpec, partition: u32) -> u64 {
+    let ends = spec.kafka_config.get(IMPORTED_ENDS);
+    let end = ends.and_then(|ends| ends.split(',').nth(partition as usize));
+    end.and_then(|end| end.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the only subject of a stream that has passed its subjects to a successor.

@@ -129,6 +129,10 @@ def test_the_guide_moves_records_settings_and_offsets(node, source, topic):
     produce(conf, topic, [{"value": "too late", "partition": 1}])
     assert "since the import finished" in run(node, source, topic)[1]
     assert produce(config(node), topic, [{"value": "next", "partition": 0}]) == [51]
+    produce(config(node), topic, [{"value": "new", "partition": partition} for partition in (1, 2, 2)])
+    assert "since the import finished" in run(node, source, topic)[1]
+    admin(config(node), "delete_records", TopicPartition(topic, 2, 1))
+    assert "AUTO_OFFSET_RESET" in error_of(contents, node, topic, 2, 0)
     commit(config(node), f"{topic}-group", topic, 52)
     assert committed(config(node), f"{topic}-group", topic).offset == 52
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_protocol::wire::topics::may_be_imported;
+use mainstem_protocol::wire::topics::imported_end;
 use tokio::time::Instant;
 
 use super::{FETCH_SCAN_LIMIT, ReadHandler};
@@ -228,7 +228,7 @@ impl PartitionReader {
                 Step::Truncated { from, .. }
                     if from >= start_of(&self.stream, &self.reader.positions()) || self.stream.spec.allow_ttl => {}
                 // So do the gaps that Kafka's transactions leave, and a client commits the offset of such a gap.
-                Step::Truncated { from, .. } if may_be_imported(&self.stream.spec, from.get() - 1) => {}
+                Step::Truncated { from, .. } if from.get() <= imported_end(&self.stream.spec, self.place.index) => {}
                 Step::Truncated { from, .. } => {
                     // The client resets its position, which a failover cannot undo.
                     self.confirmed().await?;

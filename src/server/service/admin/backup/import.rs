@@ -5,7 +5,7 @@ mod check;
 use std::ops::Range;
 use std::sync::Arc;
 
-use mainstem_protocol::wire::topics::IMPORTED_END;
+use mainstem_protocol::wire::topics::IMPORTED_ENDS;
 
 use super::piece::encode_piece;
 use super::{BackupHandler, bad_request};
@@ -105,8 +105,8 @@ pub fn replace_consumers(checkpoints: &[pb::ConsumerCheckpoint]) -> Content {
 
 /// Copies the positions that an import knows only when it is about to finish.
 pub(super) fn copy_final_positions(from: &v1::StreamSpec, to: &mut v1::StreamSpec) {
-    if let Some(end) = from.kafka_config.get(IMPORTED_END) {
-        to.kafka_config.insert(IMPORTED_END.to_owned(), end.clone());
+    if let Some(end) = from.kafka_config.get(IMPORTED_ENDS) {
+        to.kafka_config.insert(IMPORTED_ENDS.to_owned(), end.clone());
     }
     for source in &from.sources {
         let position = jetstream::start(from, source).resume_sequence;
