@@ -52,7 +52,7 @@ pub async fn run(
         target: Stream::default(),
         ends: topic.partitions().map(|_| Cell::new(0)).collect(),
         topic,
-        may_trim: options.trim,
+        options,
         checked: RefCell::default(),
         reported: Cell::new(Instant::now()),
         on_progress,
@@ -153,7 +153,7 @@ struct Transfer<'a> {
     client: &'a Client,
     source: &'a Source,
     topic: Topic,
-    may_trim: bool,
+    options: &'a Options,
     /// Has no ID in a dry run.
     target: Stream,
     /// The offset up to which each partition has been copied.
@@ -274,7 +274,7 @@ impl Transfer<'_> {
             .as_ref()?
             .limits?
             .max_bytes
-            .filter(|_| !self.may_trim)?;
+            .filter(|_| !self.options.trim)?;
         let (partition, bytes) = sizes.into_iter().find(|(_, bytes)| *bytes > max)?;
         Some(format!(
             "partition {partition} has {bytes} bytes before compression, so retention.bytes={max} would delete its oldest records; \
@@ -351,6 +351,14 @@ impl Transfer<'_> {
     /// Kafka keeps a tombstone for `delete.retention.ms` after it has removed the key's value. Half of that time is a margin
     /// for differences between clocks.
     fn may_have_missed_tombstones(&self) -> bool {
+        if self
+            .options
+            .drop_settings
+            .iter()
+            .any(|name| name == "delete.retention.ms")
+        {
+            return true;
+        }
         let created = UNIX_EPOCH + Duration::from_micros(self.target.created_us);
         let ttl_us = self.target.spec.as_ref().and_then(|spec| spec.tombstone_ttl_us);
         ttl_us.is_some_and(|ttl_us| created.elapsed().unwrap_or_default() >= Duration::from_micros(ttl_us / 2))

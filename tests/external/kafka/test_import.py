@@ -166,10 +166,11 @@ def test_a_compacted_topic_keeps_its_gaps(node, source, topic):
     until(lambda: contents(node, topic)[0][0] == 16)
 
 
-def test_a_key_stays_deleted_if_its_tombstone_expires_between_runs(node, source, topic):
+@pytest.mark.parametrize("flags", [[], ["--drop-setting=delete.retention.ms"]])
+def test_a_key_stays_deleted_if_its_tombstone_expires_between_runs(node, source, topic, flags):
     create(config(source), topic, 1, {**COMPACTED, "delete.retention.ms": "100"})
     produce(config(source), topic, [{"key": "deleted", "value": "old"}, {"key": "kept", "value": "v"}])
-    succeed(node, source, topic, "--no-finish")
+    succeed(node, source, topic, "--no-finish", *flags)
     produce(config(source), topic, [{"key": "deleted", "value": None}])
 
     def keys(server):
@@ -181,7 +182,7 @@ def test_a_key_stays_deleted_if_its_tombstone_expires_between_runs(node, source,
         return keys(source) == {b"kept", b"roll"}
 
     until(is_removed)
-    succeed(node, source, topic)
+    succeed(node, source, topic, *flags)
     assert keys(node) == {b"kept", b"roll"}
 
 
