@@ -66,6 +66,10 @@ impl ExportArgs {
                 output::status(format!("omitted {name}, which cluster {} writes", stream.written_in));
                 continue;
             }
+            if stream.restoring {
+                output::warning(format!("omitted {name}, which is being restored or imported"));
+                continue;
+            }
             let spec = stream.spec.unwrap_or_default();
             let (header, mut default) = match bucket_of(&spec) {
                 Some(bucket) => (

@@ -17,7 +17,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import ConfigResource
 
 from broker import PASSWORD, USER, broker  # noqa: F401
-from servers import program, until
+from servers import cli, program, until
 from support import (
     TIMEOUT,
     Members,
@@ -110,6 +110,7 @@ def test_the_guide_moves_records_settings_and_offsets(node, source, topic):
     assert "can be imported" in subprocess.check_output(check, text=True)
     assert topic not in admin_topics(node)
     subprocess.run(copy, check=True)
+    assert topic not in cli(node.address, "export")
     produce(conf, topic, [{"value": "late", "partition": 0}])
     admin(conf, "delete_records", TopicPartition(topic, 0, 15))
     subprocess.run(copy, check=True)
