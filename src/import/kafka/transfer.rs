@@ -11,7 +11,7 @@ use mainstem_client::current::proto::import_kafka_request::Content;
 use mainstem_client::current::proto::{
     BeginRestoreRequest, ConvertKafkaTopicRequest, KafkaGroupOffset, KafkaGroups, KafkaRecords, RestoredShard, Stream,
 };
-use mainstem_protocol::wire::topics::{IMPORTED_ENDS, imported_end};
+use mainstem_protocol::wire::topics::{IMPORTED_ENDS, imported_end, imported_ends};
 use sha2::{Digest as _, Sha256};
 
 use super::batches::committed;
@@ -333,9 +333,9 @@ impl Transfer<'_> {
         self.source
             .retry(async || self.source.refresh(&self.topic).await)
             .await?;
-        let ends = Vec::from_iter(offsets.iter().map(|at| at.end.to_string()));
+        let ends = Vec::from_iter(offsets.iter().map(|at| at.end));
         let settings = &mut begin.spec.get_or_insert_default().kafka_config;
-        settings.insert(IMPORTED_ENDS.to_owned(), ends.join(","));
+        settings.insert(IMPORTED_ENDS.to_owned(), imported_ends(&ends));
         self.client.begin_restore(begin).await?;
         let expected = offsets.iter().map(|at| RestoredShard {
             tail: at.end + 1,
