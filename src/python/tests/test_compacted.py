@@ -57,7 +57,7 @@ def test_replaced_messages_are_not_reported(server, client, stream, keys):
 
 
 def test_a_cursor_inside_a_batch_is_told_about_a_deletion(client, stream, keys):
-    client.publish_atomic([Message(f"{stream}.{name}", name) for name in "yxz"])
+    client.publish_atomic(stream, [Message(f"{stream}.{name}", name) for name in "yxz"])
     start = cursor_after(client, stream, 2)
     keys("-y", "w")
     until(lambda: client.stream(stream).messages == 3)

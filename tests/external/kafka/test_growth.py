@@ -100,3 +100,13 @@ def test_a_stream_with_a_successor_rejects_records(node, stream):
     produce(config(node), stream, ["before"])
     cli(node.address, "stream", "successor", stream, f"{stream}-v2")
     assert "POLICY_VIOLATION" in error_of(produce, config(node), stream, ["after"])
+
+
+def test_a_reset_covers_an_added_partition(node, stream):
+    create(config(node), stream)
+    cli(node.address, "consumer", "create", stream, "audit")
+    grow(config(node), stream, 2)
+    fill(config(node), stream, [1])
+    for _ in range(2):
+        assert cli(node.address, "consume", stream, "audit", "--ack", "--raw").split() == ["1"]
+        cli(node.address, "consumer", "reset", stream, "audit", "--yes")

@@ -211,7 +211,8 @@ impl ConsumerDirectory {
     ) -> Result<Option<Conflict>, ServiceError> {
         let spec = consumer.spec.clone().unwrap_or_default();
         let next = consumer.starts.get(access.place.index as usize);
-        let next = next.copied().unwrap_or_default();
+        // All messages of a shard that was added after the starts were chosen are newer than those.
+        let next = next.copied().unwrap_or(u64::from(!consumer.starts.is_empty()));
         let (earlier, earlier_keys) = if spec.last_per_subject {
             self.last_messages(access, &spec, next).await?
         } else {
