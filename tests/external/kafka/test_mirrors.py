@@ -23,6 +23,9 @@ def test_a_promotion_keeps_the_lower_offset_of_groups_with_one_id(tmp_path, monk
             commit(config(eu), group, "t", original)
         until(lambda: committed(config(us), "marker", "t").offset == 1)
         assert committed(config(us), "ahead", "t").offset == 8
+        run(us, "backup run nightly --to vault")
+        run(us, "backup restore t --from vault --as copy")
+        assert committed(config(us), "ahead", "copy").offset == 3
         if flags:
             eu.kill()
         run(us, f"region failover --from eu --yes {flags}")

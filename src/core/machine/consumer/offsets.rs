@@ -33,13 +33,22 @@ impl ConsumerState {
         }
     }
 
-    /// Adopts the offset of another cluster's group with the same ID if it is lower, so that the members of neither group
-    /// skip a message. The result is within `retained`, because clients would otherwise reset it.
-    pub fn merge_offset(&mut self, other: u64, retained: Range<Sequence>) {
+    /// Adopts the offset of the origin's group with the same ID if it is lower, so that the members of neither group skip a
+    /// message. The result is within `retained`, because clients would otherwise reset it. Returns whether it did.
+    pub fn merge_hidden_offset(&mut self, retained: Range<Sequence>) -> bool {
+        let Some(other) = self
+            .shadowed()
+            .map(|original| original.committed)
+            .filter(|next| *next > 0)
+        else {
+            return false;
+        };
         let other = Sequence::new(other).max(retained.start).min(retained.end);
-        if self.is_kafka_group() && self.committed.as_ref().is_none_or(|own| own.next > other.get()) {
+        let is_lower = self.is_kafka_group() && self.committed.as_ref().is_none_or(|own| own.next > other.get());
+        if is_lower {
             (self.next, self.committed) = (other.get(), Some(at(other)));
         }
+        is_lower
     }
 }
 

@@ -213,10 +213,16 @@ fn consumers(
     while !page.more
         && let Some(id) = snapshot.consumer_after(page.last_id).map_err(storage)?
     {
-        let state = match yielding.remove(&id) {
+        let mut state = match yielding.remove(&id) {
             Some(original) => original,
             None => Some(load_consumer(snapshot, id)?),
         };
+        if let Some(state) = state
+            .as_mut()
+            .filter(|_| record.config.as_ref().is_some_and(|config| config.follows))
+        {
+            state.merge_hidden_offset(Sequence::new(record.floor)..Sequence::new(record.tail));
+        }
         for part in state.iter().flat_map(ConsumerState::checkpoint) {
             total_bytes += part.encoded_len();
             pack(&mut page.changes, &mut last_bytes, part);

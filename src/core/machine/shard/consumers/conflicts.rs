@@ -80,11 +80,14 @@ impl ConsumerTable {
 impl ShardMachine {
     /// Removes the local consumers that must yield to those of the origin at a promotion, and merges Kafka groups.
     pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink) {
-        let originals = self.consumers.values();
-        let offsets = originals.filter_map(|state| Some((state.consumer().id, state.shadowed()?.committed)));
-        for (id, committed) in Vec::from_iter(offsets.filter(|(_, committed)| *committed > 0)) {
-            if let Some(state) = self.consumers.get_mut(id) {
-                state.merge_offset(committed, self.store.floor()..self.store.tail());
+        let hiding = self.consumers.values().filter(|state| state.shadowed().is_some());
+        for id in Vec::from_iter(hiding.map(|state| state.consumer().id)) {
+            let retained = self.store.floor()..self.store.tail();
+            if self
+                .consumers
+                .get_mut(id)
+                .is_some_and(|state| state.merge_hidden_offset(retained))
+            {
                 self.write_consumer(sink, id);
             }
         }
