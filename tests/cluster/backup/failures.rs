@@ -33,8 +33,8 @@ async fn damaged_backup_never_yields_a_usable_stream_and_the_restore_resumes_aft
         "delete the damaged run first",
     );
     assert_eq!(shell.files("runs").len(), 2, "the only intact run is kept");
-    fs::write(&manifest, text.replace("\"format\":1", "\"format\":3")).unwrap();
-    shell.fails(1, VERIFY, "backup format 3");
+    fs::write(&manifest, text.replace("\"format\":1", "\"format\":99")).unwrap();
+    shell.fails(1, VERIFY, "backup format 99");
     fs::write(&manifest, text).unwrap();
 
     fs::remove_file(&segment).unwrap();

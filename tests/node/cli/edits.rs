@@ -92,7 +92,7 @@ async fn terminal_prompts_before_limits_remove_messages() {
 
 /// Runs the suggested commands verbatim.
 #[tokio::test]
-async fn suggested_resharding_steps_work() {
+async fn suggested_successor_has_all_messages() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&[
@@ -111,57 +111,26 @@ async fn suggested_resharding_steps_work() {
         );
         tokio::time::sleep(Duration::from_millis(100 * (1 - n))).await;
     }
-    let messages = || {
+    let messages = |stream: &str| {
         let mut all: Vec<String> = cli
-            .text(&["sub", "CP", "--jsonl"])
+            .text(&["sub", stream, "--jsonl"])
             .lines()
             .map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()["subject"].to_string())
             .collect();
         all.sort();
         all
     };
-    let before = messages();
+    let before = messages("CP");
     assert_eq!(before.len(), 40, "the IDs have expired");
 
     let stderr = cli.fails(2, &["stream", "edit", "CP", "--shards", "3"]);
     assert!(stderr.contains("the number of shards is fixed"), "{stderr}");
-    let steps: Vec<&str> = stderr
-        .lines()
-        .filter_map(|line| line.strip_prefix("    mainstem "))
-        .collect();
-    assert_eq!(steps.len(), 5, "{stderr}");
-    for step in steps {
-        // There is no terminal for a confirmation.
-        let step = step.replace("stream rm", "stream rm --yes");
-        let mut shell = cli.command(&[]);
-        let program = shell.get_program().to_owned();
-        shell = {
-            let mut sh = std::process::Command::new("sh");
-            sh.arg("-c")
-                .arg(format!("\"$MAINSTEM\" {step}"))
-                .env("MAINSTEM", program);
-            sh.envs(shell.get_envs().filter_map(|(name, value)| Some((name, value?))));
-            sh.current_dir(shell.get_current_dir().unwrap());
-            sh
-        };
-        let out = shell.output().unwrap();
-        assert!(out.status.success(), "{step}: {out:?}");
-    }
-    assert_eq!(messages(), before);
-    let info = cli.json(&["stream", "info", "CP", "--format", "json"]);
-    assert_eq!(info["shards"].as_array().unwrap().len(), 3);
-    assert_eq!(info["subjects"], serde_json::json!(["CP.>", "other.*"]));
+    let command = stderr.split('`').nth(1).unwrap();
+    cli.ok(&Vec::from_iter(command.split(' ').skip(1)));
+    assert_eq!(messages("CP-v2"), before);
+    cli.ok(&["pub", "other.a", "x"]);
+    assert_eq!(messages("CP-v2").len(), 41);
 
-    // The steps would turn a work queue into a plain stream, so they are not suggested.
-    cli.text(&["stream", "create", "jobs", "--retention", "work-queue"]);
-    let stderr = cli.fails(2, &["stream", "edit", "jobs", "--partitions", "3"]);
-    assert!(
-        stderr.contains("--source jobs") && !stderr.contains("stream rm"),
-        "{stderr}"
-    );
-    cli.text(&["stream", "create", "last", "--max-per-subject", "2"]);
-    let stderr = cli.fails(2, &["stream", "edit", "last", "--shards", "3"]);
-    assert!(stderr.contains("--max-per-subject 2"), "{stderr}");
-    let stderr = cli.fails(2, &["stream", "edit", "last", "--retention", "interest"]);
+    let stderr = cli.fails(2, &["stream", "edit", "CP-v2", "--retention", "interest"]);
     assert!(stderr.contains("--retention is fixed"), "{stderr}");
 }

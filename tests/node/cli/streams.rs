@@ -58,7 +58,7 @@ async fn a_source_that_delivers_nothing_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn resharding_steps_keep_other_settings() {
+async fn suggested_successor_keeps_other_settings() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     let create = words(
@@ -68,36 +68,21 @@ async fn resharding_steps_keep_other_settings() {
     );
     cli.ok(&[&create[..], &["--description=-it's \"quoted\""]].concat());
     cli.stdout("pub s x --subject a.1 --namespace shop");
-    let settings = || {
-        let mut info = cli.json(&words("stream info s --namespace shop --format json"));
+    let settings = |name: &str| {
+        let mut info = cli.json(&words(&format!("stream info {name} --namespace shop --format json")));
         let object = info.as_object_mut().unwrap();
         let shards = object["shards"].as_array().unwrap().len();
-        object.retain(|key, _| !["stream_id", "revision", "created_us", "shards", "bytes"].contains(&key.as_str()));
+        object.retain(|key, _| {
+            !["name", "stream_id", "revision", "created_us", "shards", "bytes"].contains(&key.as_str())
+        });
         (shards, info)
     };
-    let (_, before) = settings();
+    let (_, before) = settings("s");
 
     let advice = cli.error(2, "stream edit s --shards 3 --namespace shop");
-    let steps: Vec<_> = advice
-        .lines()
-        .filter_map(|line| line.strip_prefix("    mainstem "))
-        .collect();
-    assert_eq!(steps.len(), 5, "{advice}");
-    let template = cli.command(&[]);
-    for step in steps {
-        let output = std::process::Command::new("sh")
-            .args([
-                "-c",
-                &format!("\"$0\" {}", step.replace("stream rm", "stream rm --yes")),
-            ])
-            .arg(template.get_program())
-            .envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))))
-            .current_dir(node.place())
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{step}: {output:?}");
-    }
-    assert_eq!(settings(), (3, before));
+    let command = advice.split('`').nth(1).unwrap();
+    cli.stdout(command.strip_prefix("mainstem ").unwrap());
+    assert_eq!(settings("s-v2"), (3, before));
 }
 
 #[tokio::test]
