@@ -166,12 +166,8 @@ impl ReadHandler {
                 (access.place, reader.share_read_ahead(accesses.len()).decoding())
             })
             .collect();
-        for (place, reader) in &mut readers {
-            let known = markers::known_marker(start.as_ref(), place.index);
-            reader
-                .report_missed_deletions(&stream, broker.view().feature_level(), known)
-                .await?;
-        }
+        let indexed = readers.iter_mut().map(|(place, reader)| (place.index, reader));
+        markers::report_missed_deletions(&stream, broker.view().feature_level(), start.as_ref(), indexed).await?;
         let first = readers.iter().position(|(place, _)| Some(place.index) == turn);
         readers.rotate_left(first.unwrap_or(0));
         // Reserve memory only while there is something to read, so that a waiting reader holds none.

@@ -31,7 +31,7 @@ impl ShardReader {
         level: u32,
         mut known_marker: Sequence,
     ) -> Result<(), ReadError> {
-        if stream.spec.compact_after_us.is_none() || self.watch.is_some() {
+        if self.watch.is_some() {
             return Ok(());
         }
         if known_marker == ALL_MARKERS {

@@ -79,12 +79,13 @@ pub(super) async fn open(
             (access.place.index, reader.share_read_ahead(accesses.len()))
         })
         .collect();
-    for (shard, reader) in &mut readers {
+    for (_, reader) in &mut readers {
         reader.check_tier().await.map_err(ServiceError::from)?;
-        let known = crate::read::markers::known_marker(open.start.as_ref(), *shard);
-        let reporting = reader.report_missed_deletions(&stream, handler.broker.view().feature_level(), known);
-        reporting.await.map_err(ServiceError::from)?;
     }
+    let level = handler.broker.view().feature_level();
+    let indexed = readers.iter_mut().map(|(shard, reader)| (*shard, reader));
+    let reporting = crate::read::markers::report_missed_deletions(&stream, level, open.start.as_ref(), indexed);
+    reporting.await.map_err(ServiceError::from)?;
     let credit = open.credit.unwrap_or_default();
     let mut session = Session {
         handler: handler.clone(),
