@@ -1,4 +1,4 @@
-"""The reader of a compacted stream is told if it has missed a deletion, and only then."""
+"""The reader of a compacted stream reports a gap only if it has missed a deletion."""
 
 import pytest
 
@@ -56,7 +56,7 @@ def test_replaced_messages_are_not_reported(server, client, stream, keys):
         payloads(client.read(stream, start=start))
 
 
-def test_a_cursor_inside_a_batch_is_told_about_a_deletion(client, stream, keys):
+def test_a_cursor_inside_a_batch_reports_a_missed_deletion(client, stream, keys):
     client.publish_atomic(stream, [Message(f"{stream}.{name}", name) for name in "yxz"])
     start = cursor_after(client, stream, 2)
     keys("-y", "w")

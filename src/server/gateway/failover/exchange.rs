@@ -124,7 +124,7 @@ impl Gateway {
             .await;
     }
 
-    /// Returns whether a cluster with the right to mirror may lack a feature. A cluster that has not responded since this
+    /// Returns whether a cluster with the right to mirror may not support a feature. A cluster that has not responded since this
     /// node started counts as one of version 4.
     pub(crate) fn may_lack(&self, cluster: &str, feature: Feature) -> bool {
         let level = self.links.get(cluster).and_then(|link| *link.feature_level.lock());

@@ -111,7 +111,7 @@ class Client(Topics):
         return found
 
     def try_join(self, group, **fields):
-        """Sends a join that the coordinator rejects at once."""
+        """Sends a join that the coordinator rejects immediately."""
         member = Member(self.connect())
         response = self._send_join(group, member, **fields)()
         if error_name(response.error_code) == "MEMBER_ID_REQUIRED":
