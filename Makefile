@@ -125,7 +125,7 @@ demo-regions: $(if $(PROGRAM),,build-dev) python ## Deploy two secure regions, l
 # The Python tests use the development binary, or PROGRAM=file.
 TESTED := MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM_DEV)))" \
     MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker"
-PYTEST := $(TESTED) src/python/venv.sh --all pytest -p no:cacheprovider
+PYTEST := $(TESTED) src/python/venv.sh --all pytest -p no:cacheprovider -o tmp_path_retention_policy=failed
 RUN_TESTS := $(WITH_ENV) set -f; $(TESTED) exec env -u MAKEFLAGS -u MFLAGS "$${PYTHON:-python3}" tests/support/runner/main.py
 
 test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests whose names contain the text

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
+use crate::cloud::{ROUND_TRIP, Relay};
 use crate::nats::NatsBinary;
 use crate::report::median;
 use crate::variant::Variant;
@@ -28,6 +29,7 @@ pub struct Lab {
     /// Time allowed for creating the maximum number of streams.
     pub deadline: Duration,
     pub variant: Variant,
+    cloud_fsync: Duration,
     /// Whether this is a smoke test with little data and meaningless results.
     pub quick: bool,
     /// Whether Mainstem servers are stopped with SIGTERM after a run, instead of being killed.
@@ -35,6 +37,8 @@ pub struct Lab {
     /// The systems to run. Empty means all.
     only: Vec<String>,
     pub nats: Option<NatsBinary>,
+    /// The directory of a Kafka installation.
+    pub kafka: Option<PathBuf>,
     /// Path to the server binary.
     pub mainstem: PathBuf,
     /// Further environment variables of Mainstem's nodes.
@@ -56,10 +60,12 @@ pub struct Settings {
     pub rounds: Option<usize>,
     pub seconds: Option<f64>,
     pub deadline: Duration,
+    pub cloud_fsync: Duration,
     pub quick: bool,
     pub clean_exit: bool,
     pub only: Vec<String>,
     pub nats: Option<PathBuf>,
+    pub kafka: Option<PathBuf>,
     pub mainstem: Option<PathBuf>,
     pub baseline: Option<PathBuf>,
     pub faults: Option<PathBuf>,
@@ -79,10 +85,12 @@ impl Lab {
             measure: Duration::from_secs_f64(seconds),
             deadline: settings.deadline,
             variant: Variant::PLAIN,
+            cloud_fsync: settings.cloud_fsync,
             quick: settings.quick,
             clean_exit: settings.clean_exit,
             only: settings.only,
             nats: NatsBinary::find(settings.nats)?,
+            kafka: settings.kafka,
             mainstem: settings.mainstem.unwrap_or_else(|| binaries.join("mainstem")),
             node_env: Vec::new(),
             log_lines: settings.log_lines,
@@ -114,6 +122,16 @@ impl Lab {
             baseline: self.baseline.as_ref().map(|lab| Box::new(lab.with_variant(variant))),
             ..self.clone()
         }
+    }
+
+    /// Returns the duration of each fsync of a server, if the variant replaces it.
+    pub fn fsync(&self) -> Option<Duration> {
+        self.variant.cloud.then_some(self.cloud_fsync)
+    }
+
+    /// Starts a relay to each of the peer ports of a cluster, if the variant delays them.
+    pub fn relays(&self, ports: impl Iterator<Item = u16>) -> std::io::Result<Vec<Relay>> {
+        ports.filter(|_| self.variant.cloud).map(Relay::start).collect()
     }
 
     /// Limits the number of rounds, for benchmarks with long runs.
@@ -167,6 +185,10 @@ impl Lab {
         }
         if self.variant.remote {
             put("mainstem.read", "through a node without a replica".to_owned());
+        }
+        if let Some(fsync) = self.fsync() {
+            put("sync_latency", format!("{fsync:?} (simulated)"));
+            put("round_trip", format!("{ROUND_TRIP:?} between nodes (simulated)"));
         }
         if let Some(nats) = &self.nats {
             put("nats-server", nats.version.to_string());

@@ -5,14 +5,17 @@
 mod bare_loop;
 mod benchmarks;
 mod chart;
+mod cloud;
 mod compare;
 mod etcd;
 mod http;
+mod kafka;
 mod lab;
 mod load;
 mod mainstem;
 mod nats;
 mod node;
+mod paced;
 mod payload;
 mod process;
 mod regions;
@@ -27,7 +30,6 @@ use anyhow::{Context, Result, bail};
 use clap::Parser;
 
 use crate::lab::{Lab, Settings};
-use crate::variant::Variant;
 
 /// The storage limit and the clients use the same allocator as the server.
 #[global_allocator]
@@ -49,6 +51,9 @@ struct Args {
     /// Seconds after which `streams-100k` stops creating streams and reports its progress.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=1_500))]
     deadline: u64,
+    /// Duration of an fsync in the variant `@cloud`, in milliseconds.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=100))]
+    cloud_fsync_ms: u64,
     /// Run one short round with little data as a smoke test. The results are not meaningful.
     #[arg(long)]
     quick: bool,
@@ -64,6 +69,9 @@ struct Args {
     /// Path to nats-server. Default: the one in PATH. Some benchmarks need version 2.10 or newer.
     #[arg(long, env = "MAINSTEM_BENCH_NATS")]
     nats_server: Option<PathBuf>,
+    /// Directory of a Kafka installation, for `kafka-peer`.
+    #[arg(long, env = "MAINSTEM_BENCH_KAFKA")]
+    kafka: Option<PathBuf>,
     /// Path to the mainstem binary. Default: the one next to this binary.
     #[arg(long, env = "MAINSTEM_BENCH_SERVER")]
     mainstem: Option<PathBuf>,
@@ -113,6 +121,7 @@ fn run(args: Args) -> Result<bool> {
             "\nAdd @single, @remote or @single-remote to: {}",
             benchmarks::WITH_VARIANTS.join(", ")
         );
+        println!("Add @cloud to: {}", benchmarks::WITH_CLOUD.join(", "));
         return Ok(true);
     }
     if let Some(dir) = args.sync_latency_of {
@@ -136,10 +145,12 @@ fn run(args: Args) -> Result<bool> {
         rounds: args.rounds,
         seconds: args.seconds,
         deadline: std::time::Duration::from_secs(args.deadline),
+        cloud_fsync: std::time::Duration::from_millis(args.cloud_fsync_ms),
         quick: args.quick,
         clean_exit: args.clean_exit,
         only: args.only,
         nats: args.nats_server,
+        kafka: args.kafka,
         mainstem: args.mainstem,
         baseline: args.baseline,
         faults: args.faults,
@@ -172,14 +183,14 @@ async fn measure(lab: &Lab, chosen: &[benchmarks::Choice], report: &std::path::P
         name,
         benchmark,
         variant,
+        has_targets,
     } in chosen
     {
         eprintln!("\n{name}: {}", benchmark.about);
         let (lab, begin) = (lab.with_variant(*variant), std::time::Instant::now());
         match tokio::time::timeout(benchmark.timeout, (benchmark.measure)(&lab, name)).await {
             Ok(Ok(mut fresh)) => {
-                // The targets apply only to the plain workload.
-                if *variant != Variant::PLAIN {
+                if !has_targets {
                     for row in &mut fresh {
                         (row.bar, row.stretch, row.met) = (None, None, None);
                     }

@@ -11,6 +11,7 @@ use mainstem_client::proto::{Limits, Placement, StreamSpec};
 use mainstem_client::{Client, ClientConfig, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
+use crate::cloud::Relay;
 use crate::compare::RunResult;
 use crate::lab::Lab;
 use crate::load::{Meter, PublishLoad, System};
@@ -32,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Server {
     nodes: Vec<Node>,
     variant: Variant,
+    _relays: Vec<Relay>,
 }
 
 impl Server {
@@ -47,6 +49,7 @@ impl Server {
         node.ready().await?;
         Ok(Self {
             nodes: vec![node],
+            _relays: Vec::new(),
             variant: lab.variant,
         })
     }
@@ -71,6 +74,7 @@ impl Server {
         let ports = free_ports(2 * (nodes + usize::from(lab.variant.remote)))?;
         let listen = |port: u16| format!("127.0.0.1:{port}");
         let founder = listen(ports[1]);
+        let relays = lab.relays(ports.chunks(2).map(|ports| ports[1]))?;
         let nodes = ports.chunks(2).enumerate().map(|(n, ports)| {
             let role = match n {
                 0 => vec!["--bootstrap".to_owned()],
@@ -82,7 +86,11 @@ impl Server {
                 ("--listen", listen(ports[0])),
                 ("--peer-listen", listen(ports[1])),
             ];
-            let own = own.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
+            let relay = relays.get(n).map(|relay| ("--advertise-peer", listen(relay.port)));
+            let own = own
+                .into_iter()
+                .chain(relay)
+                .flat_map(|(flag, value)| [flag.to_owned(), value]);
             Node::new(
                 lab,
                 role.into_iter().chain(own).chain(extra_flags(n)).collect(),
@@ -91,6 +99,7 @@ impl Server {
         });
         let mut server = Self {
             nodes: nodes.collect::<Result<_>>()?,
+            _relays: relays,
             variant: lab.variant,
         };
         server.nodes[0].launch()?;

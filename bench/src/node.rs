@@ -24,6 +24,7 @@ pub struct Node {
     env: Vec<(&'static str, String)>,
     /// The preload library and the milliseconds it adds to each sync.
     slow_sync: Option<(PathBuf, u64)>,
+    fsync: Option<Duration>,
     clean_exit: bool,
     // Declared after `process`, so that the process is killed before its directory is deleted.
     dir: TempDir,
@@ -57,6 +58,7 @@ impl Node {
             flags,
             env: lab.node_env.clone(),
             slow_sync: sync_ms.map(|ms| (lab.faults.clone(), ms)),
+            fsync: lab.fsync(),
             clean_exit: lab.clean_exit,
             dir: lab.dir()?,
         })
@@ -101,7 +103,7 @@ impl Node {
                 .env("LD_PRELOAD", library)
                 .env("MAINSTEM_FAULTS_SYNC_MS", sync_ms.to_string());
         }
-        self.process = Some(Process::start(command, self.dir.path())?);
+        self.process = Some(Process::start_with(command, self.dir.path(), self.fsync)?);
         Ok(())
     }
 

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use rand::Rng;
 
+use crate::cloud::SlowDisk;
+
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A child process, which is killed and reaped on drop.
@@ -17,6 +19,7 @@ pub struct Process {
     pid: libc::pid_t,
     reaped: bool,
     output: PathBuf,
+    _disk: Option<SlowDisk>,
 }
 
 /// The exit status and resource usage of a child process.
@@ -30,7 +33,12 @@ pub struct Exit {
 impl Process {
     /// Starts `command` with its output redirected to a file in `dir`. The kernel kills the child when the calling
     /// thread exits, so call this on a long-lived thread.
-    pub fn start(mut command: Command, dir: &Path) -> Result<Self> {
+    pub fn start(command: Command, dir: &Path) -> Result<Self> {
+        Self::start_with(command, dir, None)
+    }
+
+    /// Like [`start`](Self::start), but `fsync` replaces the duration of each fsync.
+    pub fn start_with(mut command: Command, dir: &Path, fsync: Option<Duration>) -> Result<Self> {
         let name = Path::new(command.get_program())
             .file_name()
             .map(|n| n.to_string_lossy().into_owned())
@@ -43,14 +51,17 @@ impl Process {
             .with_context(|| format!("creating {}", output.display()))?;
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
         die_with_parent(&mut command);
-        let child = command
-            .spawn()
-            .with_context(|| format!("starting {:?}", command.get_program()))?;
-        let pid = libc::pid_t::try_from(child.id()).context("invalid pid")?;
+        let started = match fsync {
+            Some(delay) => SlowDisk::start(command, delay).map(|(id, disk)| (id, Some(disk))),
+            None => command.spawn().map(|child| (child.id(), None)),
+        };
+        let (id, disk) = started.with_context(|| format!("starting {name}"))?;
+        let pid = libc::pid_t::try_from(id).context("invalid pid")?;
         Ok(Self {
             pid,
             reaped: false,
             output,
+            _disk: disk,
         })
     }
 

@@ -7,22 +7,31 @@ pub struct Variant {
     pub single: bool,
     /// The cluster has one more node, which holds no replica. All reads go through that node.
     pub remote: bool,
+    /// Fsyncs and the network between nodes have the [delays](crate::cloud) of a cloud.
+    pub cloud: bool,
 }
 
 impl Variant {
     pub const PLAIN: Self = Self::new(false, false);
     pub const SINGLE: Self = Self::new(true, false);
     pub const REMOTE: Self = Self::new(false, true);
-    /// Each variant with the suffix that it adds to a benchmark's name.
-    pub const ALL: [(&str, Self); 4] = [
-        ("", Self::PLAIN),
+    pub const CLOUD: Self = Self {
+        cloud: true,
+        ..Self::PLAIN
+    };
+    /// The variants of reading, each with the suffix that it adds to a benchmark's name.
+    pub const OF_READS: [(&str, Self); 3] = [
         ("@single", Self::SINGLE),
         ("@remote", Self::REMOTE),
         ("@single-remote", Self::new(true, true)),
     ];
 
     const fn new(single: bool, remote: bool) -> Self {
-        Self { single, remote }
+        Self {
+            single,
+            remote,
+            cloud: false,
+        }
     }
 
     /// Returns the number of messages to load instead of `batched`. Single messages take much longer to load.

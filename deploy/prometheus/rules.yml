@@ -315,6 +315,19 @@ groups:
             It has messages to process, but has acknowledged none in a shard for {{ $value | humanizeDuration }}.
           runbook_url: docs/operate/alerts.md#mainstemconsumerstalled
 
+      - alert: MainstemMessageStuck
+        expr: >-
+          max by (cluster, stream_namespace, stream, consumer) (mainstem_consumer_oldest_pending_seconds) > 600
+          unless max by (cluster, stream_namespace, stream, consumer) (mainstem_consumer_stalled_seconds) > 600
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.stream_namespace }}/{{ $labels.stream }} has a stuck message
+          description: >-
+            It acknowledges other messages, but one has been pending for {{ $value | humanizeDuration }}.
+          runbook_url: docs/operate/alerts.md#mainstemmessagestuck
+
       - alert: MainstemDeadLetters
         expr: sum by (cluster, stream_namespace, stream, consumer) (mainstem_consumer_dead_letters) > 0
         for: 5m

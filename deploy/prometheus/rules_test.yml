@@ -562,6 +562,26 @@ tests:
           - labels: '{cluster="a",stream_namespace="default",stream="orders",consumer="billing",severity="warning"}'
             value: 1
 
+  - name: MainstemMessageStuck
+    interval: 1m
+    input_series:
+      - series: mainstem_consumer_oldest_pending_seconds{cluster="a",instance="n1",stream_namespace="default",stream="orders",consumer="billing"}
+        values: 0+60x20
+      - series: mainstem_consumer_oldest_pending_seconds{cluster="a",instance="n1",stream_namespace="default",stream="orders",consumer="batch"}
+        values: 0+60x20
+      - series: mainstem_consumer_stalled_seconds{cluster="a",instance="n1",stream_namespace="default",stream="orders",consumer="batch"}
+        values: 0+60x20
+    alert_rule_test:
+      - alertname: MainstemMessageStuck
+        eval_time: 10m
+        exp_alerts: []
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate) (ALERTS{alertname="MainstemMessageStuck",alertstate="firing"})
+        eval_time: 13m
+        exp_samples:
+          - labels: '{cluster="a",stream_namespace="default",stream="orders",consumer="billing",severity="warning"}'
+            value: 1
+
   - name: MainstemDeadLetters
     interval: 1m
     input_series:

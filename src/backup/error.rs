@@ -3,11 +3,10 @@
 use std::io;
 
 use mainstem_client::current::ClientError;
+use mainstem_objects::StoreError;
 
 use super::manifest::{FORMAT, NAME_LENGTH_MAX};
 use super::{Damage, Location, RunId};
-
-pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// A failed backup operation.
 #[derive(Debug, thiserror::Error)]
@@ -23,8 +22,6 @@ pub enum Error {
     Setup(#[from] super::SetupError),
     #[error("cannot create {0}: {1}")]
     Create(Location, #[source] io::Error),
-    #[error("cannot open {0}: {1}")]
-    Open(Location, #[source] Cause),
     #[error("{0} is not a directory")]
     NoDirectory(Location),
     #[error("cannot {action} {key} in {location}: {source}")]
@@ -32,10 +29,10 @@ pub enum Error {
         action: &'static str,
         key: String,
         location: Location,
-        source: Cause,
+        source: StoreError,
     },
-    #[error("invalid object key: {0}")]
-    InvalidKey(#[source] Cause),
+    #[error("invalid object key: {0:?}")]
+    InvalidKey(String),
     #[error("{0} does not list an object that was just written")]
     InconsistentListing(Location),
     #[error("the lease in {0} could not be renewed in time")]
@@ -48,7 +45,7 @@ pub enum Error {
     UnsupportedFormat { key: String, format: u32 },
     #[error("the backup is damaged: {0}")]
     Damaged(#[from] Damage),
-    /// A prune deleted no data object, because the manifest of this run is damaged.
+    /// A prune deleted no data object, because this run is damaged.
     #[error("the backup is damaged: {1}")]
     PruneBlocked(RunId, #[source] Damage),
     #[error("no stream or bucket matches {0}")]
@@ -84,6 +81,6 @@ impl Error {
         if let Error::Export { source, .. } = self {
             return source.is_storage_full();
         }
-        matches!(self, Error::Store { source, .. } if source.downcast_ref().is_some_and(is_full))
+        matches!(self, Error::Store { source: StoreError::Io(error), .. } if is_full(error))
     }
 }

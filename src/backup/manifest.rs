@@ -230,8 +230,8 @@ impl RunId {
 
 /// Returns the lowest format whose readers restore a stream correctly.
 fn format_for(spec: &StreamSpec) -> u32 {
-    if spec.compact_by_key || spec.hashed_shards > 0 {
-        // Earlier releases would compact by subject, and would spread subjects over the added shards.
+    if spec.compact_by_key || spec.hashed_shards > 0 || !spec.key_prefix.is_empty() {
+        // Earlier releases would compact by subject, spread subjects over the added shards, or derive other keys.
         3
     } else if spec.overrides_partitioning() || spec.compact_after_us.is_some() {
         // Earlier releases would look up a subject in only one shard, and would never compact.

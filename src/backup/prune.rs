@@ -1,6 +1,6 @@
 //! Deletes runs and unused objects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -85,7 +85,7 @@ impl Prune {
 
     /// Counts the objects that [`run`](Self::run) would delete.
     pub async fn dry_run(&self, store: &Store) -> Result<Pruned, Error> {
-        unused_objects(store, &self.runs).await.map(Pruned::new)
+        unused_objects(store, &self.runs, self.is_named).await.map(Pruned::new)
     }
 
     /// Waits for running backups, and deletes the runs and objects. Fails with [`Error::Stopped`] if `stop` completes.
@@ -97,9 +97,11 @@ impl Prune {
     }
 }
 
-/// Returns the objects that no run needs, apart from the runs in `expired`.
-async fn unused_objects(store: &Store, expired: &[RunId]) -> Result<Inventory, Error> {
-    let mut unused = Inventory::list(store).await?;
+/// Returns the objects that no run needs, apart from the runs in `expired`. Unless those are named, fails if all
+/// remaining runs of their backup have a missing or truncated object.
+async fn unused_objects(store: &Store, expired: &[RunId], is_named: bool) -> Result<Inventory, Error> {
+    let stored = Inventory::list(store).await?;
+    let mut unused = Inventory(stored.0.clone());
     let (expired, mut remaining) = (BTreeSet::from_iter(expired), BTreeSet::new());
     for entry in store.list(manifest::PREFIX).await? {
         remaining.extend(RunId::parse(&entry.key).filter(|id| !expired.contains(id)));
@@ -107,12 +109,33 @@ async fn unused_objects(store: &Store, expired: &[RunId]) -> Result<Inventory, E
             unused.0.insert(entry.key, entry.bytes);
         }
     }
-    let manifests = stream::iter(&remaining)
-        .map(|id| async move { id.inspect(store).await?.map_err(|e| Error::PruneBlocked(id.clone(), e)) });
+    let manifests = stream::iter(&remaining).map(|id| async move {
+        let manifest = id.inspect(store).await?;
+        manifest
+            .map(|manifest| (id, manifest))
+            .map_err(|e| Error::PruneBlocked(id.clone(), e))
+    });
     let mut manifests = manifests.buffered(CONCURRENCY);
-    while let Some(manifest) = manifests.try_next().await? {
+    // The damage of each backup and cluster. `None` means that one of its runs is complete.
+    let mut backups = BTreeMap::new();
+    while let Some((id, manifest)) = manifests.try_next().await? {
+        let mut damage = None;
         for object in manifest.objects() {
             unused.0.remove(&object.key);
+            damage = damage.or_else(|| stored.check(object).err());
+        }
+        match damage {
+            Some(damage) => drop(
+                backups
+                    .entry((&id.name, manifest.cluster_id))
+                    .or_insert(Some((id, damage))),
+            ),
+            None => drop(backups.insert((&id.name, manifest.cluster_id), None)),
+        }
+    }
+    for (id, damage) in backups.into_values().flatten() {
+        if !is_named && expired.iter().any(|other| other.name == id.name) {
+            return Err(Error::PruneBlocked(id.clone(), damage));
         }
     }
     keep_resumable(store, &remaining, &mut unused).await?;
@@ -164,7 +187,7 @@ async fn delete(store: &Store, lease: &Lease<'_>, expired: &[RunId], is_named: b
     if is_named {
         delete_manifests(store, expired).await?;
     }
-    let unused = unused_objects(store, expired).await?;
+    let unused = unused_objects(store, expired, is_named).await?;
     if !is_named {
         delete_manifests(store, expired).await?;
     }

@@ -34,14 +34,16 @@ pub struct RestoreOptions {
 }
 
 impl RestoreOptions {
-    fn target_spec(&self, plan: &StreamPlan) -> StreamSpec {
-        let mut spec = plan.spec.clone();
+    /// Returns the settings with which a stream is restored.
+    pub fn target_spec(&self, original: &StreamSpec) -> StreamSpec {
+        let mut spec = original.clone();
         if let Some(name) = self.new_name.as_ref().filter(|name| **name != spec.name) {
             // The original stream may still exist, and the subjects of two streams must not overlap.
             spec.name.clone_from(name);
             spec.subjects.clear();
             spec.transform = None;
             spec.kafka_topic.clear();
+            spec.key_prefix.clear();
         }
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
         if self.no_tier {
@@ -54,24 +56,24 @@ impl RestoreOptions {
     }
 }
 
-/// Returns whether the stream's settings are known to neither delete nor add messages soon after `now_us`.
-fn has_harmless_settings(plan: &StreamPlan, now_us: u64) -> bool {
+/// Returns whether a stream's settings are known to neither delete nor add messages soon after `now_us`. `oldest_us` is the
+/// time of its first message.
+pub fn are_harmless_settings(spec: &StreamSpec, oldest_us: Option<u64>, now_us: u64) -> bool {
     /// The oldest message must have this long to live, or half of the maximum age if that is shorter.
     const MARGIN_US: u64 = 3_600_000_000;
 
-    let spec = &plan.spec;
-    let segments = plan.shards.iter().flat_map(|shard| &shard.segments);
-    let keeps_messages = segments
-        .filter_map(|segment| segment.first_time_us)
-        .min()
-        .is_none_or(|oldest_us| {
-            let age_us = now_us.saturating_sub(oldest_us);
-            let max_age_us = spec.limits.and_then(|limits| limits.max_age_us);
-            !spec.allow_ttl
-                && !spec.allow_schedules
-                && max_age_us.is_none_or(|max| age_us < max - MARGIN_US.min(max / 2))
-        });
+    let keeps_messages = oldest_us.is_none_or(|oldest_us| {
+        let age_us = now_us.saturating_sub(oldest_us);
+        let max_age_us = spec.limits.and_then(|limits| limits.max_age_us);
+        !spec.allow_ttl && !spec.allow_schedules && max_age_us.is_none_or(|max| age_us < max - MARGIN_US.min(max / 2))
+    });
     keeps_messages && spec.sources.is_empty()
+}
+
+fn has_harmless_settings(plan: &StreamPlan, now_us: u64) -> bool {
+    let segments = plan.shards.iter().flat_map(|shard| &shard.segments);
+    let oldest_us = segments.filter_map(|segment| segment.first_time_us).min();
+    are_harmless_settings(&plan.spec, oldest_us, now_us)
 }
 
 /// The result of restoring one stream.
@@ -127,7 +129,7 @@ impl<'a> Restorer<'a> {
     async fn stream(&self, plan: &StreamPlan) -> Result<RestoredStream, Error> {
         let inventory = Inventory::of(self.store, plan.objects()).await?;
         plan.objects().try_for_each(|object| inventory.check(object))?;
-        let spec = self.options.target_spec(plan);
+        let spec = self.options.target_spec(&plan.spec);
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
         let early_state = Feature::EarlyRestoreState.is_active(self.client.server_info().await?.cluster_version);
         if early_state {
@@ -182,7 +184,7 @@ impl<'a> Restorer<'a> {
     async fn check_permissions(&self, plan: &StreamPlan) -> Result<(), Error> {
         let stream = &Stream {
             stream_id: "dry-run".to_owned(),
-            spec: Some(self.options.target_spec(plan)),
+            spec: Some(self.options.target_spec(&plan.spec)),
             ..Stream::default()
         };
         let checks = (0..).zip(&plan.shards).map(|(index, shard)| async move {

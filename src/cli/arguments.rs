@@ -1,10 +1,12 @@
 //! Rules that apply to the arguments of every client command.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ErrorKind};
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Args as _, Command};
 
+use super::connect::Connect;
 use super::failure::Failure;
 use super::{api_key, entry, help, hints, suggest};
 use crate::client::model::access::contains_key;
@@ -38,14 +40,56 @@ pub fn with_shorthands(command: Command) -> Command {
         .mut_arg("format", |format| format.default_value_if("json", "true", "json"))
 }
 
+/// Moves the connection flags that precede the command behind it. `Globals` has some of them, which stay.
+pub fn with_command_first(tree: &Command, words: Vec<OsString>) -> Vec<OsString> {
+    let connection = Connect::augment_args(Command::new("connection"));
+    let (mut kept, mut moved) = (Vec::from_iter(words.first().cloned()), Vec::new());
+    let mut rest = words.iter().skip(1);
+    while let Some(word) = rest.next() {
+        let text = word.to_string_lossy();
+        let (name, value) = text
+            .split_once('=')
+            .map_or((&*text, None), |(name, value)| (name, Some(value)));
+        let is_named = |arg: &&Arg| {
+            let has_short = arg
+                .get_short()
+                .is_some_and(|short| name.starts_with(&format!("-{short}")));
+            has_short || name.strip_prefix("--").is_some_and(|long| arg.get_long() == Some(long))
+        };
+        let Some(flag) = connection.get_arguments().find(is_named) else {
+            let connects = |command: &Command| command.get_arguments().any(help::is_connection_flag);
+            if !tree.find_subcommand(word).is_some_and(connects) {
+                break;
+            }
+            return kept
+                .into_iter()
+                .chain([word.clone()])
+                .chain(moved)
+                .chain(rest.cloned())
+                .collect();
+        };
+        let is_global = tree.get_arguments().any(|arg| is_named(&arg));
+        let target = if is_global { &mut kept } else { &mut moved };
+        target.push(word.clone());
+        let has_value = value.is_some() || (!name.starts_with("--") && name.len() > 2);
+        if flag.get_action().takes_values() && !has_value {
+            target.extend(rest.next().cloned());
+        }
+    }
+    words
+}
+
 /// Prints a parse error, or the help or version. If an unknown flag or command exists in another tool, the error
 /// names its Mainstem equivalent.
-pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
+pub fn report_parse_error(tree: &Command, words: &[OsString], mut error: clap::Error) -> ExitCode {
     if matches!(
         error.kind(),
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
     ) {
-        error = help::with_layout(tree).try_get_matches().err().unwrap_or(error);
+        error = help::with_layout(tree)
+            .try_get_matches_from(words)
+            .err()
+            .unwrap_or(error);
     }
     let context = |kind| error.get(kind).map(ToString::to_string);
     let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
@@ -62,7 +106,7 @@ pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
     }
     if is_unknown && let Some(unknown) = unknown {
         let (mut command, mut path) = (tree, Vec::new());
-        for word in std::env::args_os().skip(1) {
+        for word in &words[1..] {
             if let Some(subcommand) = command.find_subcommand(word) {
                 path.push(subcommand.get_name());
                 command = subcommand;

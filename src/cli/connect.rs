@@ -12,6 +12,7 @@ use super::output::shell_word;
 use super::units;
 use crate::client::{ApiKey, Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 
+pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 /// Upper bound for `--timeout`. A longer timeout does not fit in the `grpc-timeout` header.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
@@ -57,6 +58,7 @@ impl Globals {
 
 /// The connection of the running command.
 static TARGET: std::sync::OnceLock<Connect> = std::sync::OnceLock::new();
+static FIRST_CLIENT: std::sync::OnceLock<Client> = std::sync::OnceLock::new();
 const TARGET_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Connection flags.
@@ -169,6 +171,11 @@ impl Connect {
         merged.open()
     }
 
+    /// Returns why the first cluster that the command has used had no quorum, if its node said so.
+    pub(super) fn catalog_problem() -> Option<String> {
+        FIRST_CLIENT.get()?.catalog_problem()
+    }
+
     /// Names the cluster that the command uses, if it uses one. Blocks for a request to that cluster.
     pub(super) fn describe_target() -> Option<String> {
         let target = TARGET.get()?;
@@ -217,6 +224,7 @@ impl Connect {
                 client.with_key(key)?
             };
         }
+        FIRST_CLIENT.get_or_init(|| client.clone());
         match &self.cluster {
             Some(cluster) => Ok(client.of_cluster(cluster)?),
             None => Ok(client),
@@ -239,7 +247,11 @@ impl Connect {
     /// Returns the effective namespace.
     pub(super) fn namespace(&self, globals: &Globals) -> Result<String, Failure> {
         let named = self.merged_with(globals).config(env)?.0.namespace;
-        Ok(if named.is_empty() { "default".to_owned() } else { named })
+        Ok(if named.is_empty() {
+            DEFAULT_NAMESPACE.to_owned()
+        } else {
+            named
+        })
     }
 
     pub(super) fn has_namespace_flag(&self) -> bool {

@@ -34,9 +34,10 @@ enum AnyCommand<N: Subcommand> {
 /// [`Infallible`](std::convert::Infallible) in the client-only build.
 pub fn main<N: Subcommand>(version: &'static str, run_node: impl FnOnce(N) -> ExitCode) -> ExitCode {
     let mut tree = arguments::with_shorthands(Mainstem::<N>::command().version(version));
-    let matches = match tree.clone().try_get_matches() {
+    let words = arguments::with_command_first(&tree, std::env::args_os().collect());
+    let matches = match tree.clone().try_get_matches_from(&words) {
         Ok(matches) => matches,
-        Err(error) => return arguments::report_parse_error(&tree, error),
+        Err(error) => return arguments::report_parse_error(&tree, &words, error),
     };
     let Mainstem { globals, command } = Mainstem::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match command {

@@ -173,6 +173,9 @@ impl From<ClientError> for Failure {
     }
 }
 
+pub(crate) const NO_QUORUM_ADVICE: &str = "start the missing nodes, which `mainstem cluster health` lists; if they are \
+    permanently lost, see `mainstem cluster recover --help` and docs/operate/recovery.md";
+
 fn tls_hint(mismatch: TlsMismatch) -> Option<String> {
     let advice = match mismatch {
         TlsMismatch::Required => {
@@ -258,13 +261,15 @@ fn hint(e: &ClientError) -> Option<String> {
             "move its replicas first with `mainstem node drain NODE`, or pass --force to remove it anyway"
         }
         "WOULD_BREAK_QUORUM" => {
-            "restore the missing nodes first (`mainstem cluster health` lists them), or pass --accept-loss to \
-             abandon the groups that lose their quorum"
+            "restore the missing nodes first (`mainstem cluster health` lists them); if they are permanently lost, \
+             `mainstem cluster recover` keeps the groups that --accept-loss would abandon"
         }
-        "NOT_ENOUGH_NODES" => "add nodes or request fewer replicas; `mainstem cluster nodes` lists the nodes",
+        "NOT_ENOUGH_NODES" => {
+            "bring offline nodes back, add nodes or request fewer replicas; `mainstem cluster nodes` lists the nodes"
+        }
         "STANDBY_UNAVAILABLE" => "`mainstem cluster health` shows the cause, and the command that resumes publishes",
         "GROUP_SHARED" => "pass --whole-group to move all shards of the Raft group",
-        "LEADERLESS" | "NO_QUORUM" => "`mainstem cluster health` shows which nodes are missing",
+        "LEADERLESS" | "NO_QUORUM" => NO_QUORUM_ADVICE,
         "HAND_OVER_FAILED" | "NODE_SILENT" => {
             "`mainstem shard ls` shows the current leader and the replicas that can take over"
         }

@@ -163,7 +163,15 @@ pub fn run(command: Command, globals: &Globals, tree: clap::Command, matches: &c
     let checked = entry::require_available(&tree, matches.subcommand_name().unwrap_or_default())
         .and_then(|()| arguments::reject_empty(&tree, matches))
         .and_then(|()| arguments::reject_keys(&tree, matches));
-    match checked.and_then(|()| execute(command, globals, tree)) {
+    let result = checked.and_then(|()| execute(command, globals, tree));
+    let is_reported = |failure: &Failure| failure.has_reason("NO_QUORUM");
+    if let Some(problem) = connect::Connect::catalog_problem().filter(|_| !result.as_ref().is_err_and(is_reported)) {
+        output::warning(format_args!(
+            "{problem}. The result may be outdated; {}",
+            failure::NO_QUORUM_ADVICE
+        ));
+    }
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

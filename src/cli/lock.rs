@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use tokio::process::{Child, Command};
@@ -12,11 +12,13 @@ use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::signals::{Signals, StopSignal};
 use super::{output, units};
-use crate::client::{BucketSettings, Client, Lock};
+use crate::client::{Bucket, BucketSettings, Client, ClientError, Lock, RetryClass};
 
+pub(crate) const DEFAULT_LOCK_BUCKET: &str = "locks";
 /// Maximum number of replicas of an automatically created bucket.
 const REPLICAS_MAX: u32 = 3;
 const LEASE_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Shell exit codes for a program that is not executable (126) or not found (127).
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
@@ -37,7 +39,7 @@ pub struct LockArgs {
     #[arg(last = true, required = true)]
     command: Vec<String>,
     /// Bucket that stores the lock; created if it does not exist
-    #[arg(long, default_value = "locks")]
+    #[arg(long, default_value = DEFAULT_LOCK_BUCKET)]
     bucket: String,
     /// Release the lock if it is not renewed within this time
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = units::duration)]
@@ -171,7 +173,7 @@ impl LockArgs {
         let mut child = match child {
             Ok(child) => child,
             Err(error) => {
-                lock.release().await?;
+                self.release(lock).await;
                 let code = if error.kind() == std::io::ErrorKind::NotFound {
                     EXIT_NOT_FOUND
                 } else {
@@ -199,12 +201,12 @@ impl LockArgs {
             }
             ask = signals.next() => {
                 terminate(&mut child, self.grace).await?;
-                lock.release().await?;
+                self.release(lock).await;
                 return Err(signal_failure(ask));
             }
         };
         drop(watchdog);
-        lock.release().await?;
+        self.release(lock).await;
         if status.success() {
             Ok(())
         } else {
@@ -227,17 +229,45 @@ impl LockArgs {
                 created => created?,
             }
         }
-        let bucket = client.bucket(&self.bucket);
-        let lock = match self.wait {
-            None => bucket.lock(&self.name, self.lease).await.map(Some),
-            Some(wait) => bucket.try_lock(&self.name, self.lease, wait).await,
-        };
+        let lock = self.wait_for_lock(&client.bucket(&self.bucket)).await;
         lock.map_err(|error| match creation_denial {
             Some(denial) if error.is_not_found() => {
                 Failure::from(denial).context(format!("bucket {} does not exist", self.bucket))
             }
             Some(_) | None => error.into(),
         })
+    }
+
+    /// Waits for the lock, also while the servers are unavailable.
+    async fn wait_for_lock(&self, bucket: &Bucket) -> Result<Option<Lock>, ClientError> {
+        let started = Instant::now();
+        let left = || self.wait.map(|wait| wait.saturating_sub(started.elapsed()));
+        let mut has_warned = false;
+        loop {
+            let lock = match left() {
+                None => bucket.lock(&self.name, self.lease).await.map(Some),
+                Some(left) => bucket.try_lock(&self.name, self.lease, left).await,
+            };
+            match lock {
+                Err(error) if error.retry != RetryClass::CannotWork && left().is_none_or(|left| left > RETRY_DELAY) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        output::warning(format_args!("{error}; still waiting for the lock"));
+                    }
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                lock => return lock,
+            }
+        }
+    }
+
+    /// Releases the lock. A failure must not change the exit code, because a scheduler would repeat a finished job.
+    async fn release(&self, lock: Lock) {
+        if let Err(error) = lock.release().await {
+            output::warning(format_args!(
+                "cannot release lock {}, so it ends with its lease: {error}",
+                self.name
+            ));
+        }
     }
 }
 

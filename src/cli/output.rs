@@ -102,6 +102,15 @@ pub(super) fn wrapped(text: &str) -> String {
     .join("\n    ")
 }
 
+/// Returns a stream's name, with its namespace unless that is the default one.
+pub(super) fn qualified_name(namespace: &str, name: &str) -> String {
+    if namespace == super::connect::DEFAULT_NAMESPACE {
+        name.to_owned()
+    } else {
+        format!("{namespace}/{name}")
+    }
+}
+
 /// Quotes a text for a POSIX shell, if necessary.
 pub(super) fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/@+".contains(c);

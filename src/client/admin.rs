@@ -334,6 +334,12 @@ impl Client {
         self.connection.call(Idempotency::Safe, call).await
     }
 
+    /// Returns why the node from which the client has last learned the other nodes had no quorum of the catalog. It sends no
+    /// request.
+    pub fn catalog_problem(&self) -> Option<String> {
+        self.connection.catalog_problem()
+    }
+
     /// Returns the server's version, identity and limits.
     pub async fn server_info(&self) -> Result<v1::GetServerInfoResponse, ClientError> {
         let info = self

@@ -1,6 +1,6 @@
 //! Coalesces concurrent small calls into shared requests.
 //!
-//! Calls that arrive while a request is in flight are queued and sent together in the next request.
+//! Calls that arrive while two requests are in flight are queued and sent together in the next request.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -15,9 +15,10 @@ use super::error::ClientError;
 
 /// Maximum number of requests in flight.
 ///
-/// A request costs one quorum round trip regardless of its size, so normally only one is in flight. A call that has
-/// been queued for `QUEUE_DELAY_LIMIT` starts another request, which helps on high-latency connections.
+/// A request costs one quorum round trip regardless of its size, so normally at most `IN_FLIGHT_USUAL` are in flight. A call
+/// that has been queued for `QUEUE_DELAY_LIMIT` starts another request, which helps on high-latency connections.
 const IN_FLIGHT_MAX: usize = 16;
+const IN_FLIGHT_USUAL: usize = 2;
 const QUEUE_DELAY_LIMIT: Duration = Duration::from_millis(10);
 /// Maximum number of times the sending task yields before it builds a request. Yielding lets callers that have just
 /// received a result queue their next call in time for that request.
@@ -98,7 +99,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
                 since,
                 reply,
             });
-            calls.try_reserve_slot(|calls| calls.in_flight == 0)
+            calls.try_reserve_slot(|calls| calls.in_flight < IN_FLIGHT_USUAL)
         };
         let lost = |_| ClientError::bad_response("the request returned no result for this call");
         if !may_send {
@@ -193,6 +194,7 @@ mod tests {
             while sent.lock().is_empty() {
                 tokio::task::yield_now().await;
             }
+            coalescer.calls.lock().in_flight = IN_FLIGHT_USUAL;
             for number in 0..1_000 {
                 assert!(call(number).now_or_never().is_none());
             }

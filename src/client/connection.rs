@@ -84,6 +84,8 @@ struct Discovery {
     stale: bool,
     /// ID of the cluster that the configured addresses belong to.
     cluster: String,
+    /// Why the node that was last asked has no quorum of the catalog. Usually empty.
+    catalog_problem: String,
 }
 
 #[derive(Debug)]
@@ -284,6 +286,9 @@ impl Connection {
             // The connection may be dead although it is still open.
             *self.address(index).channel.lock() = None;
             self.discovery.lock().stale = true;
+        } else if error.reason == "NO_QUORUM" {
+            // Otherwise it would be asked again before the nodes that it cannot reach.
+            *self.address(index).failed.lock() = Some(Instant::now());
         }
         self.leaders.lock().retain(|_, leader| *leader != index);
         let leader = if error.cluster().is_none() {
@@ -380,8 +385,17 @@ impl Connection {
             let info = response.into_inner();
             if self.verify_cluster(index, &info) {
                 self.set_nodes(&info.nodes);
+                self.discovery.lock().catalog_problem = info.catalog_problem;
             }
         }
+    }
+
+    pub(crate) fn catalog_problem(&self) -> Option<String> {
+        Some(self.discovery.lock().catalog_problem.clone()).filter(|problem| !problem.is_empty())
+    }
+
+    pub(crate) fn clear_catalog_problem(&self) {
+        self.discovery.lock().catalog_problem.clear();
     }
 
     /// Replaces the list of advertised nodes.
@@ -452,6 +466,9 @@ impl Connection {
                 if error.is_connection_failure() {
                     // Otherwise the next call would wait for the same server.
                     self.fail_over(index, &error);
+                } else if error.is_not_found() || error.code == tonic::Code::FailedPrecondition {
+                    // This reveals whether the node's catalog may be outdated.
+                    self.discover_nodes(index, channel).await;
                 }
                 return Err(repeat.final_error(error, may_have_happened));
             }
@@ -460,8 +477,8 @@ impl Connection {
             self.discover_and_fail_over(index, channel, &error).await;
             // An error from a server is more informative than a later connection failure.
             let error = error.merge_earlier(earlier.take());
+            earlier = Some(error.clone());
             if failed_here < self.address_count() {
-                earlier = Some(error);
                 continue;
             }
             let pause = backoff.next_delay();

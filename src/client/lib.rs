@@ -35,6 +35,7 @@ mod lock;
 mod publisher;
 mod quarantine;
 mod reader;
+mod recovery;
 mod region;
 mod released;
 mod settings;

@@ -82,6 +82,18 @@ pub fn keys(path: &Path, prefix: &str) -> io::Result<Vec<String>> {
     Ok(found)
 }
 
+/// Lists the names of the directories in `path`.
+pub fn folders(path: &Path) -> io::Result<Vec<String>> {
+    let mut found = Vec::new();
+    for entry in if_found(fs::read_dir(path))?.into_iter().flatten() {
+        let entry = entry?;
+        if entry.path().is_dir() {
+            found.extend(entry.file_name().into_string());
+        }
+    }
+    Ok(found)
+}
+
 /// Describes the files that exist among `keys`.
 pub fn entries(root: &Path, keys: Vec<String>) -> io::Result<Vec<Entry>> {
     let mut found = Vec::new();

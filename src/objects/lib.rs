@@ -1,13 +1,18 @@
-//! The locations, files and S3 settings that backups and tiered storage have in common.
+//! The object store of backups and tiered storage.
 
 pub mod directory;
-pub mod s3;
+mod error;
+mod s3;
+mod store;
 
 use std::fmt;
 use std::path::PathBuf;
 
 use object_store::ObjectMeta;
 use object_store::path::Path;
+
+pub use error::StoreError;
+pub use store::{OUTAGE_TIMEOUT, OutageListener, Retries, Store};
 
 /// A location or its settings are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +29,8 @@ pub enum SetupError {
          or set SSL_CERT_FILE to a readable PEM file"
     )]
     NoTrustStore,
+    #[error("the S3 settings are invalid: {0}")]
+    Client(String),
 }
 
 /// Where objects are stored. The enum is exhaustive, because each kind of location needs its own backend.
@@ -57,6 +64,17 @@ pub fn location(text: &str) -> Result<Location, SetupError> {
 }
 
 impl Location {
+    /// Returns the location of a folder in this one. `folder` can have several levels.
+    pub fn join(&self, folder: &str) -> Self {
+        match self {
+            Location::Directory(path) => Location::Directory(path.join(folder)),
+            Location::S3 { bucket, prefix } => Location::S3 {
+                bucket: bucket.clone(),
+                prefix: Path::from_iter(prefix.parts().chain(Path::from(folder).parts())),
+            },
+        }
+    }
+
     /// Returns a location that does not depend on the working directory.
     pub fn absolute(&self) -> Self {
         match self {
@@ -89,7 +107,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub fn of(object: ObjectMeta) -> Self {
+    fn of(object: ObjectMeta) -> Self {
         Entry {
             key: object.location.to_string(),
             bytes: object.size,

@@ -86,7 +86,7 @@ features! {
     AuditLog = 3, "The audit log and its protected namespace";
     Backups = 3, "Backups, restores and `import nats`";
     RegionPolicies = 3, "Region policies";
-    StandbyConsumers = 3, "Consumer checkpoints, and standby consumers on mirrors";
+    StandbyConsumers = 3, "Consumer checkpoints, and copies of consumers on mirrors";
     MessagesRight = 3, "The link right `messages`";
     MirrorOrigin = 3, "A mirror records its first origin for `region failback`.";
     PromotionCleanup = 3, "A promotion starts the consumers' epoch, and deletes obsolete messages before live ones.";
@@ -166,12 +166,20 @@ features! {
     StandbyChanges = 6, "A stream keeps its standby until the next one has caught up.";
     InheritedTiering = 6, "A mirror follows the local limits of its writer, unless they were edited on the mirror.";
     CopiedTimers = 6, "A delivery keeps its TTL while TTLs are suspended, and a mirror learns which repetitions were delivered.";
-    LastMarker = 6, "Compaction keeps a delete marker that is the last message of its shard.";
+    LastMarker = 6, "Compaction keeps a delete marker that is the last message of its shard, and counts the TTL from a late compaction.";
     KafkaConfig = 6, "A Kafka topic keeps its settings as they were declared, and can use `LogAppendTime`.";
     KeyCompaction = 6, "`--compact-by-key`, with which compaction can be enabled later";
+    KeptKeyPrefix = 6, "An edit of a stream's subjects keeps the keys that Kafka clients see.";
     AddedShards = 6, "`stream edit --shards` and `CreatePartitions`";
     TimeIndex = 6, "A shard indexes event times, so that Kafka's lookups by time are exact.";
+    DegradedCreation = 6, "A stream can be created while only a quorum of its replicas is online.";
+    RecreatedBuckets = 6, "The fencing tokens of a recreated bucket exceed those of the removed one.";
+    RetryNow = 6, "`consumer retry` ends a redelivery delay.";
     KafkaImport = 6, "`import kafka`";
+    TierRecovery = 6, "The tier describes its streams, keeps the objects of lost shards, and rewrites, recalls and moves objects.";
+    Recovery = 6, "`cluster recover`";
+    CarriedUserKeys = 6, "A carried user can have keys of its own in a standby.";
+    EvenShards = 6, "The number of pooled groups that a stream uses is a multiple of its nodes.";
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Checks the layout of `mainstem --help` and `mainstem dev --help`.
+//! Checks the layout of the help pages.
 
 use std::process::{Command, Output};
 
@@ -83,4 +83,18 @@ fn options_omitted_from_dev_help_work_and_are_documented() {
     stdout(&["help-man", dir.path().to_str().unwrap()]);
     let page = std::fs::read_to_string(dir.path().join("mainstem-dev.1")).unwrap();
     assert!(page.contains(r"\-\-console\-hosts"));
+}
+
+#[test]
+fn short_help_has_examples_and_the_common_flags() {
+    let short = stdout(&["--namespace", "shop", "stream", "create", "-h"]);
+    assert!(short.lines().count() <= 40, "{short}");
+    assert!(short.split("\n\n").nth(1).unwrap().starts_with("Examples:"), "{short}");
+    assert!(
+        short.contains("--replicas") && !short.contains("--compression"),
+        "{short}"
+    );
+    let long = stdout(&["stream", "create", "--help"]);
+    assert!(long.contains("Storage:") && long.contains("--compression"), "{long}");
+    assert!(!long.contains("--tls-ca") && stdout(&["--help"]).contains("--tls-ca"));
 }

@@ -126,6 +126,23 @@ fn compaction_matches_its_model() {
 }
 
 #[test]
+fn marker_gets_its_whole_ttl_after_a_late_compaction() {
+    const SECOND: u64 = 1_000_000;
+    let mut replica = replica(pb::ShardConfig {
+        compact_after_us: Some(SECOND),
+        tombstone_ttl_us: Some(10 * SECOND),
+        ..Default::default()
+    });
+    replica.level = 6;
+    replica.publish_items(SECOND, vec![item(&[(0, false), (0, true), (1, false)])]);
+    for (seconds, expected) in [(60, vec![2, 3]), (69, vec![2, 3]), (70, vec![3])] {
+        replica.expire(seconds * SECOND, &[]);
+        assert_eq!(retained(&replica), expected, "after {seconds} s");
+        replica.restart();
+    }
+}
+
+#[test]
 fn last_marker_is_removed_only_at_version_5() {
     for (level, expected) in [(5, vec![1]), (6, vec![1, 2])] {
         let mut replica = replica(pb::ShardConfig {

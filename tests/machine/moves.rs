@@ -88,6 +88,7 @@ fn seal(to: GroupId, move_id: u64) -> Op {
 
 fn unseal(move_id: u64) -> Op {
     Op::UnsealShard(pb::UnsealShard {
+        update: None,
         shard_id: SHARD.get(),
         move_id,
     })
@@ -95,6 +96,7 @@ fn unseal(move_id: u64) -> Op {
 
 fn adopt(from: GroupId, move_id: u64, tail: Sequence, digest: u64) -> Op {
     Op::AdoptShard(pb::AdoptShard {
+        update: None,
         shard_id: SHARD.get(),
         from_group: from.get(),
         move_id,

@@ -152,3 +152,63 @@ fn acknowledged_jobs_are_deleted_before_limits_apply() {
     expire(&mut mirror);
     assert_eq!(floor_and_count(&mirror), (1, 4), "the unfinished jobs remain");
 }
+
+#[test]
+fn messages_that_overtake_a_raised_rejecting_limit_displace_none() {
+    let limited_to = |max_per_subject| pb::ShardConfig {
+        max_per_subject,
+        discard_new_per_subject: true,
+        ..config(10)
+    };
+    let mut origin = Copy::new(limited_to(5));
+    publish(&mut origin, &["a", "a"]);
+    // A restore has no writer epoch.
+    for (epoch_mark, awaits_consumers) in [(7, true), (0, false)] {
+        let mut mirror = mirror_of(&origin, &limited_to(1));
+        let promoted = pb::ShardConfig {
+            epoch_mark,
+            awaits_consumers,
+            ..limited_to(1)
+        };
+        mirror.update(5, promoted);
+        expire(&mut mirror);
+        assert_eq!(floor_and_count(&mirror), (1, 2));
+    }
+}
+
+#[test]
+fn unwanted_messages_displace_nothing_after_a_recovery() {
+    for shard_index in [0, 1] {
+        let config = pb::ShardConfig {
+            shard_index,
+            retention: RetentionPolicy::Interest.into(),
+            ..config(2)
+        };
+        let mut shard = Copy::new(config.clone());
+        let consumer = pb::ConsumerRecord {
+            id: 1,
+            revision: 1,
+            spec: Some(ConsumerSpec {
+                name: "c".into(),
+                filters: vec!["wanted".into()],
+                ..ConsumerSpec::default()
+            }),
+            ..pb::ConsumerRecord::default()
+        };
+        let set = pb::SetConsumer {
+            consumer: Some(consumer),
+            ..pb::SetConsumer::default()
+        };
+        shard.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().unwrap());
+        publish(&mut shard, &["wanted"]);
+        let recovered = pb::ShardConfig {
+            awaits_consumers: true,
+            skipped_min: 10,
+            ..config
+        };
+        promote(&mut shard, recovered);
+        publish(&mut shard, &["other"; 3]);
+        expire(&mut shard);
+        assert_eq!(floor_and_count(&shard), (1, 4), "shard {shard_index}");
+    }
+}

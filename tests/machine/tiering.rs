@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, UpdateOutcome};
-use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView};
-use mainstem::model::{Sequence, schedule};
+use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView, erased_batch};
+use mainstem::model::{Sequence, StoredBatch, schedule};
 use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
-use mainstem_core::wire::outline::{self, Segment, SegmentBuilder};
+use mainstem_core::wire::outline::{self, Segment, SegmentBuilder, SegmentName};
 use mainstem_core::wire::v1::Limits;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use crate::copies::tier::Recoverable;
 use crate::support::replica::Replica;
 use crate::support::{SHARD, cases};
 
@@ -27,7 +28,8 @@ fn segment(replica: &Replica, batches: usize, per_frame: usize) -> Option<Segmen
         .shard()
         .floor()
         .max(Sequence::new(replica.shard().offloaded().end));
-    let (state, mut builder) = (replica.store.0.borrow(), SegmentBuilder::default());
+    let generation = replica.shard().offloaded().upload_generation;
+    let (state, mut builder) = (replica.store.0.borrow(), SegmentBuilder::new(generation));
     for (n, batch) in state
         .batches
         .values()
@@ -38,7 +40,8 @@ fn segment(replica: &Replica, batches: usize, per_frame: usize) -> Option<Segmen
         if n % per_frame == 0 {
             builder.end_frame().unwrap();
         }
-        builder.push(batch.clone()).unwrap();
+        let holes = state.holes.get(&batch.base).cloned().unwrap_or_default();
+        builder.push(batch.clone(), holes, replica.shard().floor()).unwrap();
     }
     builder.finish().unwrap()
 }
@@ -48,8 +51,71 @@ fn offload(replica: &mut Replica, segment: &Segment) -> bool {
         shard_id: SHARD.get(),
         outlines: segment.outlines.clone(),
         losses: 0,
+        generation: SegmentName::parse(&segment.name).unwrap().generation,
+        adopts_head: true,
     });
     replica.apply(op) == GroupOutcome::Updated(UpdateOutcome::Applied)
+}
+
+/// Returns the outlines of a shard, each with its holes.
+fn outlines(replica: &Replica) -> Vec<(StoredBatch, Vec<u32>)> {
+    let state = replica.store.0.borrow();
+    let with_holes = |record: &StoredBatch| {
+        let holes = state.holes.range(record.base..record.end());
+        let holes = holes.map(|(base, offsets)| (*base, offsets.clone()));
+        (record.clone(), outline::join_holes(record, holes.collect()))
+    };
+    let records = state
+        .batches
+        .values()
+        .filter(|record| outline::is_outline(&record.batch));
+    records.map(with_holes).collect()
+}
+
+/// Stores a segment for some adjacent outlines, and returns the command that adopts it.
+fn rewrite(replica: &Replica, objects: &mut BTreeMap<String, Bytes>, rng: &mut StdRng) -> Option<Op> {
+    let generation = replica.shard().offloaded().generation + 1;
+    let mut builder = SegmentBuilder::new(generation);
+    for (record, holes) in outlines(replica).into_iter().skip(rng.random_range(0..3)).take(4) {
+        let source = &objects[&outline::parse(&record).unwrap().object];
+        builder
+            .push_frame(record, &holes, replica.shard().floor(), source)
+            .unwrap();
+    }
+    let segment = builder.finish().unwrap()?;
+    objects.insert(segment.name, segment.content);
+    Some(Op::Rewrite(pb::Rewrite {
+        shard_id: SHARD.get(),
+        outlines: segment.outlines,
+        losses: 0,
+        generation,
+    }))
+}
+
+/// Returns the batches of an outline. A frame without a retained message is no longer stored.
+fn expand(record: &StoredBatch, objects: &BTreeMap<String, Bytes>) -> Vec<StoredBatch> {
+    let place = outline::parse(record).unwrap();
+    let frame = &objects[&place.object][place.offset as usize..][..place.length as usize];
+    if frame.is_empty() {
+        let erased = |skeleton: &StoredBatch| StoredBatch {
+            batch: erased_batch(skeleton.record_count).unwrap(),
+            ..skeleton.clone()
+        };
+        return outline::skeletons(record).unwrap().iter().map(erased).collect();
+    }
+    outline::decode_frame(record, frame).unwrap().to_vec()
+}
+
+fn recall(replica: &Replica, objects: &BTreeMap<String, Bytes>, frames: usize) -> Op {
+    let all = outlines(replica);
+    let last = &all[all.len().saturating_sub(frames)..];
+    let batches = last.iter().flat_map(|(record, _)| expand(record, objects));
+    Op::Recall(pb::Recall {
+        shard_id: SHARD.get(),
+        batches: batches.map(|batch| pb::MirroredBatch::new(batch, Vec::new())).collect(),
+        losses: 0,
+        generation: replica.shard().offloaded().generation + 1,
+    })
 }
 
 /// Returns the sequence, size and bytes of each retained message.
@@ -60,9 +126,8 @@ fn messages(replica: &Replica, objects: &BTreeMap<String, Bytes>) -> Vec<(u64, u
             outline::is_outline(&record.batch),
             replica.shard().offloaded().contains(record.base)
         );
-        if let Ok(place) = outline::parse(record) {
-            let frame = &objects[&place.object][place.offset as usize..][..place.length as usize];
-            let batches = outline::decode_frame(record, frame).unwrap();
+        if outline::is_outline(&record.batch) {
+            let batches = expand(record, objects);
             store
                 .0
                 .borrow_mut()
@@ -156,7 +221,7 @@ fn random_command(rng: &mut StdRng, time_us: u64, twin: &Replica) -> Op {
 
 #[test]
 fn random_histories_match_an_untiered_twin() {
-    let (mut adopted, mut rejected) = (0, 0);
+    let (mut adopted, mut rejected, mut replaced) = (0, 0, 0);
     for seed in 0..cases(200) {
         let rng = &mut StdRng::seed_from_u64(seed.into());
         let config = pb::ShardConfig {
@@ -180,6 +245,8 @@ fn random_histories_match_an_untiered_twin() {
         tiered.store.0.borrow_mut().quiet = true;
         twin.store.0.borrow_mut().quiet = true;
         let (mut objects, mut uploads) = (BTreeMap::new(), Vec::new());
+        let mut replacements = Vec::new();
+        let mut swept = Recoverable::of(&tiered);
         for step in 1..150 {
             let command = random_command(rng, step * 10, &twin);
             assert_eq!(
@@ -187,16 +254,33 @@ fn random_histories_match_an_untiered_twin() {
                 twin.apply(command),
                 "seed {seed}, step {step}"
             );
-            match rng.random_range(0..8) {
-                0 => uploads.extend(segment(&tiered, rng.random_range(1..12), rng.random_range(1..5))),
+            match rng.random_range(0..10) {
+                0 => {
+                    let built = segment(&tiered, rng.random_range(1..12), rng.random_range(1..5));
+                    objects.extend(built.iter().map(|built| (built.name.clone(), built.content.clone())));
+                    uploads.extend(built);
+                    swept.describe(&tiered);
+                }
                 1 | 2 => match uploads.pop() {
-                    Some(segment) if offload(&mut tiered, &segment) => {
-                        objects.insert(segment.name, segment.content);
-                        adopted += 1;
-                    }
+                    Some(segment) if offload(&mut tiered, &segment) => adopted += 1,
                     Some(_) => rejected += 1,
                     None => {}
                 },
+                // A replacement is stored first. It is adopted after other commands, or never.
+                4 if rng.random_bool(0.3) => replacements.push(recall(&tiered, &objects, rng.random_range(0..3))),
+                4 => replacements.extend(rewrite(&tiered, &mut objects, rng)),
+                5 | 6 => {
+                    let outcome = replacements.pop().map(|op| tiered.apply(op));
+                    replaced += u32::from(outcome == Some(GroupOutcome::Updated(UpdateOutcome::Applied)));
+                }
+                7 if uploads.is_empty() && replacements.is_empty() => {
+                    swept = Recoverable::of(&tiered);
+                    let needed = outlines(&tiered)
+                        .into_iter()
+                        .map(|(record, _)| outline::parse(&record).unwrap().object);
+                    let needed = Vec::from_iter(needed);
+                    objects.retain(|name, _| needed.contains(name));
+                }
                 3 => tiered.restart(),
                 _ => {}
             }
@@ -220,12 +304,15 @@ fn random_histories_match_an_untiered_twin() {
                     offloaded.map(|message| u64::from(message.1)).sum::<u64>(),
                     "seed {seed}, step {step}"
                 );
+                if step % 24 == 0 {
+                    swept.check(&objects, &found, range, &format!("seed {seed}, step {step}"));
+                }
             }
         }
     }
     assert!(
-        adopted > cases(200) * 5 && rejected > 0,
-        "{adopted} adopted, {rejected} rejected"
+        adopted > cases(200) * 5 && rejected > 0 && replaced > cases(200),
+        "{adopted} adopted, {rejected} rejected, {replaced} replaced"
     );
 }
 
@@ -302,7 +389,7 @@ fn golden_segment_is_readable() {
         ["tier-offload.bin", "tier-segment.bin"].map(|name| Bytes::from(std::fs::read(folder.join(name)).unwrap()));
     let command: pb::Offload = prost::Message::decode(command).unwrap();
     let name = outline::parse(&command.outlines[0].to_stored()).unwrap().object;
-    assert_eq!(Segment::sequences(&name), Some(1..19));
+    assert_eq!(SegmentName::parse(&name).unwrap().sequences, 1..19);
     let (mut replica, objects) = (replica(pb::ShardConfig::default()), BTreeMap::from([(name, content)]));
     (1..=6).for_each(|time_us| replica.publish(3, time_us));
     let expected = messages(&replica, &objects);
@@ -317,4 +404,20 @@ fn golden_segment_is_readable() {
         ..Default::default()
     }));
     assert_eq!(messages(&replica, &objects), expected[8..]);
+}
+
+/// Compaction can keep the rest of the first batch forever, and a restore from the tier needs it.
+#[test]
+fn first_batch_is_offloaded_although_its_first_message_is_deleted() {
+    let mut replica = replica(pb::ShardConfig::default());
+    (1..=4).for_each(|time_us| replica.publish(3, time_us));
+    replica.apply(Op::Purge(pb::Purge {
+        shard_id: SHARD.get(),
+        before_sequence: Some(2),
+        ..Default::default()
+    }));
+    let segment = segment(&replica, 4, 2).unwrap();
+    assert!(offload(&mut replica, &segment));
+    let range = replica.shard().offloaded();
+    assert_eq!((range.first, range.bytes), (1, replica.shard().bytes()));
 }

@@ -29,6 +29,7 @@ async fn seal(cluster: &TestCluster) -> pb::Seal {
 
 async fn adopt(cluster: &TestCluster, seal: pb::Seal) -> LogIndex {
     let op = pb::group_command::Op::AdoptShard(pb::AdoptShard {
+        update: None,
         shard_id: SHARD.get(),
         from_group: GROUP.get(),
         move_id: 1,
@@ -263,6 +264,7 @@ async fn sealed_shard_is_sent_after_move_is_aborted() {
     leader.add_learner(learner).await.unwrap();
     leader.wait_caught_up(learner, TIMEOUT).await.unwrap();
     let unseal = pb::group_command::Op::UnsealShard(pb::UnsealShard {
+        update: None,
         shard_id: SHARD.get(),
         move_id: 1,
     });

@@ -16,6 +16,7 @@ use crate::lab::{Lab, MAINSTEM};
 use crate::load::PublishLoad;
 use crate::mainstem::{Mainstem, STREAM, Server};
 use crate::nats::{NatsServer, is_enabled, unavailable_reason};
+use crate::paced::DiskControl;
 use crate::payload::Payloads;
 use crate::report::{Goal, Row, Rows};
 
@@ -60,6 +61,8 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (target, stretch) = (Some(Goal::RatioAtMost(2.5)), Some(Goal::RatioAtMost(1.5)));
     outcome.push(&mut rows, &row(SINGLE_PUBLISH), SINGLE_PUBLISH, target, stretch);
     outcome.push_extra(&mut rows, &row("p99"), "p99", NATS, Some(Goal::ValueBelow(15.0)));
+    outcome.push_extra(&mut rows, &row("disk-stall"), "disk-stall", NATS, None);
+    rows.note("the longest fsync of an unrelated file, a control for the p99");
     outcome.push_extra(&mut rows, &row("ack-p50"), "ack-p50", NATS, None);
     rows.note("time until the publisher's ack, a lower bound for delivery");
     outcome.push_cpu(&mut rows, name, NATS);
@@ -153,6 +156,7 @@ async fn measure(
     let payloads = Payloads::new(MESSAGE_BYTES - 8, 0);
     let (acks, mut pending_acks) = mpsc::channel(MAX_IN_FLIGHT);
     let runtime = tokio::runtime::Handle::current();
+    let control = DiskControl::start(lab)?;
     let start = Instant::now();
     let micros_since = move |due: Duration| u64::try_from(start.elapsed().saturating_sub(due).as_micros());
     // Use a dedicated thread, because the runtime's timers fire up to 2 ms late, which would count as latency.
@@ -200,6 +204,9 @@ async fn measure(
         tokio::try_join!(receiving, async { acknowledging.await? }, async { publishing.await? })?;
     if let Sender::Mainstem(publisher) = sender {
         publisher.close().await?;
+    }
+    if let Some(control) = control {
+        control.finish(&mut result)?;
     }
     result
         .extra

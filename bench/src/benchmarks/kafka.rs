@@ -4,7 +4,6 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstem_client::proto::StreamSpec;
 use mainstem_harness::kafka::{Connection, record};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
@@ -25,18 +24,18 @@ const IN_FLIGHT: u64 = 5;
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(15);
 
 /// Also returns the list of brokers.
-async fn cluster(lab: &Lab) -> Result<(Server, String)> {
+pub(super) async fn cluster(lab: &Lab, shards: u32) -> Result<(Server, String)> {
     let brokers = Vec::from_iter(free_ports(NODES)?.iter().map(|port| format!("127.0.0.1:{port}")));
     let server = Server::cluster_with(lab, NODES, None, |node| {
         vec![format!("--kafka-listen={}", brokers[node])]
     })
     .await?;
+    let (shards, replicas) = (format!("--shards={shards}"), format!("--replicas={NODES}"));
     server
-        .create_as(StreamSpec {
-            name: STREAM.into(),
-            replicas: NODES as u32,
-            ..Default::default()
-        })
+        .command(
+            lab,
+            &["stream", "create", STREAM, "--explicit-shards", &shards, &replicas],
+        )
         .await?;
     Ok((server, brokers.join(",")))
 }
@@ -63,7 +62,7 @@ pub async fn cpu(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 
 /// Publishes and reads through one protocol.
 async fn transfer(lab: &Lab, batch_bytes: usize, is_kafka: bool) -> Result<RunResult> {
-    let (server, payloads) = (cluster(lab).await?.0, Payloads::new(MESSAGE_BYTES, 0));
+    let (server, payloads) = (cluster(lab, 1).await?.0, Payloads::new(MESSAGE_BYTES, 0));
     let per_batch = (batch_bytes / (MESSAGE_BYTES + 10)) as u64;
     let batches = if lab.quick { 100_000 } else { 2_000_000 } / per_batch;
     let messages = batches * per_batch;
@@ -128,7 +127,7 @@ pub async fn failover(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         rows.note("needs kcat");
         return Ok(rows.done());
     }
-    let (mut server, brokers) = cluster(lab).await?;
+    let (mut server, brokers) = cluster(lab, 1).await?;
     let kcat = |flags: &[&str]| {
         let mut command = Command::new("kcat");
         command

@@ -1,6 +1,7 @@
 //! The list of benchmarks and their targets.
 
 mod backup;
+mod choice;
 mod compression;
 mod console;
 mod consume;
@@ -14,6 +15,7 @@ mod filter;
 mod grants;
 mod idle_consumers;
 mod kafka;
+mod kafka_peer;
 mod kv;
 mod many_streams;
 mod memory;
@@ -36,17 +38,19 @@ mod selective;
 mod shards;
 mod shared_names;
 mod spread;
+mod tier_life;
 mod tiering;
 mod unary;
+mod waits;
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use futures_util::future::BoxFuture;
 
+pub use self::choice::{Choice, WITH_CLOUD, WITH_VARIANTS, choose};
 use crate::lab::Lab;
 use crate::report::Row;
-use crate::variant::Variant;
 
 /// A benchmark. Its name must stay stable, because reports are compared by name.
 pub struct Benchmark {
@@ -161,6 +165,12 @@ pub const ALL: &[Benchmark] = &[
         about: "three replicas, Kafka produce and fetch, 128 B. Target: at most 2 x the CPU of the native sessions",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(kafka::cpu(lab, name)),
+    },
+    Benchmark {
+        name: "kafka-peer",
+        about: "librdkafka, 1 KiB on 16 partitions. Target: produce 1.3 x Kafka with fsync, consume 0.9 x Kafka",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(kafka_peer::rates(lab, name)),
     },
     Benchmark {
         name: "kafka-failover",
@@ -293,6 +303,18 @@ pub const ALL: &[Benchmark] = &[
         about: "ingest 10 GiB with 256 MiB local. Target: 1.5 GiB of disk, 512 MiB of memory, a node replaced in 15 s",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(tiering::ingesting(lab, name)),
+    },
+    Benchmark {
+        name: "tier-space",
+        about: "overwrite all keys of a tiered stream but one. Target: at most 2 bytes in the store per live byte",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(tier_life::space(lab, name)),
+    },
+    Benchmark {
+        name: "tier-restore",
+        about: "restore 10 GiB from the tier of a lost cluster. Target: 80 MiB/s, 1.5 GiB of disk, 512 MiB of memory",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(tier_life::restoring(lab, name)),
     },
     Benchmark {
         name: "compression",
@@ -529,71 +551,40 @@ pub const ALL: &[Benchmark] = &[
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(shared_names::publish_cost(lab, name)),
     },
+    Benchmark {
+        name: "partitions-100@cloud",
+        about: "librdkafka's defaults on 100 partitions at 5,000/s. Target: p99 at most 3 x the Rust client's",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(waits::partitions(lab, name)),
+    },
+    Benchmark {
+        name: "prefetch-1@cloud",
+        about: "delivery with prefetch 1 from 16 shards. Target: median at most 2.5 x that with one shard",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(waits::prefetch(lab, name)),
+    },
+    Benchmark {
+        name: "puts-2000@cloud",
+        about: "2,000 puts/s. Target: median at most 1.7 x a lone put",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(waits::puts(lab, name)),
+    },
+    Benchmark {
+        name: "beside-bulk@cloud",
+        about: "publishes beside a bulk load in the same Raft group. Target: median at most 2 x that beside a dedicated one",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(waits::beside_bulk(lab, name)),
+    },
+    Benchmark {
+        name: "gets-beside@cloud",
+        about: "gets beside publishes in the same Raft group. Target: median at most 1.3 x that beside a dedicated one",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(waits::gets_beside(lab, name)),
+    },
+    Benchmark {
+        name: "batches-128k@cloud",
+        about: "bytes written per byte published, in batches of 128 KiB at 30 MiB/s. Target: at most 1.2",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(waits::batches(lab, name)),
+    },
 ];
-
-/// The benchmarks that also run in each [`Variant`].
-pub const WITH_VARIANTS: &[&str] = &[
-    "read-128",
-    "r3-read-128",
-    "read-decoded",
-    "filter-1of1000",
-    "kv-prefix",
-    "r3-consume-128",
-    "r3-deliver",
-    "consume-unary",
-    "nats-pull",
-    "mirror-128",
-    "mirror-lag",
-    "mirror-cut",
-    "consumer-lag",
-    "backup",
-    "backup-runs",
-    "backup-latency",
-];
-
-/// One variant of a benchmark.
-pub struct Choice {
-    /// The benchmark's name with the variant's suffix.
-    pub name: String,
-    pub benchmark: &'static Benchmark,
-    pub variant: Variant,
-}
-
-/// Returns the named benchmarks and variants in list order, or all of them if `names` is empty.
-pub fn choose(names: &[String]) -> Result<Vec<Choice>> {
-    let mut choices = Vec::new();
-    for benchmark in ALL {
-        for (suffix, variant) in Variant::ALL {
-            let name = format!("{}{suffix}", benchmark.name);
-            let exists = variant == Variant::PLAIN || WITH_VARIANTS.contains(&benchmark.name);
-            if exists && (names.is_empty() || names.contains(&name)) {
-                choices.push(Choice {
-                    name,
-                    benchmark,
-                    variant,
-                });
-            }
-        }
-    }
-    for name in names {
-        if !choices.iter().any(|choice| choice.name == *name) {
-            bail!("unknown benchmark {name}; --list prints the names and variants");
-        }
-    }
-    Ok(choices)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn variants_are_chosen_by_suffix() -> Result<()> {
-        assert_eq!(choose(&[])?.len(), ALL.len() + 3 * WITH_VARIANTS.len());
-        let chosen = choose(&["backup@remote".to_owned(), "backup".to_owned()])?;
-        let variants: Vec<_> = chosen.iter().map(|choice| choice.variant).collect();
-        assert_eq!(variants, [Variant::PLAIN, Variant::REMOTE]);
-        assert!(choose(&["failover@single".to_owned()]).is_err());
-        Ok(())
-    }
-}

@@ -23,9 +23,9 @@ use crate::report::{Baseline, Goal, Row, Rows};
 
 const NODES: usize = 3;
 const STORE_LATENCY: Duration = Duration::from_millis(30);
-const MESSAGE_BYTES: usize = 1_024;
-const MESSAGES_PER_MIB: u64 = 1_024;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const MESSAGE_BYTES: usize = 1_024;
+pub(super) const MESSAGES_PER_MIB: u64 = 1_024;
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A shard keeps less than a full segment beyond its local limit.
 const SEGMENT_MIB: u64 = 8;
 const UNTIERED: &str = "untiered";
@@ -36,28 +36,53 @@ const LIVE: &str = "live";
 /// The time within which an idle node flushes its WAL. Replaying the WAL would otherwise dominate a restart.
 const WAL_FLUSH_TIME: Duration = Duration::from_secs(22);
 
-/// A cluster with a tier and the stream [`STREAM`].
-struct Tiered {
-    server: Server,
-    local_mib: Option<u64>,
+/// A bucket that is served until this value is dropped.
+pub(super) struct Store {
+    pub bucket: Bucket,
+    environment: Vec<(&'static str, String)>,
     /// The number of requests for segments.
     requests: Arc<AtomicU64>,
     is_down: Arc<AtomicBool>,
-    _store: AbortOnDropHandle<()>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Store {
+    pub async fn start() -> Result<Arc<Self>> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let environment = bucket::environment(listener.local_addr()?);
+        let (requests, is_down) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let (counter, outage) = (requests.clone(), is_down.clone());
+        let bucket = Bucket::default();
+        let serve = bucket.clone().serve(listener, move |_, key| {
+            counter.fetch_add(key.contains("/0000000").into(), Ordering::Relaxed);
+            (STORE_LATENCY, outage.load(Ordering::Relaxed).then_some(Fault::Rejected))
+        });
+        Ok(Arc::new(Self {
+            bucket,
+            environment,
+            requests,
+            is_down,
+            _task: AbortOnDropHandle::new(tokio::spawn(serve)),
+        }))
+    }
+}
+
+/// A cluster with a tier and the stream [`STREAM`].
+pub(super) struct Tiered {
+    pub server: Server,
+    pub store: Arc<Store>,
+    local_mib: Option<u64>,
 }
 
 impl Tiered {
     async fn start(lab: &Lab, local_mib: Option<u64>) -> Result<Self> {
-        let (listener, mut lab) = (TcpListener::bind("127.0.0.1:0").await?, lab.clone());
-        lab.node_env = bucket::environment(listener.local_addr()?);
-        let (requests, is_down) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
-        let (counter, outage) = (requests.clone(), is_down.clone());
-        let store = Bucket::default().serve(listener, move |_, key| {
-            counter.fetch_add(key.contains("/0000000").into(), Ordering::Relaxed);
-            (STORE_LATENCY, outage.load(Ordering::Relaxed).then_some(Fault::Rejected))
-        });
-        let _store = AbortOnDropHandle::new(tokio::spawn(store));
-        let server = Server::with_stream(&lab, NODES).await?;
+        Self::start_with(lab, Store::start().await?, NODES, local_mib).await
+    }
+
+    pub async fn start_with(lab: &Lab, store: Arc<Store>, nodes: usize, local_mib: Option<u64>) -> Result<Self> {
+        let mut lab = lab.clone();
+        lab.node_env.clone_from(&store.environment);
+        let server = Server::with_stream(&lab, nodes).await?;
         server
             .command(&lab, &["cluster", "tier", "set", bucket::LOCATION])
             .await?;
@@ -67,11 +92,25 @@ impl Tiered {
             .await?;
         Ok(Self {
             server,
+            store,
             local_mib,
-            requests,
-            is_down,
-            _store,
         })
+    }
+
+    /// Runs `work`, and returns the peak disk space and memory of a node in that time, in MiB.
+    pub async fn peaks_during(&self, work: impl Future<Output = Result<()>>) -> Result<(f64, f64)> {
+        let (mut disk, mut memory) = (0, 0);
+        let mut work = Box::pin(work);
+        loop {
+            let done = tokio::time::timeout(POLL_INTERVAL, &mut work).await.ok().transpose()?;
+            for node in self.server.nodes() {
+                disk = disk.max(disk_held_bytes(&node.data_dir())? >> 20);
+                memory = memory.max(node.process().resident_bytes()? >> 20);
+            }
+            if done.is_some() {
+                return Ok((disk as f64, memory as f64));
+            }
+        }
     }
 
     async fn wait_for_uploads(&self) -> Result<()> {
@@ -90,7 +129,7 @@ impl Tiered {
     }
 
     /// Publishes from one publisher, and waits for the uploads.
-    async fn fill(&self, mib: u64) -> Result<()> {
+    pub async fn fill(&self, mib: u64) -> Result<()> {
         self.server
             .fill(STREAM, MESSAGE_BYTES, mib * MESSAGES_PER_MIB, 1)
             .await?;
@@ -120,7 +159,7 @@ impl Tiered {
     }
 }
 
-fn rows(lab: &Lab, name: &str) -> Rows {
+pub(super) fn rows(lab: &Lab, name: &str) -> Rows {
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("replicas", NODES);
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
@@ -178,11 +217,11 @@ pub async fn reading(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     tiered.fill(stream_mib(lab)).await?;
     // The last, partial segment must not be counted.
     sleep(Duration::from_secs(2)).await;
-    tiered.requests.store(0, Ordering::Relaxed);
+    tiered.store.requests.store(0, Ordering::Relaxed);
     for n in 0..GETS {
         tiered.get(0, 1 + n * messages / 2 / GETS).await?;
     }
-    let requests = tiered.requests.load(Ordering::Relaxed) as f64 / GETS as f64;
+    let requests = tiered.store.requests.load(Ordering::Relaxed) as f64 / GETS as f64;
 
     server
         .command(
@@ -199,9 +238,9 @@ pub async fn reading(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         // The stream is much larger than a node's cache, so every replay is cold.
         rates.push(server.read(&payloads, messages).await? / MESSAGES_PER_MIB as f64);
         usual.push(tiered.publish_p99(lab.measure).await?);
-        tiered.is_down.store(true, Ordering::Relaxed);
+        tiered.store.is_down.store(true, Ordering::Relaxed);
         outage.push(tiered.publish_p99(lab.measure).await?);
-        tiered.is_down.store(false, Ordering::Relaxed);
+        tiered.store.is_down.store(false, Ordering::Relaxed);
         for (stream, values) in [(STREAM, &mut replay), (UNTIERED, &mut local_replay)] {
             let replays = AbortOnDropHandle::new(tokio::spawn(replay_forever(server.client().await?, stream)));
             values.push(tiered.publish_p99(lab.measure).await?);
@@ -261,27 +300,15 @@ pub async fn ingesting(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     tiered.fill(local_mib + tenth_mib).await?;
     let before = restarts(lab, &mut tiered).await?;
 
-    let (begin, mut disk, mut memory) = (Instant::now(), 0, 0);
-    let mut fill = Box::pin(tiered.fill(9 * tenth_mib));
-    while tokio::time::timeout(POLL_INTERVAL, &mut fill)
-        .await
-        .ok()
-        .transpose()?
-        .is_none()
-    {
-        for node in tiered.server.nodes() {
-            disk = disk.max(disk_held_bytes(&node.data_dir())? >> 20);
-            memory = memory.max(node.process().resident_bytes()? >> 20);
-        }
-    }
-    drop(fill);
+    let begin = Instant::now();
+    let (disk, memory) = tiered.peaks_during(tiered.fill(9 * tenth_mib)).await?;
     let rate = (9 * tenth_mib) as f64 / begin.elapsed().as_secs_f64();
     let after = restarts(lab, &mut tiered).await?;
 
     rows.push(name, "MiB/s", &[rate], None, None, None);
     for (suffix, unit, value, limit) in [
-        ("disk", "MiB", disk as f64, 1_536.0),
-        ("memory", "MiB", memory as f64, 512.0),
+        ("disk", "MiB", disk, 1_536.0),
+        ("memory", "MiB", memory, 512.0),
         ("replace", "s", replace_node(lab, &mut tiered).await?, 15.0),
     ] {
         rows.push(

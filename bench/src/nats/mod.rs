@@ -18,6 +18,7 @@ use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::sync::OnceCell;
 
+use crate::cloud::Relay;
 use crate::compare::RunResult;
 use crate::lab::Lab;
 use crate::load::{PublishLoad, System};
@@ -132,6 +133,7 @@ pub struct NatsServer {
     region: Option<&'static str>,
     /// Index of the node that clients connect to.
     preferred: usize,
+    relays: Vec<Relay>,
 }
 
 /// A node's cluster configuration.
@@ -140,6 +142,8 @@ pub struct ClusterMember<'a> {
     /// Route ports of all nodes.
     pub peers: &'a [u16],
     pub own: usize,
+    /// The relays to those ports, if any.
+    pub relays: &'a [Relay],
     /// Additional configuration lines.
     pub extra_config: String,
 }
@@ -168,17 +172,18 @@ impl NatsNode {
             cluster,
             peers,
             own,
+            relays,
             extra_config: more,
         }) = place
         {
             let port = peers[*own];
-            let routes: Vec<_> = peers
-                .iter()
-                .map(|port| format!("\"nats-route://127.0.0.1:{port}\""))
-                .collect();
+            let reached = |node: usize| relays.get(node).map_or(peers[node], |relay| relay.port);
+            let routes =
+                Vec::from_iter((0..peers.len()).map(|node| format!("\"nats-route://127.0.0.1:{}\"", reached(node))));
+            let advertised = reached(*own);
             config += &format!(
                 "server_name: {cluster}{own}\ncluster {{\n  name: {cluster}\n  listen: \"127.0.0.1:{port}\"\n  \
-                 routes: [{}]\n}}\n{more}",
+                 advertise: \"127.0.0.1:{advertised}\"\n  routes: [{}]\n}}\n{more}",
                 routes.join(", ")
             );
         }
@@ -186,7 +191,7 @@ impl NatsNode {
         std::fs::write(&config_path, config)?;
         let mut command = Command::new(&binary.path);
         command.arg("--config").arg(&config_path);
-        let process = Process::start(command, dir.path())?;
+        let process = Process::start_with(command, dir.path(), lab.fsync())?;
         Ok(Self { process, dir })
     }
 
@@ -216,16 +221,20 @@ impl NatsServer {
             1 => Vec::new(),
             _ => free_ports(nodes)?,
         };
+        let relays = lab.relays(peers.iter().copied())?;
         let launched = (0..nodes).map(|own| {
             let place = ClusterMember {
                 cluster: "n",
                 peers: &peers,
                 own,
+                relays: &relays,
                 extra_config: String::new(),
             };
             NatsNode::launch(binary, lab, sync_always, (nodes > 1).then_some(&place))
         });
-        Self::from_nodes(launched.collect::<Result<_>>()?, None).await
+        let mut server = Self::from_nodes(launched.collect::<Result<_>>()?, None).await?;
+        server.relays = relays;
+        Ok(server)
     }
 
     /// Waits until the nodes are ready. `region` names their cluster if there are several.
@@ -242,6 +251,7 @@ impl NatsServer {
             nodes,
             region,
             preferred: 0,
+            relays: Vec::new(),
         })
     }
 
@@ -264,6 +274,7 @@ impl NatsServer {
             .collect::<Option<_>>()
             .context("a node has no NATS listener")?;
         Ok(Self {
+            relays: Vec::new(),
             preferred: server.relay().unwrap_or(0),
             processes: Processes::Mainstem(server),
             nodes,

@@ -122,6 +122,7 @@ async fn start(lab: &Lab) -> Result<(Gate, [NatsServer; 2])> {
         let own = region * NODES..(region + 1) * NODES;
         let nodes = own.clone().map(|node| {
             let place = ClusterMember {
+                relays: &[],
                 cluster: name,
                 peers: &routes[own.clone()],
                 own: node - own.start,

@@ -8,12 +8,11 @@ use serde_json::json;
 use super::show::{self, GrantJson, mode_name};
 use crate::client::Client;
 use crate::client::proto::{AccessMode, Denial, GetAccessReportResponse};
+use crate::connect::DEFAULT_NAMESPACE;
 use crate::connect::{Connect, Globals};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
 use crate::units::{show_count, show_quantity, show_time_s};
-
-const DEFAULT_NAMESPACE: &str = "default";
 
 #[derive(Debug, Args)]
 pub(super) struct ReportArgs {

@@ -15,10 +15,11 @@ use clap::Args;
 pub use self::export::ExportArgs;
 use self::file::File;
 use self::plan::Planner;
+use self::step::{Kind, Step};
 use crate::confirm::confirm;
 use crate::connect::{Connect, Globals};
-use crate::failure::Failure;
-use crate::output;
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format, FormatArg};
 use crate::units::show_quantity;
 
 /// Create or update the streams, consumers, buckets, roles and grants in a file
@@ -29,9 +30,15 @@ pub struct ApplyArgs {
     /// Show the changes without making them
     #[arg(long)]
     dry_run: bool,
+    /// With --dry-run, exit with 10 if there is a change to make
+    #[arg(long, requires = "dry_run")]
+    exit_code: bool,
     /// Also delete what the file omits
     #[arg(long)]
     prune: bool,
+    /// Like --prune, but only for these kinds, separated by commas
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', conflicts_with = "prune")]
+    prune_only: Vec<Kind>,
     /// Allow new limits and filters to delete messages
     #[arg(long)]
     shrink: bool,
@@ -39,24 +46,54 @@ pub struct ApplyArgs {
     #[arg(long, short = 'y')]
     yes: bool,
     #[command(flatten)]
+    format: FormatArg,
+    #[command(flatten)]
     connect: Connect,
+}
+
+/// Fails if the `current` plan no longer has one of the `confirmed` removals.
+fn check_still_planned(confirmed: &[Step], current: &[Step]) -> Result<(), Failure> {
+    let is_planned = |step: &Step| {
+        current
+            .iter()
+            .any(|other| other.is_removal() && other.target == step.target)
+    };
+    match confirmed.iter().find(|step| step.is_removal() && !is_planned(step)) {
+        None => Ok(()),
+        Some(step) => {
+            let message = format!("{} changed during the confirmation; nothing was changed", step.target);
+            Err(Failure::new(Exit::Failed, message).hint("run the command again"))
+        }
+    }
 }
 
 impl ApplyArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let file = File::read(&self.file)?;
         let client = self.connect.client(globals)?;
-        let mut steps = Planner::plan(&client, &file, self.connect.namespace(globals)?).await?;
-        let planned = steps.len();
-        steps.retain(|step| self.prune || !step.is_removal());
-        steps.iter().try_for_each(output::line)?;
-        if planned > steps.len() {
-            let kept = show_quantity((planned - steps.len()) as u64, "item");
+        let steps = Planner::plan(&client, &file, self.connect.namespace(globals)?).await?;
+        let is_selected = |step: &Step| self.prune || !step.is_removal() || self.prune_only.contains(&step.kind());
+        let (steps, kept): (Vec<_>, Vec<_>) = steps.into_iter().partition(is_selected);
+        match self.format.format {
+            Format::Table => steps.iter().try_for_each(output::line)?,
+            Format::Json => output::json(&serde_json::json!({
+                "changes": Vec::from_iter(steps.iter().map(Step::to_json)),
+                "kept": Vec::from_iter(kept.iter().map(Step::to_json)),
+            }))?,
+        }
+        if !kept.is_empty() {
+            let kept = show_quantity(kept.len() as u64, "item");
             output::status(format!(
                 "kept {kept} that the file omits; list the deletions with --prune --dry-run"
             ));
         }
         let changes = show_quantity(steps.len() as u64, "change");
+        if self.exit_code && !steps.is_empty() {
+            return Err(Failure::new(
+                Exit::Unhealthy,
+                format!("the cluster differs from the file: {changes} to make"),
+            ));
+        }
         if self.dry_run {
             output::status(format!("{changes} to make"));
             return Ok(());
@@ -78,6 +115,10 @@ impl ApplyArgs {
                 self.yes,
                 &format!("Make {changes} in namespace {namespace}, including the deletions above?"),
             )?;
+            if !self.yes {
+                // A program may have taken a lock while the prompt was open.
+                check_still_planned(&steps, &Planner::plan(&client, &file, namespace).await?)?;
+            }
         }
         for (done, step) in steps.into_iter().enumerate() {
             let context = format!("stopped at {} after {done} of {changes}", step.target);

@@ -2,17 +2,27 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::kv::format::LockValue;
+use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
+use mainstem_protocol::wire::losses::Loss;
+
 use super::file::{File, Key, Named, Settings};
 use super::settings::{Spec, bucket_of};
 use super::step::{Action, Step};
 use crate::client::model::subject::texts_overlap;
 use crate::client::proto::{self, ConsumerSpec, Stream, StreamSpec};
-use crate::client::{BucketSettings, Client};
+use crate::client::{BucketSettings, Client, Start};
 use crate::consumer::spec::keeps_subjects;
 use crate::failure::Failure;
-use crate::stream::losses;
+use crate::lock::DEFAULT_LOCK_BUCKET;
+use crate::output;
+use crate::stream::losses::Losses;
 use crate::suggest::typo_distance;
 use crate::units::show_quantity;
+
+const OBJECT_STORE_PREFIX: &str = "OBJ_";
+/// Number of each shard's newest values that are searched for a lock.
+const SEARCHED_VALUES: u64 = 10_000;
 
 pub(super) struct Planner<'a> {
     pub client: &'a Client,
@@ -259,6 +269,18 @@ impl<'a> Planner<'a> {
                 format!("the cluster has only {}", show_quantity(nodes as u64, "node")),
             ));
         }
+        for (name, option) in stored
+            .options()
+            .filter(|(_, option)| option.path.starts_with("limits.max_"))
+        {
+            let is_set = stored.get(option) != StreamSpec::default().get(option);
+            if is_set && current.is_some() && !settings.contains_key(name) {
+                let value = stored.get(option);
+                output::status(format_args!(
+                    "{target} keeps {name} = {value}, which the file omits; \"none\" removes it"
+                ));
+            }
+        }
         match current {
             None => _ = self.add(target, details, Action::CreateStream(Box::new(requested))),
             Some(_) if paths.is_empty() => {}
@@ -269,7 +291,14 @@ impl<'a> Planner<'a> {
                 ));
             }
             Some(current) => {
-                let loss = losses::describe(self.client, stored.clone(), paths.clone()).await?;
+                let mut losses = Losses::estimate(self.client, &stored, &paths).await?;
+                // Released scripts enable TTLs without `--shrink`.
+                if losses.take_if(|losses| losses.kinds == [Loss::Expired]).is_some() {
+                    output::warning(format_args!(
+                        "{target}: stored messages whose TTL has expired are deleted"
+                    ));
+                }
+                let loss = losses.map(|losses| losses.count());
                 let stream = Box::new(Stream {
                     spec: Some(stored.clone()),
                     ..current.clone()
@@ -345,6 +374,35 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Describes a stream if it is of a kind that programs create for themselves.
+    async fn kind_owned_by_programs(&self, spec: &StreamSpec) -> Result<Option<&'static str>, Failure> {
+        Ok(match bucket_of(spec) {
+            _ if spec.explicit_shards => Some("a Kafka topic"),
+            _ if spec.name.starts_with(OBJECT_STORE_PREFIX) => Some("a NATS object store"),
+            _ if spec.metadata.contains_key(CONFIG_KEY) => Some("managed by NATS clients"),
+            Some(bucket) if bucket == DEFAULT_LOCK_BUCKET || self.has_locks(spec).await? => Some("used for locks"),
+            Some(_) | None => None,
+        })
+    }
+
+    /// Returns whether one of a bucket's newest values is a lock. A holder renews its lock continually.
+    async fn has_locks(&self, spec: &StreamSpec) -> Result<bool, Failure> {
+        let reader = self.client.reader(&spec.name).from(Start::Last(SEARCHED_VALUES));
+        let mut reader = match reader.stop_at_tail().open().await {
+            Err(error) if error.is_access_denied() => return Ok(false),
+            reader => reader?,
+        };
+        while let Some(batch) = reader.next_batch().await? {
+            if (&batch)
+                .into_iter()
+                .any(|(_, message)| LockValue::decode(message.payload).is_some())
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn plan_removals(&mut self, omitted: Vec<&StreamSpec>) -> Result<(), Failure> {
         let sections = &self.file.sections;
         for spec in omitted {
@@ -353,7 +411,16 @@ impl<'a> Planner<'a> {
             } else {
                 &sections.streams
             };
-            if section.is_some() {
+            if section.is_none() {
+                continue;
+            }
+            if let Some(kind) = self.kind_owned_by_programs(spec).await? {
+                output::status(format_args!(
+                    "{} is {kind}, so --prune spares it; `mainstem stream rm {}` removes it",
+                    target_of(spec),
+                    spec.name
+                ));
+            } else {
                 let stream = self.client.get_stream(&spec.name).await?;
                 let messages = show_quantity(stream.shards.iter().map(|shard| shard.messages).sum(), "message");
                 self.add(target_of(spec), Vec::new(), Action::DeleteStream(Box::new(stream)))

@@ -10,6 +10,7 @@ use crate::client::model::limits::ACK_PENDING_MAX;
 use crate::client::model::micros;
 use crate::client::proto::{self, ConsumerSpec, StreamSpec, partitioning::By, start_position::At};
 use crate::client::wire::options::{CONSUMER, STREAM, Slot, SpecOption, Unit, Value};
+use crate::client::wire::topics::IMPORTED_ENDS;
 use crate::client::{BucketName, EXPIRE_DELETE_MARKERS};
 use crate::consumer::spec::limit;
 use crate::stream::spec as flags;
@@ -104,7 +105,12 @@ impl Spec for StreamSpec {
             "duplicate_ids_max" => self.duplicate_ids_max = number(value, units::count)?,
             "first_sequence" => self.first_sequence = number(value, units::count)?.unwrap_or(0),
             "metadata" => self.metadata.append(&mut value.clone().try_into()?),
-            "kafka_config" => self.kafka_config = value.clone().try_into()?,
+            "kafka_config" => {
+                let imported = self.kafka_config.remove_entry(IMPORTED_ENDS);
+                self.kafka_config = value.clone().try_into()?;
+                self.kafka_config.remove(IMPORTED_ENDS);
+                self.kafka_config.extend(imported);
+            }
             "max_per_subject" if bucket_of(self).is_some() => {
                 let history = number(value, units::count)?;
                 let is_valid = |history: &u32| (1..=64).contains(history) || *history == self.max_per_subject;
@@ -152,6 +158,15 @@ impl Spec for StreamSpec {
 
     fn slot(specs: &mut proto::Specs) -> &mut Option<Self> {
         &mut specs.stream
+    }
+
+    fn get(&self, option: &SpecOption<Self>) -> Toml {
+        let mut value = to_toml(option.value(self));
+        // The ends of an import describe this stream's messages, so they do not apply to another stream.
+        if let ("kafka_config", Some(entries)) = (option.path, value.as_table_mut()) {
+            entries.remove(IMPORTED_ENDS);
+        }
+        value
     }
 }
 

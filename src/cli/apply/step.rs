@@ -2,12 +2,13 @@
 
 use std::fmt;
 
+use super::settings::bucket_of;
 use crate::access::{Change, check_propagation};
 use crate::client::{Client, proto};
 use crate::failure::Failure;
 use crate::output;
 use crate::stream::messages::explain_unmatched_filters;
-use crate::stream::warnings::about_sources;
+use crate::stream::warnings::{about_replicas, about_sources};
 
 pub(super) enum Action {
     CreateStream(Box<proto::StreamSpec>),
@@ -24,6 +25,16 @@ pub(super) enum Action {
     UpdateUser(proto::UpdateUserRequest),
 }
 
+/// The kinds of objects that `--prune-only` selects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Kind {
+    Streams,
+    Buckets,
+    Consumers,
+    Roles,
+    Grants,
+}
+
 pub(super) struct Step {
     /// The kind and the name, such as `stream orders`.
     pub target: String,
@@ -38,13 +49,38 @@ impl Step {
     pub fn is_removal(&self) -> bool {
         self.action.sign() == '-'
     }
+
+    pub fn kind(&self) -> Kind {
+        let of_stream =
+            |spec: Option<&proto::StreamSpec>| spec.and_then(bucket_of).map_or(Kind::Streams, |_| Kind::Buckets);
+        match &self.action {
+            Action::CreateStream(spec) => of_stream(Some(spec)),
+            Action::UpdateStream(stream, _) | Action::DeleteStream(stream) => of_stream(stream.spec.as_ref()),
+            Action::CreateConsumer(_) | Action::UpdateConsumer(..) | Action::DeleteConsumer(_) => Kind::Consumers,
+            Action::CreateRole(_) | Action::DeleteRole(_) => Kind::Roles,
+            Action::UpdateRole(_) | Action::CreateUser(_) | Action::UpdateUser(_) => Kind::Grants,
+        }
+    }
+
+    pub fn to_json(&self) -> serde_json::Value {
+        let action = match self.shown_sign() {
+            '+' => "create",
+            '-' => "delete",
+            _ => "update",
+        };
+        serde_json::json!({ "action": action, "target": self.target, "details": self.details, "deletes": self.loss })
+    }
+
+    fn shown_sign(&self) -> char {
+        // An edit that removes grants leaves its role or user in place.
+        let is_edit = matches!(self.action, Action::UpdateRole(_) | Action::UpdateUser(_));
+        if is_edit { '~' } else { self.action.sign() }
+    }
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // An edit that removes grants leaves its role or user in place.
-        let is_edit = matches!(self.action, Action::UpdateRole(_) | Action::UpdateUser(_));
-        write!(f, "{} {}", if is_edit { '~' } else { self.action.sign() }, self.target)?;
+        write!(f, "{} {}", self.shown_sign(), self.target)?;
         let loss = self.loss.as_ref().map(|loss| format!("deletes {loss}"));
         self.details
             .iter()
@@ -80,7 +116,9 @@ impl Action {
         match self {
             Self::CreateStream(spec) => {
                 about_sources(client, &spec.sources).await;
+                let name = spec.name.clone();
                 client.create_stream(*spec).await?;
+                about_replicas(client, &name).await;
             }
             Self::UpdateStream(stream, paths) => {
                 let client = client.meaning(&stream);

@@ -40,7 +40,7 @@ impl From<Error> for Failure {
             ),
             Error::Setup(SetupError::InsecureEndpoint) => failure(Exit::Usage)
                 .hint("use an https:// endpoint, or set AWS_ALLOW_HTTP=true if you trust the network"),
-            Error::InvalidName | Error::Setup(_) | Error::Open(..) => failure(Exit::Usage),
+            Error::InvalidName | Error::Setup(_) => failure(Exit::Usage),
             Error::NoDirectory(_) => failure(Exit::NotFound),
             Error::NoMatch(_) | Error::NoStreams(_) => {
                 failure(Exit::NotFound).hint("`mainstem stream ls` lists the streams")

@@ -3,7 +3,7 @@
 mod failure;
 mod list;
 mod prune;
-mod restore;
+pub(crate) mod restore;
 mod run;
 mod selection;
 mod users;

@@ -148,7 +148,7 @@ impl RestoreArgs {
                     let mut warnings = warnings(plan, &restored);
                     warnings.extend(adapt_compaction(&client, plan, &restored).await);
                     describe(&restored, &warnings);
-                    warn_of_disabled_settings(plan, &restored);
+                    warn_of_settings(plan, &restored);
                     report.streams.push(StreamReport { restored, warnings });
                 }
                 Err(error) => {
@@ -259,7 +259,7 @@ fn describe(restored: &RestoredStream, warnings: &[String]) {
     }
 }
 
-fn warn_of_disabled_settings(plan: &StreamPlan, restored: &RestoredStream) {
+fn warn_of_settings(plan: &StreamPlan, restored: &RestoredStream) {
     let (name, spec) = (qualified(&restored.namespace, &restored.stream), &plan.spec);
     if !spec.sources.is_empty() {
         output::warning(format_args!(
@@ -267,8 +267,14 @@ fn warn_of_disabled_settings(plan: &StreamPlan, restored: &RestoredStream) {
              from an earlier release's run, messages can be copied twice and a NATS mirror can stop"
         ));
     }
+    warn_of_disabled_settings(&restored.namespace, &restored.stream, spec, &restored.disabled_settings);
+}
+
+/// Shows the command that gives a restored stream the settings of `spec` that `paths` name.
+pub(crate) fn warn_of_disabled_settings(namespace: &str, stream: &str, spec: &StreamSpec, paths: &[String]) {
+    let name = qualified(namespace, stream);
     let duration = |us: Option<u64>| show_duration_us(us.unwrap_or(0)).replace(' ', "");
-    let flags = restored.disabled_settings.iter().map(|path| match path.as_str() {
+    let flags = paths.iter().map(|path| match path.as_str() {
         "limits.max_age_us" => format!("--max-age {}", duration(spec.limits.and_then(|l| l.max_age_us))),
         "delete_marker_ttl_us" => format!("--delete-marker-ttl {}", duration(spec.delete_marker_ttl_us)),
         "sources" => {
@@ -280,14 +286,12 @@ fn warn_of_disabled_settings(plan: &StreamPlan, restored: &RestoredStream) {
         }
         path => format!("--{}", path.replace('_', "-")),
     });
-    if !restored.disabled_settings.is_empty() {
+    if !paths.is_empty() {
         output::warning(format_args!(
             "{name}: settings that could delete or add messages at once are disabled. Applications that declare the \
              stream with them fail with STREAM_DIFFERS until you run `mainstem \
-             stream edit {} {} --namespace {}`",
-            restored.stream,
+             stream edit {stream} {} --namespace {namespace}`",
             Vec::from_iter(flags).join(" "),
-            restored.namespace,
         ));
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::{is_transient, json, show};
-use crate::client::proto::{GetReportResponse, Problem, ProblemKind};
+use crate::client::proto::{GetReportResponse, NodeState, Problem, ProblemKind};
 use crate::client::{Client, ClientError};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -65,6 +65,24 @@ fn hint(problems: &[Problem]) -> &'static str {
     }
 }
 
+/// The number of voters with which the catalog survives the loss of a node.
+const VOTERS_MIN: u32 = 3;
+
+/// Returns whether the catalog has yet to promote nodes that have just joined.
+async fn awaits_voters(client: &Client, report: &GetReportResponse) -> bool {
+    if report.meta.as_ref().is_none_or(|meta| meta.voters >= VOTERS_MIN) {
+        return false;
+    }
+    let (Ok(nodes), Ok(settings)) = (client.nodes(false).await, client.settings().await) else {
+        return false;
+    };
+    let candidates = nodes
+        .iter()
+        .filter(|node| node.live && node.state() == NodeState::Active);
+    let allowed = settings.settings.and_then(|settings| settings.meta_voters_max);
+    candidates.count() >= VOTERS_MIN as usize && allowed.is_none_or(|voters| voters >= VOTERS_MIN)
+}
+
 /// Time that a check gets even if `--within` ends sooner. A server waits 2 s for the reports of the other nodes.
 const CHECK_TIME_MIN: Duration = Duration::from_secs(3);
 
@@ -94,7 +112,8 @@ impl HealthArgs {
                     if self.ignore_backups {
                         report.problems.retain(|problem| !is_about_backups(problem));
                     }
-                    let (healthy, text) = self.describe(&report);
+                    let is_forming = waits && self.nodes >= Some(VOTERS_MIN) && awaits_voters(client, &report).await;
+                    let (healthy, text) = self.describe(&report, is_forming);
                     (healthy, text, hint(&report.problems))
                 }
                 // A server that is starting, or has no leader at the moment, is not healthy yet.
@@ -118,10 +137,10 @@ impl HealthArgs {
         }
     }
 
-    fn describe(&self, report: &GetReportResponse) -> (bool, String) {
+    fn describe(&self, report: &GetReportResponse, is_forming: bool) -> (bool, String) {
         let live = report.summary.as_ref().map_or(0, |s| s.live_nodes);
         let enough = self.nodes.is_none_or(|nodes| live >= nodes);
-        let healthy = report.problems.is_empty() && enough;
+        let healthy = report.problems.is_empty() && enough && !is_forming;
         let text = match self.format.format {
             Format::Json => format!("{}\n", output::json_text(&json::health_json(report, healthy))),
             Format::Table => show::health(report, healthy),

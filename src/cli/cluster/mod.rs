@@ -5,6 +5,7 @@ mod events;
 mod health;
 mod json;
 mod nodes;
+mod recover;
 mod report;
 mod settings;
 mod show;
@@ -63,6 +64,7 @@ enum ClusterCommand {
     Upgrade(upgrade::UpgradeArgs),
     Verify(verify::VerifyArgs),
     AcceptLoss(verify::AcceptLossArgs),
+    Recover(recover::RecoverArgs),
     /// Manage the object store to which streams offload old messages
     #[command(subcommand)]
     Tier(tier::TierCommand),
@@ -104,7 +106,8 @@ impl ClusterArgs {
             ClusterCommand::Set(args) => args.run(&client).await,
             ClusterCommand::Verify(args) => args.run(&client).await,
             ClusterCommand::AcceptLoss(args) => args.run(&client).await,
-            ClusterCommand::Tier(command) => command.run(&client).await,
+            ClusterCommand::Recover(args) => args.run(&client).await,
+            ClusterCommand::Tier(command) => command.run(&client, &self.connect.namespace(globals)?).await,
             ClusterCommand::Upgrade(args) => args.run(&client).await,
         }
     }

@@ -338,8 +338,29 @@ pub(super) fn report(
     if !planned.actions.is_empty() {
         page.push_str(&format!("\n{}\n", plan(planned)));
     }
+    page.push_str(&unreplicated(report));
     page.push_str(&problems(&report.problems));
     page
+}
+
+/// Lists the streams that have one replica in a cluster that could hold three.
+fn unreplicated(report: &GetReportResponse) -> String {
+    // The number of voters is no guide, because it changes while a replica moves.
+    let is_single = |shard: &&ShardReport| shard.replicas_wanted == 1;
+    let name = |shard: &ShardReport| match shard.namespace.as_str() {
+        "default" => shard.stream.clone(),
+        namespace => format!("{namespace}/{}", shard.stream),
+    };
+    let mut names: Vec<String> = report.shards.iter().filter(is_single).map(name).collect();
+    names.dedup();
+    if names.is_empty() || report.summary.unwrap_or_default().nodes < 3 {
+        return String::new();
+    }
+    let line = format!(
+        "streams with one replica, which the loss of a disk would lose: {}",
+        names.join(", ")
+    );
+    format!("\n{}\n", output::wrapped(&line))
 }
 
 fn problems(problems: &[Problem]) -> String {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::show::{skipped, totals};
-use crate::client::proto::{Consumer, ConsumerShard};
+use crate::client::proto::{Consumer, ConsumerShard, PendingMessage};
 use crate::client::wire::options::CONSUMER;
 use crate::stream::json::options_json;
 
@@ -67,6 +67,28 @@ struct ShardJson {
     backlog: Option<u64>,
     backlog_is_upper_bound: bool,
     skipped: u64,
+    oldest_pending: Vec<PendingJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct PendingJson {
+    sequence: u64,
+    attempts: u32,
+    since_us: u64,
+    held: bool,
+    due_us: u64,
+    last_error: String,
+}
+
+fn pending_json(message: &PendingMessage) -> PendingJson {
+    PendingJson {
+        sequence: message.sequence,
+        attempts: message.attempts,
+        since_us: message.since_us,
+        held: message.is_held,
+        due_us: message.due_us,
+        last_error: message.last_error.clone(),
+    }
 }
 
 fn shard_json(shard: &ConsumerShard) -> ShardJson {
@@ -86,5 +108,6 @@ fn shard_json(shard: &ConsumerShard) -> ShardJson {
         backlog: shard.backlog,
         backlog_is_upper_bound: shard.backlog_is_upper_bound,
         skipped: shard.skipped,
+        oldest_pending: shard.oldest_pending.iter().map(pending_json).collect(),
     }
 }

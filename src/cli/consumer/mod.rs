@@ -1,6 +1,7 @@
 //! `mainstem consumer`.
 
 mod json;
+mod pending;
 mod show;
 pub(crate) mod spec;
 
@@ -105,6 +106,22 @@ enum ConsumerCommand {
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
+    /// Redeliver a pending message without waiting for its delay or ack wait
+    Retry {
+        #[command(flatten)]
+        which: ConsumerRef,
+        /// A message that `consumer info` lists, as SHARD:SEQUENCE
+        #[arg(value_parser = units::position)]
+        message: Position,
+    },
+    /// Make a pending message a dead letter
+    Skip {
+        #[command(flatten)]
+        which: ConsumerRef,
+        /// A message that `consumer info` lists, as SHARD:SEQUENCE
+        #[arg(value_parser = units::position)]
+        message: Position,
+    },
     /// Manage dead letters: messages that reached the delivery limit or that a client terminated
     #[command(subcommand)]
     Dlq(DlqCommand),
@@ -175,11 +192,10 @@ fn all_found(named: u64, settled: u64) -> Result<(), Failure> {
 
 async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -> Result<(), Failure> {
     let mut after = None;
-    let spec = client
-        .get_consumer(&which.stream, &which.name)
-        .await
-        .ok()
-        .and_then(|consumer| consumer.spec);
+    let spec = match client.get_consumer(&which.stream, &which.name).await {
+        Err(error) if error.is_unavailable() => return Err(error.into()),
+        found => found.ok().and_then(|consumer| consumer.spec),
+    };
     let max_deliver = spec.unwrap_or_default().max_deliver;
     loop {
         let page = client.dead_letters(&which.stream, &which.name, after).await?;
@@ -302,6 +318,9 @@ impl ConsumerArgs {
             ConsumerCommand::Info { which, format } => {
                 let consumer = client.get_consumer(&which.stream, &which.name).await?;
                 show(&consumer, format.format, now)?;
+                if format.format == Format::Table {
+                    pending::show(&client, &consumer, now).await?;
+                }
                 let filters = consumer.spec.unwrap_or_default().filters;
                 note_scheduled(&client, &which.stream, &filters, format.format).await;
                 Ok(())
@@ -374,6 +393,14 @@ impl ConsumerArgs {
                 };
                 let consumer = client.reset_consumer(&which.stream, &which.name, start).await?;
                 show(&consumer, Format::Table, now)
+            }
+            ConsumerCommand::Retry { which, message } => {
+                let at = positions(&client, &which.stream, &[message]).await?[0];
+                pending::retry(&client, &which.stream, &which.name, at).await
+            }
+            ConsumerCommand::Skip { which, message } => {
+                let at = positions(&client, &which.stream, &[message]).await?[0];
+                pending::skip(&client, &which.stream, &which.name, at).await
             }
             ConsumerCommand::Dlq(DlqCommand::Ls { which, jsonl }) => print_dead_letters(&client, &which, jsonl).await,
             ConsumerCommand::Dlq(DlqCommand::Replay { which, letters }) => {

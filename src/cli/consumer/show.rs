@@ -120,7 +120,7 @@ pub(super) fn list(consumers: &[Consumer], with_streams: bool, format: Format, n
         let state = match (silent, paused_until(&spec, now_us)) {
             (1.., _) => format!("no response from {silent} of {} shards", consumer.shards.len()),
             (0, Some(until)) => format!("paused until {}", until_text(until)),
-            (0, None) => "active".to_owned(),
+            (0, None) => super::pending::state(consumer, now_us).to_owned(),
         };
         table.add_row([
             if with_streams {

@@ -69,7 +69,7 @@ async fn import_each(
         names.len(),
         failed.join(", ")
     );
-    let hint =
-        dry_run_hint.unwrap_or("a partly imported stream stays unavailable until you resume its import or remove it");
+    let hint = dry_run_hint
+        .unwrap_or("if a stream was created, it stays unavailable until you resume its import or remove it");
     Err(Failure::new(Exit::Failed, message).hint(hint))
 }

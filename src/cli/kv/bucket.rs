@@ -7,11 +7,13 @@ use mainstem_protocol::feature::Feature;
 use serde::Serialize;
 
 use super::failure;
+use crate::client::model::micros;
 use crate::client::proto::{Stream, StreamSpec};
 use crate::client::{BucketSettings, Client, EXPIRE_DELETE_MARKERS, StreamConfig};
 use crate::confirm::confirm;
 use crate::failure::Failure;
 use crate::output::{self, Format};
+use crate::stream::losses::Losses;
 use crate::units::{self, show_count, show_duration_us, show_size, show_time_us};
 
 /// The shortest `--max-age` and `--marker-ttl` that the server accepts.
@@ -139,12 +141,14 @@ impl CreateArgs {
             marker_ttl: self.marker_ttl,
             max_value_bytes: self.max_value_size.filter(|size| *size > 0),
         };
-        let duplicate = crate::stream::warnings::for_duplicate(client, &settings.stream_spec(bucket).name).await;
+        let name = settings.stream_spec(bucket).name;
+        let duplicate = crate::stream::warnings::for_duplicate(client, &name).await;
         let error = match client.create_bucket(bucket, settings.clone()).await {
             Ok(()) => {
                 if let Some(warning) = duplicate {
                     output::warning(warning);
                 }
+                crate::stream::warnings::about_replicas(client, &name).await;
                 return output::line(format!("bucket {bucket} is ready"));
             }
             Err(error) if error.reason == "STREAM_DIFFERS" => error,
@@ -198,7 +202,11 @@ impl EditArgs {
         if let Some(level) = self.durability {
             config = config.durability(level.into());
         }
+        let mut losses = None;
         if let Some(age) = self.max_age {
+            let mut wanted = spec.clone();
+            wanted.limits.get_or_insert_default().max_age_us = Some(micros(age));
+            losses = Losses::review(client, &wanted, &["limits.max_age_us".to_owned()], self.yes).await?;
             config = config.max_age(Some(age).filter(|age| !age.is_zero()));
         }
         if let Some(size) = self.max_value_size {
@@ -225,7 +233,9 @@ impl EditArgs {
             return Err(Failure::usage(message));
         }
         let edited = client.meaning(&stream).edit_stream(config).await;
-        show(bucket, edited.map_err(|error| failure(bucket, error))?, Format::Table)
+        let edited = edited.map_err(|error| failure(bucket, error))?;
+        losses.iter().for_each(Losses::warn_unless_asked);
+        show(bucket, edited, Format::Table)
     }
 }
 

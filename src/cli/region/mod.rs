@@ -15,6 +15,7 @@ use self::plan::{Mode, Selection};
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
+use super::output::qualified_name;
 use super::output::{self, Format, FormatArg};
 use super::units;
 use crate::client::Client;
@@ -187,14 +188,6 @@ fn qualify(namespace: &str, patterns: &[String]) -> Vec<String> {
 /// Returns a stream's name, with its namespace unless that is the default one.
 fn display_name(stream: &RegionStream) -> String {
     qualified_name(&stream.namespace, &stream.name)
-}
-
-fn qualified_name(namespace: &str, name: &str) -> String {
-    if namespace == "default" {
-        name.to_owned()
-    } else {
-        format!("{namespace}/{name}")
-    }
 }
 
 /// Returns how a linked cluster protects this cluster. Servers of earlier releases report nothing.

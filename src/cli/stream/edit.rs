@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::client::proto::{Limits, Stream, StreamSpec};
-use crate::client::wire::options::{self, STREAM};
+use crate::client::proto::{Stream, StreamSpec};
 use crate::client::{Client, ClientError};
 use crate::output::Format;
 
@@ -42,18 +41,6 @@ impl Metadata {
 }
 
 impl Edit {
-    /// Returns the limits that result from applying the edit to the current limits.
-    pub(super) fn limits(&self, now: Limits) -> Limits {
-        let mut spec = StreamSpec {
-            limits: Some(now),
-            ..StreamSpec::default()
-        };
-        for option in self.paths.iter().filter_map(|path| options::find(STREAM, path)) {
-            option.copy(&self.spec, &mut spec);
-        }
-        spec.limits.unwrap_or_default()
-    }
-
     pub(super) fn changes_limits(&self) -> bool {
         let others = [
             "max_per_subject",

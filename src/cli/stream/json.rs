@@ -140,6 +140,7 @@ struct ShardJson {
     message_ids_max: Option<u64>,
     offloaded_bytes: u64,
     waiting_bytes: u64,
+    stored_bytes: u64,
     #[serde(flatten)]
     quorum: Option<QuorumJson>,
 }
@@ -162,6 +163,7 @@ fn shard_json(shard: &Shard) -> ShardJson {
         message_ids_max: shard.message_ids_max,
         offloaded_bytes: shard.offloaded_bytes,
         waiting_bytes: shard.waiting_bytes,
+        stored_bytes: shard.stored_bytes,
         quorum: None,
     }
 }

@@ -1,152 +1,137 @@
-//! Estimates how many stored messages a stream's new limits would remove.
+//! Estimates how many stored messages an edit would delete, and tells the user.
 
-use super::edit::Edit;
+use mainstem_protocol::wire::losses::{Loss, of_edit};
+
 use crate::client::proto::get_request::By;
-use crate::client::proto::{DiscardPolicy, GetFirstAtTime, Limits, Shard, Stream};
+use crate::client::proto::{GetFirstAtTime, Shard, Stream, StreamSpec};
+use crate::client::wire::options::{self, STREAM};
 use crate::client::{Client, ClientError};
+use crate::confirm::{can_ask, confirm};
+use crate::failure::Failure;
+use crate::output;
 use crate::units::show_count;
 
 /// The messages that exceed the new limits.
 #[derive(Debug, PartialEq)]
-pub(super) struct Losses {
-    stream: String,
+pub(crate) struct Losses {
     /// The stream at the time of the estimate.
-    pub(super) counted: Stream,
+    pub counted: Stream,
+    /// The kinds of losses that affect stored messages.
+    pub kinds: Vec<Loss>,
     removed: u64,
-    /// Whether `removed` is only an upper bound, because the messages' times or subjects were not read.
+    /// Whether `removed` is only an upper bound, because the messages were not read.
     is_upper_bound: bool,
-    /// Number of messages in the stream before the edit.
-    messages: u64,
 }
 
-/// Describes the messages that an edit of these fields would remove, if there are any.
-pub(crate) async fn describe(
-    client: &Client,
-    spec: crate::client::proto::StreamSpec,
-    paths: Vec<String>,
-) -> Result<Option<String>, ClientError> {
-    let edit = Edit {
-        spec,
-        paths,
-        metadata: super::edit::Metadata::default(),
-        expected_revision: None,
-        no_wait: false,
-        within: None,
-        yes: false,
-        format: crate::output::Format::Table,
-    };
-    Ok(Losses::estimate(client, &edit).await?.map(|losses| losses.count()))
+/// The number of a shard's messages that one kind of loss affects.
+#[derive(Debug, PartialEq)]
+enum Count {
+    About(u64),
+    AtMost(u64),
 }
 
 impl Losses {
-    /// Estimates how many messages the edit would remove. Returns `None` if there are none.
-    pub(super) async fn estimate(client: &Client, edit: &Edit) -> Result<Option<Self>, ClientError> {
-        if !edit.changes_limits() {
-            return Ok(None);
+    /// Estimates how many messages an edit of the fields in `paths` would delete. Returns `None` if there are none.
+    pub async fn estimate(client: &Client, wanted: &StreamSpec, paths: &[String]) -> Result<Option<Self>, ClientError> {
+        let stream = client.get_stream(&wanted.name).await?;
+        let old = stream.spec.clone().unwrap_or_default();
+        let mut new = old.clone();
+        for option in paths.iter().filter_map(|path| options::find(STREAM, path)) {
+            option.copy(wanted, &mut new);
         }
-        let stream = client.get_stream(&edit.spec.name).await?;
-        let before = stream.spec.as_ref().and_then(|spec| spec.limits).unwrap_or_default();
-        let after = edit.limits(before);
-        let younger_than = match (before.max_age_us, after.max_age_us) {
-            (before, Some(age)) if before.is_none_or(|before| age < before) => {
-                Some(client.server_info().await?.time_us.saturating_sub(age))
+        let (mut kinds, mut is_upper_bound) = (Vec::new(), false);
+        let mut removed = vec![0; stream.shards.len()];
+        for loss in of_edit(&old, &new) {
+            for (shard, removed) in stream.shards.iter().zip(&mut removed) {
+                let count = count(client, &wanted.name, shard, loss).await?;
+                let (Count::About(number) | Count::AtMost(number)) = count;
+                if number > 0 && !kinds.contains(&loss) {
+                    kinds.push(loss);
+                }
+                is_upper_bound |= matches!(count, Count::AtMost(1..));
+                *removed = number.max(*removed);
             }
-            _ => None,
-        };
-        let compacts_sooner = compacts_sooner(&stream, edit);
-        let (mut gone, mut is_upper_bound) = (0, false);
-        for shard in &stream.shards {
-            let excess =
-                Some(excess_messages(shard, &after)).filter(|excess| *excess > excess_messages(shard, &before));
-            let expired = match younger_than {
-                Some(time_us) => match expired(client, &edit.spec.name, shard, time_us).await {
-                    Err(error) if error.is_access_denied() => {
-                        is_upper_bound = true;
-                        shard.messages
-                    }
-                    count => count?,
-                },
-                None => 0,
-            };
-            let replaced = if compacts_sooner {
-                shard.messages
-            } else {
-                excess_history(&stream, shard, edit.spec.max_per_subject)
-            };
-            is_upper_bound |= replaced > 0;
-            gone += excess.unwrap_or(0).max(expired).max(replaced);
         }
-        Ok((gone > 0).then(|| Losses {
-            stream: edit.spec.name.clone(),
-            removed: gone,
-            is_upper_bound,
-            messages: stream.shards.iter().map(|shard| shard.messages).sum(),
+        Ok((!kinds.is_empty()).then(|| Losses {
             counted: stream,
+            kinds,
+            removed: removed.iter().sum(),
+            is_upper_bound,
         }))
     }
 
-    fn count(&self) -> String {
+    /// Estimates the losses of an edit unless `yes` is set, and asks a user at a terminal to confirm them.
+    pub async fn review(
+        client: &Client,
+        wanted: &StreamSpec,
+        paths: &[String],
+        yes: bool,
+    ) -> Result<Option<Self>, Failure> {
+        if yes {
+            return Ok(None);
+        }
+        let losses = match Self::estimate(client, wanted, paths).await {
+            Err(error) if error.is_unavailable() => return Err(error.into()),
+            // The edit itself reports any other error.
+            estimated => estimated.ok().flatten(),
+        };
+        if let Some(losses) = losses.as_ref().filter(|_| can_ask()) {
+            let question = format!(
+                "The new limits remove {}. This cannot be undone. Continue?",
+                losses.describe()
+            );
+            confirm(false, &question)?;
+        }
+        Ok(losses)
+    }
+
+    /// Tells a script about the losses of an edit that was made without a prompt.
+    pub fn warn_unless_asked(&self) {
+        if !can_ask() {
+            output::warning(format_args!("the new limits remove {}", self.describe()));
+        }
+    }
+
+    pub fn count(&self) -> String {
         format!(
             "{} {} of {} messages",
             if self.is_upper_bound { "up to" } else { "about" },
             show_count(self.removed),
-            show_count(self.messages)
+            show_count(self.counted.shards.iter().map(|shard| shard.messages).sum())
         )
     }
 
-    pub(super) fn question(&self) -> String {
-        format!(
-            "The new limits remove {} from stream {}. This cannot be undone. Continue?",
-            self.count(),
-            self.stream
-        )
-    }
-
-    /// Returns the notice that replaces the prompt when there is no terminal.
-    pub(super) fn note(&self) -> String {
-        format!("the new limits remove {} from stream {}", self.count(), self.stream)
+    fn describe(&self) -> String {
+        let name = self.counted.spec.as_ref().map_or("", |spec| &spec.name);
+        format!("{} from stream {name}", self.count())
     }
 }
 
-/// Returns how many messages of a shard exceed the limits. For a size limit, assumes that all have the average size.
-fn excess_messages(shard: &Shard, limits: &Limits) -> u64 {
-    if limits.discard() == DiscardPolicy::New {
-        return 0;
-    }
-    let too_many = shard.messages.saturating_sub(limits.max_messages.unwrap_or(u64::MAX));
-    let bytes = shard.bytes.saturating_sub(limits.max_bytes.unwrap_or(u64::MAX));
-    let too_large = (u128::from(shard.messages) * u128::from(bytes)).div_ceil(u128::from(shard.bytes.max(1)));
-    too_many.max(u64::try_from(too_large).unwrap_or(u64::MAX))
-}
-
-/// Returns an upper bound on the messages that a shard loses if the limit per subject becomes `max`.
-fn excess_history(stream: &Stream, shard: &Shard, max: u32) -> u64 {
-    let before = stream.spec.as_ref().map_or(0, |spec| spec.max_per_subject);
-    if max == 0 || (1..=max).contains(&before) {
-        0
-    } else {
-        shard.messages.saturating_sub(max.into())
-    }
-}
-
-/// Returns whether the edit replaces more messages, or shortens the time for which they or delete markers are kept.
-fn compacts_sooner(stream: &Stream, edit: &Edit) -> bool {
-    let is_shorter = |before: Option<u64>, after: Option<u64>| after.is_some_and(|us| us < before.unwrap_or(u64::MAX));
-    stream.spec.as_ref().is_some_and(|before| {
-        let changes_rules = is_shorter(before.tombstone_ttl_us, edit.spec.tombstone_ttl_us)
-            || (edit.spec.compact_by_key && !before.compact_by_key);
-        // The server rejects any other attempt to enable compaction.
-        let may_enable = before.compact_by_key || edit.spec.compact_by_key;
-        let is_sooner = is_shorter(before.compact_after_us, edit.spec.compact_after_us);
-        match before.compact_after_us {
-            Some(_) => is_sooner || changes_rules,
-            None => is_sooner && may_enable,
+async fn count(client: &Client, stream: &str, shard: &Shard, loss: Loss) -> Result<Count, ClientError> {
+    Ok(match loss {
+        Loss::OlderThan(age_us) => {
+            let time_us = client.server_info().await?.time_us.saturating_sub(age_us);
+            match stored_before(client, stream, shard, time_us).await {
+                Err(error) if error.is_access_denied() => Count::AtMost(shard.messages),
+                count => Count::About(count?),
+            }
         }
+        Loss::BeyondBytes(max) => Count::About(beyond_bytes(shard, max)),
+        Loss::BeyondMessages(max) => Count::About(shard.messages.saturating_sub(max)),
+        Loss::BeyondHistory(max) => Count::AtMost(shard.messages.saturating_sub(max.into())),
+        Loss::Compacted | Loss::Expired => Count::AtMost(shard.messages),
     })
 }
 
+/// Returns how many messages of a shard exceed a size limit, if all have the average size.
+fn beyond_bytes(shard: &Shard, max: u64) -> u64 {
+    let excess = u128::from(shard.bytes.saturating_sub(max));
+    let messages = (u128::from(shard.messages) * excess).div_ceil(u128::from(shard.bytes.max(1)));
+    u64::try_from(messages).unwrap_or(u64::MAX)
+}
+
 /// Returns how many messages of a shard were stored before `time_us`.
-async fn expired(client: &Client, stream: &str, shard: &Shard, time_us: u64) -> Result<u64, ClientError> {
+async fn stored_before(client: &Client, stream: &str, shard: &Shard, time_us: u64) -> Result<u64, ClientError> {
     if shard.first_time_us.is_none_or(|first| first >= time_us) {
         return Ok(0);
     }
@@ -166,28 +151,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_over_a_limit_are_counted() {
+    fn messages_over_a_size_limit_are_counted() {
         let shard = Shard {
             messages: 1_000,
             bytes: 50_000,
             ..Shard::default()
         };
-        let over = |max_messages, max_bytes, discard: DiscardPolicy| {
-            let limits = Limits {
-                max_messages,
-                max_bytes,
-                discard: discard.into(),
-                ..Limits::default()
-            };
-            excess_messages(&shard, &limits)
-        };
-        assert_eq!(over(None, None, DiscardPolicy::Old), 0);
-        assert_eq!(over(Some(5), None, DiscardPolicy::Old), 995);
-        assert_eq!(over(Some(900), Some(25_000), DiscardPolicy::Old), 500);
-        assert_eq!(
-            over(Some(5), Some(1), DiscardPolicy::New),
-            0,
-            "discard-new keeps stored messages"
-        );
+        assert_eq!(beyond_bytes(&shard, 50_000), 0);
+        assert_eq!(beyond_bytes(&shard, 25_000), 500);
     }
 }

@@ -187,6 +187,9 @@ impl StreamArgs {
                 if !existed && let Some(warning) = duplicate {
                     output::warning(warning);
                 }
+                if !existed {
+                    warnings::about_replicas(&client, &spec.name).await;
+                }
                 warnings::about_limits(&spec);
                 warnings::about_sources(&client, &spec.sources).await;
                 if format == Format::Json {
@@ -284,16 +287,8 @@ impl StreamArgs {
                     .check(&client, (&args.name, args.shards), &self.connect.flags(globals))
                     .await?;
                 let edit = args.change()?;
-                let losses = if edit.yes {
-                    None
-                } else {
-                    // The edit itself reports an error.
-                    Losses::estimate(&client, &edit).await.ok().flatten()
-                };
+                let losses = Losses::review(&client, &edit.spec, &edit.paths, edit.yes).await?;
                 let is_interactive = can_ask();
-                if is_interactive && let Some(losses) = &losses {
-                    confirm(false, &losses.question())?;
-                }
                 let denial = edit.new_denial(&client).await?;
                 if is_interactive && let Some((_, denial)) = &denial {
                     confirm(false, &format!("{denial}. This cannot be undone. Continue?"))?;
@@ -314,9 +309,7 @@ impl StreamArgs {
                     warnings::about_limits(spec);
                 }
                 warnings::about_sources(&client, &edit.spec.sources).await;
-                if !is_interactive && let Some(losses) = losses {
-                    output::status(losses.note());
-                }
+                losses.iter().for_each(Losses::warn_unless_asked);
                 match edit.format {
                     Format::Json => output::json(&stream_json(&stream))?,
                     Format::Table => output::data(show::describe(&stream).as_bytes())?,
@@ -341,6 +334,7 @@ impl StreamArgs {
                         crate::units::show_quantity(messages, "message")
                     ));
                 }
+                removal::warn_of_protection(&confirmed);
                 let mirror_of = announce_mirror(&client, &name).await;
                 confirm(yes, &removal_prompt(&format!("{mirror_of}stream {name}"), grace_us))?;
                 let stream = client.meaning(&confirmed).delete_stream(&name, grace_us).await?;

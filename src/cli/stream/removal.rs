@@ -84,3 +84,18 @@ impl DeleteMessageArgs {
         Ok(())
     }
 }
+
+/// Warns that removing a stream deletes messages that its settings protect.
+pub(super) fn warn_of_protection(stream: &crate::client::proto::Stream) {
+    let Some(spec) = &stream.spec else { return };
+    let protection = match (spec.sealed, spec.deny_purge) {
+        (true, _) => "is sealed",
+        (false, true) => "denies purges",
+        (false, false) if spec.deny_delete => "denies deletions",
+        (false, false) => return,
+    };
+    output::warning(format!(
+        "stream {} {protection}, which does not prevent its removal",
+        spec.name
+    ));
+}

@@ -158,6 +158,9 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
             format!("{offloaded} offloaded, {local} local, of which {waiting} waiting"),
         ));
     }
+    if stream.shards.iter().any(|shard| shard.stored_bytes > 0) {
+        pairs.push(("size in the tier", total(|shard| shard.stored_bytes)));
+    }
     pairs.extend([
         (
             "when full",

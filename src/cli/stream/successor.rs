@@ -1,10 +1,12 @@
 //! `mainstem stream successor`.
 //!
-//! The successor's metadata records the move until it is complete, so every step can be repeated.
+//! The successor's metadata records the move until it is complete, so a repeated command can undo it and start again.
 
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
+use mainstem_protocol::wire::topics::{has_keyed_subjects, is_retired, key_prefix, retired_subject};
 
 use super::spec::partitioning;
 use crate::client::proto::start_position::At;
@@ -17,6 +19,8 @@ use crate::units::{self, show_count};
 
 /// The metadata key whose value is the predecessor's ID and its subjects, separated by spaces.
 const MOVE_KEY: &str = "mainstem.successor-of";
+/// The metadata key of a successor that a later run is about to remove.
+const ABANDONED_KEY: &str = "mainstem.abandoned";
 /// Number of uncopied sequences at which the subjects are released.
 const SWITCH_BACKLOG_MAX: u64 = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,9 +40,19 @@ pub(super) struct SuccessorArgs {
     /// How a message's shard is chosen, as in `stream create` [default: as in the existing stream]
     #[arg(long, value_name = "MODE", value_parser = partitioning)]
     partition_by: Option<Partitioning>,
+    /// Accept that a size limit removes the oldest copies
+    #[arg(long)]
+    trim: bool,
     /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
+}
+
+/// The consumers are copied before the messages, and again once the old stream accepts no more.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    First,
+    Last,
 }
 
 /// Returns why a stream cannot have a successor.
@@ -48,6 +62,7 @@ fn obstacle(stream: &Stream, spec: &StreamSpec) -> Option<&'static str> {
         (BucketName::of_stream(&spec.name).is_some(), "it stores a bucket"),
         (spec.sealed, "it is sealed"),
         (spec.compact_by_key, "the values of a key could be in different shards"),
+        (spec.allow_rollup, "its rollups would not apply to the copies"),
         (spec.counters, "its counters would restart"),
         (spec.transform.is_some(), "its subject transform needs its subjects"),
         (!spec.sources.is_empty(), "its sources would be copied again"),
@@ -69,40 +84,97 @@ impl SuccessorArgs {
                 "stream {old_name} cannot have a successor: {why}"
             )));
         }
+        if old_spec.shards == 1 && self.spec(&old, &old_spec).shards > 1 {
+            let consumers = client.list_consumers(old_name).await?;
+            let mut specs = consumers.into_iter().filter_map(|consumer| consumer.spec);
+            if let Some(spec) = specs.find(|spec| spec.metadata.contains_key(CONFIG_KEY)) {
+                let name = spec.name;
+                let why = format!("NATS clients can read only one shard, so first remove their consumer {name:?}");
+                return Err(Failure::usage(why));
+            }
+        }
         if can_ask() {
             let question = format!("Move the subjects of stream {old_name} to a new stream {new_name}?");
             confirm(self.yes, &question)?;
         }
-        let new = match client.get_stream(new_name).await {
-            Err(error) if error.is_not_found() => client.create_stream(self.spec(&old, &old_spec)).await?.0,
-            found => found?,
-        };
-        let mut spec = new.spec.unwrap_or_default();
-        let recorded = spec.metadata.remove(MOVE_KEY).unwrap_or_default();
-        let Some(subjects) = recorded.strip_prefix(&format!("{} ", old.stream_id)) else {
-            let message = format!("stream {new_name} exists, and is not an unfinished successor of {old_name}");
-            return Err(Failure::new(Exit::Failed, message));
-        };
-        spec.subjects = subjects.split(' ').map(str::to_owned).collect();
-        self.switch(client, spec).await.map_err(|mut failure| {
-            failure.outcome = format!("the move is unfinished, and {old_name} may have released its subjects").into();
-            failure.hint("repeat the command")
-        })?;
+        let old_spec = self.undo_earlier_run(client, &old.stream_id, old_spec).await?;
+        if is_retired(&old_spec) {
+            return Err(Failure::usage(format!("stream {old_name} already has a successor")));
+        }
+        let created = client.create_stream(self.spec(&old, &old_spec)).await?.0;
+        let mut spec = created.spec.clone().unwrap_or_default();
+        spec.metadata.remove(MOVE_KEY);
+        spec.subjects.clone_from(&old_spec.subjects);
+        spec.limits = old_spec.limits;
+        self.switch(client, &old_spec, spec, &created)
+            .await
+            .map_err(|mut failure| {
+                failure.outcome =
+                    format!("the move is unfinished, and {old_name} may have released its subjects").into();
+                failure.hint("repeat the command")
+            })?;
         output::line(format!(
             "{new_name} has the subjects and consumers of {old_name}; remove {old_name} once its consumers have finished"
         ))
+    }
+
+    /// Returns its subjects to the old stream, and removes an unfinished successor. The copy could have skipped messages, and
+    /// misses later edits and deletions. Returns the old stream's settings.
+    async fn undo_earlier_run(
+        &self,
+        client: &Client,
+        old_id: &str,
+        mut spec: StreamSpec,
+    ) -> Result<StreamSpec, Failure> {
+        let (old_name, new_name) = (&self.name, &self.successor);
+        let found = match client.get_stream(new_name).await {
+            Err(error) if error.is_not_found() => return Ok(spec),
+            found => found?,
+        };
+        let mut unfinished = found.spec.clone().unwrap_or_default();
+        let recorded = unfinished.metadata.get(MOVE_KEY).cloned();
+        let Some(subjects) = recorded
+            .as_deref()
+            .and_then(|recorded| recorded.strip_prefix(&format!("{old_id} ")))
+        else {
+            let message = format!("stream {new_name} exists, and is not an unfinished successor of {old_name}");
+            return Err(Failure::new(Exit::Failed, message));
+        };
+        // The earlier run may still be running. This changes the revision on which its last step depends.
+        unfinished
+            .metadata
+            .insert(ABANDONED_KEY.to_owned(), rand::random::<u64>().to_string());
+        let of_unfinished = client.meaning(&found);
+        of_unfinished
+            .update_stream(unfinished, vec!["metadata".into()], Some(found.revision))
+            .await?;
+        if is_retired(&spec) {
+            spec.subjects = subjects.split(' ').map(str::to_owned).collect();
+            client
+                .update_stream(spec.clone(), vec!["subjects".into()], None)
+                .await?;
+        }
+        of_unfinished.delete_stream(new_name, None).await?;
+        Ok(spec)
     }
 
     /// Returns the settings that the successor has until the switch.
     fn spec(&self, old: &Stream, old_spec: &StreamSpec) -> StreamSpec {
         let mut spec = StreamSpec {
             name: self.successor.clone(),
-            subjects: vec![format!("{}-pending", self.successor)],
+            subjects: vec![retired_subject(&self.successor)],
             shards: self.shards.unwrap_or(old_spec.shards),
             partitioning: self.partition_by.clone().or(old_spec.partitioning.clone()),
             kafka_topic: String::new(),
             ..old_spec.clone()
         };
+        if has_keyed_subjects(old_spec) {
+            key_prefix(old_spec).clone_into(&mut spec.key_prefix);
+        }
+        // A copy has further headers.
+        if let Some(limits) = &mut spec.limits {
+            limits.max_message_bytes = None;
+        }
         // Where acks delete messages, the stored ones are the unfinished work of the old stream's consumers.
         if !matches!(spec.retention(), RetentionPolicy::Interest | RetentionPolicy::WorkQueue) {
             spec.sources.push(StreamSource {
@@ -115,44 +187,176 @@ impl SuccessorArgs {
         spec
     }
 
-    /// Gives the successor its consumers, and then the subjects and the metadata of `spec`.
-    async fn switch(&self, client: &Client, mut spec: StreamSpec) -> Result<(), Failure> {
+    /// Gives the successor its consumers, and then the subjects, the message size limit and the metadata of `spec`.
+    async fn switch(
+        &self,
+        client: &Client,
+        old_spec: &StreamSpec,
+        mut spec: StreamSpec,
+        created: &Stream,
+    ) -> Result<(), Failure> {
         let copies = !std::mem::take(&mut spec.sources).is_empty();
-        let consumers = self.copy_consumers(client).await?;
+        // This reports a consumer that cannot be moved before the old stream is changed.
+        self.copy_consumers(client, Pass::First).await?;
         if copies {
             self.await_copy(client, SWITCH_BACKLOG_MAX).await?;
         }
+        if client.get_stream(&self.name).await?.spec.as_ref() != Some(old_spec) {
+            return Err(Failure::new(
+                Exit::Failed,
+                format!("{} was edited during the copy", self.name),
+            ));
+        }
         let retired = StreamSpec {
             name: self.name.clone(),
-            subjects: vec![mainstem_protocol::wire::topics::retired_subject(&self.name)],
+            subjects: vec![retired_subject(&self.name)],
             ..StreamSpec::default()
         };
         client.update_stream(retired, vec!["subjects".into()], None).await?;
-        if copies {
-            self.await_copy(client, 0).await?;
-            for name in &consumers {
-                client.reset_consumer(&self.successor, name, Some(Start::New)).await?;
-            }
+        if let Err(failure) = self.complete_copy(client, old_spec, &created.stream_id, copies).await {
+            client
+                .update_stream(old_spec.clone(), vec!["subjects".into()], None)
+                .await?;
+            return Err(failure);
         }
-        let paths = ["subjects", "sources", "metadata"].map(str::to_owned);
-        client.update_stream(spec, paths.to_vec(), None).await?;
+        let paths = ["subjects", "sources", "limits.max_message_bytes", "metadata"].map(str::to_owned);
+        client
+            .meaning(created)
+            .update_stream(spec, paths.to_vec(), Some(created.revision))
+            .await?;
         Ok(())
     }
 
-    /// Creates the durable consumers in the successor, and returns their names.
-    async fn copy_consumers(&self, client: &Client) -> Result<Vec<String>, Failure> {
+    /// Copies the remaining consumers, and the remaining messages if `copies` is set. The old stream must accept no more.
+    async fn complete_copy(
+        &self,
+        client: &Client,
+        old_spec: &StreamSpec,
+        id: &str,
+        copies: bool,
+    ) -> Result<(), Failure> {
+        // Consumers can have been created during the copy.
+        let consumers = self.copy_consumers(client, Pass::Last).await?;
+        if !copies {
+            return Ok(());
+        }
+        self.await_copy(client, 0).await?;
+        self.check_count(client, old_spec).await?;
+        self.check_size(client, old_spec).await?;
+        let end = self.end_of_copies(client, id).await?;
+        for name in &consumers {
+            client.reset_consumer(&self.successor, name, Some(end.clone())).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the position after the last copy. Unlike `Start::New`, it does not apply to the successor of a later run.
+    async fn end_of_copies(&self, client: &Client, id: &str) -> Result<Start, Failure> {
+        let mut reader = client
+            .reader(&self.successor)
+            .from(Start::New)
+            .stop_at_tail()
+            .open()
+            .await?;
+        while reader.next_batch().await?.is_some() {}
+        if client.get_stream(&self.successor).await?.stream_id != id {
+            let message = format!("another run has replaced {}", self.successor);
+            return Err(Failure::new(Exit::Failed, message));
+        }
+        Ok(reader.cursor().cloned().map_or(Start::New, Start::Cursor))
+    }
+
+    /// Fails if a size limit has removed copies. Each copy has a further header, and the shards can be filled differently.
+    async fn check_size(&self, client: &Client, old_spec: &StreamSpec) -> Result<(), Failure> {
+        let limits = old_spec.limits.unwrap_or_default();
+        if self.trim || limits.max_bytes.or(limits.max_messages).is_none() {
+            return Ok(());
+        }
+        let count = |stream: &Stream| stream.shards.iter().map(|shard| shard.messages).sum::<u64>();
+        let old = client.get_stream(&self.name).await?;
+        let new = client.get_stream(&self.successor).await?;
+        let is_trimmed = new
+            .shards
+            .iter()
+            .any(|shard| shard.floor > old_spec.first_sequence.max(1));
+        if !is_trimmed || count(&new) >= count(&old) {
+            return Ok(());
+        }
+        let message = format!(
+            "the size limit of {} has removed {} of the copies; raise the limit of {} first, or pass --trim",
+            self.successor,
+            count(&old) - count(&new),
+            self.name
+        );
+        Err(Failure::new(Exit::Failed, message))
+    }
+
+    /// Fails if the successor has received fewer messages than the old stream has. A node forgets what it has skipped when it
+    /// restarts.
+    async fn check_count(&self, client: &Client, old_spec: &StreamSpec) -> Result<(), Failure> {
+        if old_spec.allow_schedules {
+            output::warning(format!(
+                "scheduled and recurring messages stay in {}, so the number of copies is not checked; compare the streams \
+                 before you remove it",
+                self.name
+            ));
+            return Ok(());
+        }
+        let deadline = Instant::now() + REPORT_INTERVAL;
+        loop {
+            let kept: u64 = client
+                .get_stream(&self.name)
+                .await?
+                .shards
+                .iter()
+                .map(|shard| shard.messages)
+                .sum();
+            let shards = client.get_stream(&self.successor).await?.shards;
+            let first = old_spec.first_sequence.max(1);
+            let copied: u64 = shards.iter().map(|shard| shard.tail.saturating_sub(first)).sum();
+            if copied >= kept {
+                return Ok(());
+            }
+            // The shards may not have reported their last messages yet.
+            if Instant::now() >= deadline {
+                let message = format!(
+                    "{} cannot accept {} of the messages; the log of its leader says why",
+                    self.successor,
+                    kept - copied
+                );
+                return Err(Failure::new(Exit::Failed, message));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Creates the durable consumers in the successor, and returns the names of those that must skip the copies.
+    async fn copy_consumers(&self, client: &Client, pass: Pass) -> Result<Vec<String>, Failure> {
+        let warn = |warning: String| {
+            if pass == Pass::Last {
+                output::warning(warning);
+            }
+        };
         let mut names = Vec::new();
         for consumer in client.list_consumers(&self.name).await? {
             let mut spec: ConsumerSpec = consumer.spec.unwrap_or_default();
             if !spec.kafka_group.is_empty() {
-                output::warning(format!("the Kafka group {:?} is not moved", spec.kafka_group));
+                warn(format!("the Kafka group {:?} is not moved", spec.kafka_group));
                 continue;
             }
             // The sequences of the old stream do not apply.
             spec.start
                 .take_if(|start| !matches!(start.at, Some(At::Beginning(_) | At::New(_))));
-            if spec.inactive_us.is_none() {
+            if spec.inactive_us.is_some() {
+                warn(format!(
+                    "consumer {} expires when it is inactive, and is not moved",
+                    spec.name
+                ));
+            } else if !spec.last_per_subject {
                 names.push(spec.name.clone());
+                client.create_consumer(&self.successor, spec).await?;
+            } else if pass == Pass::Last {
+                // It selects the last messages when it is created, and accepts no other position.
                 client.create_consumer(&self.successor, spec).await?;
             }
         }
@@ -167,7 +371,10 @@ impl SuccessorArgs {
             let status = client.mirrors(Some(&self.successor)).await?.sources.pop();
             let status = status.unwrap_or_default();
             if status.skipped > 0 {
-                let message = format!("{} cannot accept {} of the messages", self.successor, status.skipped);
+                let message = format!(
+                    "{} cannot accept {} of the messages; the log of its leader says why",
+                    self.successor, status.skipped
+                );
                 return Err(Failure::new(Exit::Failed, message));
             }
             // A shard that has not reported its state has the tail 0.

@@ -26,6 +26,21 @@ pub(crate) async fn for_duplicate(client: &Client, name: &str) -> Option<String>
     ))
 }
 
+/// Warns if the new stream `name` has one replica in a cluster that could hold three.
+pub(crate) async fn about_replicas(client: &Client, name: &str) {
+    let lookup = async {
+        let stream = client.get_stream(name).await.ok()?;
+        let is_single = stream.written_in.is_empty() && stream.spec?.replicas == 1;
+        Some(is_single && client.nodes(false).await.ok()?.len() >= 3)
+    };
+    if tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await == Ok(Some(true)) {
+        output::warning(format!(
+            "{name} has one replica, so the loss of one disk loses its messages. Run `mainstem stream edit {name} \
+             --replicas 3`; for new streams, run `mainstem cluster set default-replicas=3`"
+        ));
+    }
+}
+
 /// Warns about limits that delete messages, if the retention or discard policy would lead the user to expect that no
 /// message is lost.
 pub(super) fn about_limits(spec: &StreamSpec) {

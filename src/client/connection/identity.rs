@@ -13,7 +13,7 @@ use tonic::{Code, Request, Status};
 use super::{Channel, Connection, DISCOVERY_INTERVAL, PROBE_TIMEOUT};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
-use crate::wire::{BATCH_VERSION_HEADER, CLUSTER_HEADER, CLUSTER_ID_HEADER, v1};
+use crate::wire::{BATCH_VERSION_HEADER, CLUSTER_HEADER, CLUSTER_ID_HEADER, CODECS_HEADER, v1};
 
 /// The intended recipient of a call and the caller's API key, sent as request headers.
 #[derive(Debug, Clone)]
@@ -46,6 +46,9 @@ impl Interceptor for Destination {
         request
             .metadata_mut()
             .insert(BATCH_VERSION_HEADER, MetadataValue::from_static("2"));
+        request
+            .metadata_mut()
+            .insert(CODECS_HEADER, MetadataValue::from_static("lz4,zstd"));
         Ok(request)
     }
 }

@@ -47,6 +47,20 @@ impl Client {
         Ok((required(response.consumer)?, response.existed))
     }
 
+    /// Like [`create_consumer`](Self::create_consumer), but keeps the edits of an existing consumer, including those of
+    /// its filters. Fails only if that consumer differs in a setting that cannot be edited.
+    pub async fn ensure_consumer(
+        &self,
+        stream: &str,
+        spec: v1::ConsumerSpec,
+    ) -> Result<(v1::Consumer, bool), ClientError> {
+        let name = spec.name.clone();
+        match self.create_consumer(stream, spec).await {
+            Err(error) if error.differs_only_by_edits() => Ok((self.get_consumer(stream, &name).await?, true)),
+            result => result,
+        }
+    }
+
     /// Returns a consumer and its progress in each shard.
     pub async fn get_consumer(&self, stream: &str, name: &str) -> Result<v1::Consumer, ClientError> {
         let request = message!(v1::GetConsumerRequest {

@@ -14,6 +14,14 @@ impl Client {
         created.map(drop).map_err(|error| about_bucket(name, error))
     }
 
+    /// Like [`create_bucket`](Self::create_bucket), but keeps the edits of an existing bucket. Fails only if that bucket
+    /// differs in a setting that cannot be edited.
+    pub async fn ensure_bucket(&self, name: &str, settings: BucketSettings) -> Result<(), ClientError> {
+        BucketName::parse(name).map_err(invalid("BAD_SPEC"))?;
+        let ensured = self.ensure_stream(settings.stream_spec(name)).await;
+        ensured.map(drop).map_err(|error| about_bucket(name, error))
+    }
+
     /// Changes how many revisions of each key a bucket keeps; 0 means 1. Lowering it deletes the older revisions.
     pub async fn set_bucket_history(&self, name: &str, history: u32) -> Result<(), ClientError> {
         let config = StreamConfig::new(BucketName::new(name).stream()).max_per_subject(history.max(1));

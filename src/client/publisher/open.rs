@@ -126,8 +126,8 @@ pub(super) async fn open_retrying(
             return Err(error);
         }
         let error = error.merge_earlier(earlier.take());
+        earlier = Some(error.clone());
         if *tried - before < connection.address_count() {
-            earlier = Some(error);
             continue;
         }
         let pause = backoff.next_delay();

@@ -435,13 +435,15 @@ impl Reader {
                 return Err(error);
             }
             let error = error.merge_earlier(earlier.take());
+            earlier = Some(error.clone());
             if tried < self.connection.address_count() {
-                earlier = Some(error);
                 continue;
             }
             let pause = backoff.next_delay();
             let is_unreachable = error.is_connection_failure() || error.reason == "CLUSTER_UNREACHABLE";
-            let retry_for = if is_unreachable {
+            // A client without retries gets a lost quorum reported as promptly as its other calls do.
+            let is_final = error.reason == "NO_QUORUM" && unreachable_limit.is_zero();
+            let retry_for = if is_unreachable || is_final {
                 unreachable_limit
             } else {
                 self.retry_for()

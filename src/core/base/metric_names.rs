@@ -236,6 +236,8 @@ metric_table! {
         "Bytes in blob and payload files that belong to deleted messages.";
     STORAGE_RECLAIM_PASSES_TOTAL = "storage_reclaim_passes_total", Counter, "passes", [],
         "Garbage collection passes over the blob or payload files.";
+    STORAGE_UNPROTECTED_BYTES = "storage_unprotected_bytes", Gauge, "bytes", ["area"],
+        "Bytes in the tables, WALs and manifests of the database `log` or `state` that have no parity yet.";
     STORAGE_DAMAGE_FOUND_TOTAL = "storage_damage_found_total", Counter, "records", ["area"],
         "Corrupt records detected, by database: `log` or `state`.";
     STORAGE_DAMAGED_BATCHES = "storage_damaged_batches", Gauge, "batches", [],
@@ -345,6 +347,10 @@ metric_table! {
         ["stream_namespace", "stream", "consumer"],
         "Longest time for which a shard has had a backlog or unacknowledged messages without any ack, as observed by \
          scrapes. 0 while the consumer is paused. Aggregate with `max`.";
+    CONSUMER_OLDEST_PENDING_SECONDS = "consumer_oldest_pending_seconds", Gauge, "seconds",
+        ["stream_namespace", "stream", "consumer"],
+        "Longest time for which a delivered message has been among the first five unsettled ones of its shard. 0 while \
+         the consumer is paused. Aggregate with `max`.";
     CONSUMER_OMITTED_CONSUMERS = "consumer_omitted_consumers", Gauge, "consumers", [],
         "Consumers on shards led by this node that are left out because the page is limited to 1,000 consumers.";
 }

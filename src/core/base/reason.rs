@@ -147,7 +147,7 @@ reasons! {
     NODE_SILENT: Unavailable, DidNotHappen | MayHaveHappened, "The node that leads the Raft group did not respond to the node that received the request.";
     NODE_TOO_OLD: FailedPrecondition, CannotWork, "The cluster uses features that this node does not support. Upgrade the node.";
     NOT_A_LOCK: FailedPrecondition, CannotWork, "The key holds a value that is not a lock. Use another key.";
-    NOT_ENOUGH_NODES: FailedPrecondition, DidNotHappen, "There are fewer eligible live nodes than requested replicas. The error text has the counts.";
+    NOT_ENOUGH_NODES: FailedPrecondition, DidNotHappen, "There are fewer eligible nodes than requested replicas, or too few of them are live. A new stream needs a live majority. The error text has the counts.";
     NOT_GRANTED: NotFound, CannotWork, "The user or role does not have the grant or role that the request removes.";
     NOT_INITIALISED: Unavailable, DidNotHappen, "The cluster has not been bootstrapped yet.";
     NOT_LEADER: Unavailable, DidNotHappen, "No leader responded within 5 seconds, or no replica could serve the read. Retry.";

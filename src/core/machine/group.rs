@@ -168,17 +168,7 @@ impl GroupMachine {
         }
         Ok(match op {
             Op::CreateShard(create) => self.create(view, sink, create)?,
-            Op::UpdateShard(update) => match self.open_shard(update.shard_id) {
-                Ok(shard) => {
-                    let mut config = update.config.clone().ok_or(UnknownFeature::Command)?;
-                    if (1..=shard.revision().get()).contains(&update.rescued_revision) {
-                        config = with_catalog_role(config, shard.config());
-                    }
-                    let revision = Revision::new(update.revision);
-                    GroupOutcome::Updated(shard.apply_update(view, sink, level, revision, config)?)
-                }
-                Err(outcome) => outcome,
-            },
+            Op::UpdateShard(update) => self.update(view, sink, level, update)?,
             Op::RemoveShard(remove) => match self.open_shard(remove.shard_id) {
                 Ok(_) => {
                     let shard = self.shards.remove(&ShardId::new(remove.shard_id));
@@ -258,11 +248,31 @@ impl GroupMachine {
                 Ok(shard) => GroupOutcome::Updated(shard.apply_offload(view, sink, offload)?),
                 Err(outcome) => outcome,
             },
+            Op::Rewrite(rewrite) => match self.open_shard(rewrite.shard_id) {
+                Ok(shard) => GroupOutcome::Updated(shard.apply_rewrite(sink, rewrite)),
+                Err(outcome) => outcome,
+            },
+            Op::Recall(recall) => match self.open_shard(recall.shard_id) {
+                Ok(shard) => GroupOutcome::Updated(shard.apply_recall(view, sink, recall)?),
+                Err(outcome) => outcome,
+            },
             // The caller unpacks a bundle, and bundles do not nest.
             Op::Bundle(_) => return Err(UnknownFeature::Command.into()),
             Op::SealShard(seal) => self.seal(sink, seal),
-            Op::UnsealShard(unseal) => self.unseal(sink, unseal),
-            Op::AdoptShard(adopt) => self.adopt(view, sink, adopt)?,
+            Op::UnsealShard(unseal) => {
+                let outcome = self.unseal(sink, unseal);
+                if let Some(update) = &unseal.update {
+                    self.update(view, sink, level, update)?;
+                }
+                outcome
+            }
+            Op::AdoptShard(adopt) => {
+                let outcome = self.adopt(view, sink, adopt)?;
+                if let Some(update) = &adopt.update {
+                    self.update(view, sink, level, update)?;
+                }
+                outcome
+            }
             Op::CheckShards(check) => GroupOutcome::Checked(self.digests(&check.shard_ids)),
             Op::Meta(command) => match &mut self.meta {
                 Some(meta) => GroupOutcome::Meta(meta.apply(sink, command)?),
@@ -293,6 +303,27 @@ impl GroupMachine {
             .iter()
             .map(|id| open(id).map_or(0, ShardMachine::digest))
             .collect()
+    }
+
+    fn update(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        update: &pb::UpdateShard,
+    ) -> Result<GroupOutcome, ApplyError> {
+        let shard = match self.open_shard(update.shard_id) {
+            Ok(shard) => shard,
+            Err(outcome) => return Ok(outcome),
+        };
+        let mut config = update.config.clone().ok_or(UnknownFeature::Command)?;
+        if (1..=shard.revision().get()).contains(&update.rescued_revision) {
+            config = with_catalog_role(config, shard.config());
+        }
+        let revision = Revision::new(update.revision);
+        Ok(GroupOutcome::Updated(
+            shard.apply_update(view, sink, level, revision, config)?,
+        ))
     }
 
     fn seal(&mut self, sink: &mut dyn ShardSink, seal: &pb::SealShard) -> GroupOutcome {
@@ -396,6 +427,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         consumers_follow: catalog.consumers_follow,
         epoch_mark: catalog.epoch_mark,
         awaits_consumers: catalog.awaits_consumers,
+        skipped_min: catalog.skipped_min,
         ..own.clone()
     }
 }

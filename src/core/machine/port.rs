@@ -166,8 +166,8 @@ pub trait ShardSink {
     /// Overwrites a stored batch with a copy from which the content of deleted messages was erased.
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch);
 
-    /// Replaces the batches that hold exactly `sequences` with their outlines.
-    fn replace_range(&mut self, shard: ShardId, sequences: std::ops::Range<Sequence>, outlines: &[StoredBatch]);
+    /// Replaces the batches or outlines that hold exactly `sequences`.
+    fn replace_range(&mut self, shard: ShardId, sequences: std::ops::Range<Sequence>, records: &[StoredBatch]);
     /// Writes a subject index entry, which lists messages of `subject` as ascending offsets from the sequence `base`.
     /// Each publish command writes one entry per subject.
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]);

@@ -16,7 +16,7 @@ use crate::model::transform::{Transform, TransformError};
 
 /// The metadata key under which a stream or consumer stores the settings that only the NATS listener knows. Its value is
 /// a JSON object, in which each setting is a pair of its value and a fingerprint.
-pub const CONFIG_KEY: &str = "nats.config";
+pub const CONFIG_KEY: &str = mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 
 /// Returns the stream's settings, or `None` if it has the native rules for sources and transforms.
 pub fn settings(spec: &StreamSpec) -> Option<JetStreamSettings> {

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+pub use mainstem_protocol::wire::topics::key_prefix;
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -24,6 +25,8 @@ const FIRST_EPOCH: u64 = 0xFF4B_4146_4B41_0000;
 /// commas.
 pub const FLAGS: &str = "Mainstem-Kafka";
 pub const EMPTY_KEY: &str = "k";
+/// Replaces each wildcard of a filter in the default subject of a record.
+pub const WILDCARD_VALUE: &str = "kafka";
 /// Starts the token that stands for a key which is not a valid subject.
 const DIGEST_MARK: char = '~';
 
@@ -45,16 +48,6 @@ pub fn topic_name(spec: &StreamSpec) -> &str {
     }
 }
 
-/// Returns the prefix of the subjects that stand for keys: that of the only filter `PREFIX.>`, or else the stream's name.
-pub fn key_prefix(spec: &StreamSpec) -> &str {
-    let prefixes = spec.subjects.iter().filter_map(|filter| filter.strip_suffix(".>"));
-    let mut prefixes = prefixes.filter(|prefix| validate_subject(prefix).is_ok());
-    match (prefixes.next(), prefixes.next()) {
-        (Some(only), None) => only,
-        _ => &spec.name,
-    }
-}
-
 /// Returns `PREFIX.KEY`, with a digest in place of a key that is too long or has other characters than a subject.
 pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
     let is_plain = |key: &&str| {
@@ -68,10 +61,33 @@ pub fn keyed_subject(prefix: &str, key: &[u8]) -> String {
     }
 }
 
+/// Returns whether a subject has the digest of a key, from which the key cannot be derived.
+pub fn is_digest_subject(prefix: &str, subject: &str) -> bool {
+    let digest = implied_key(prefix, subject).and_then(|key| key.strip_prefix(DIGEST_MARK));
+    digest.is_some_and(|digest| {
+        URL_SAFE_NO_PAD
+            .decode(digest)
+            .is_ok_and(|bytes| bytes.len() == Sha256::output_size())
+    })
+}
+
+/// Returns whether a subject is one that records without a key get by default, and therefore identifies nothing.
+pub fn is_keyless_default(prefix: &str, subject: &str) -> bool {
+    let rest = subject.strip_prefix(prefix).filter(|rest| rest.starts_with('.'));
+    let rest = rest.unwrap_or(subject);
+    !rest.contains('.') || rest.split('.').any(|token| token == WILDCARD_VALUE)
+}
+
+/// Returns the key for which the subject `prefix.KEY` stands in a stream that is compacted by key.
+pub fn implied_key<'a>(prefix: &str, subject: &'a str) -> Option<&'a str> {
+    let key = subject.strip_prefix(prefix)?.strip_prefix('.')?;
+    (!is_keyless_default(prefix, subject)).then_some(key)
+}
+
 /// Returns the text by which a stream that is compacted by key compares a message with others.
 ///
-/// That is `.KEY` for a message with a key or with the subject `prefix.KEY`, so it does not depend on the stream's name.
-/// Any other subject stands for itself. A subject of one token is a default that identifies nothing, and yields `None`.
+/// That is `.KEY` for a message with a key or an [`implied_key`], so it does not depend on the stream's name. Any other subject
+/// stands for itself, unless it [`is_keyless_default`].
 pub fn identity(prefix: &str, record: &RecordView<'_>) -> Option<String> {
     let has_empty_key = || {
         let mut flags = record
@@ -81,12 +97,40 @@ pub fn identity(prefix: &str, record: &RecordView<'_>) -> Option<String> {
             .split(|byte| *byte == b',');
         flags.any(|flag| flag == EMPTY_KEY.as_bytes())
     };
-    if let Some(key) = record.key.or_else(|| has_empty_key().then_some(&[])) {
-        return Some(keyed_subject("", key));
+    let key = record.key.or_else(|| has_empty_key().then_some(&[]));
+    match key.or_else(|| implied_key(prefix, record.subject).map(str::as_bytes)) {
+        Some(key) => Some(keyed_subject("", key)),
+        None => (!is_keyless_default(prefix, record.subject)).then(|| record.subject.to_owned()),
     }
-    let suffix = record.subject.strip_prefix(prefix).filter(|rest| rest.starts_with('.'));
-    let identity = suffix.unwrap_or(record.subject);
-    identity.contains('.').then(|| identity.to_owned())
+}
+
+/// Removes the headers with some names. [`FLAGS`] refers to null headers by their indexes, so it gets a new value, which `flags`
+/// holds.
+pub fn remove_headers<'a>(
+    headers: &mut Vec<(&'a str, &'a [u8])>,
+    is_removed: impl Fn(&str) -> bool,
+    flags: &'a mut String,
+) {
+    if !headers.iter().any(|(name, _)| is_removed(name)) {
+        return;
+    }
+    let renumber = |flag: &str| match flag.parse::<usize>() {
+        Ok(index) if is_removed(headers.get(index)?.0) => None,
+        Ok(index) => Some(
+            headers[..index]
+                .iter()
+                .filter(|(name, _)| !is_removed(name))
+                .count()
+                .to_string(),
+        ),
+        Err(_) => Some(flag.to_owned()),
+    };
+    if let Some(at) = headers.iter().rposition(|(name, _)| *name == FLAGS) {
+        let old = String::from_utf8_lossy(headers[at].1);
+        *flags = Vec::from_iter(old.split(',').filter_map(renumber)).join(",");
+        headers[at].1 = String::as_bytes(flags);
+    }
+    headers.retain(|(name, _)| !is_removed(name));
 }
 
 /// Returns the name of the consumers that store a group's offsets.

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 
 use mainstem_protocol::feature::Feature;
 
+use mainstem_protocol::wire::topics::{ENDS_BYTES_MAX, IMPORTED_ENDS};
+
 use super::internal::v1 as pb;
 use super::jetstream::CONFIG_KEY;
 use super::options::{self, STREAM, SpecOption, Value};
@@ -143,7 +145,14 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         return Err(range.into());
     }
     check_pairs("metadata", &spec.metadata)?;
-    check_pairs("kafka_config", &spec.kafka_config)?;
+    let mut kafka_config = spec.kafka_config.clone();
+    if kafka_config
+        .get(IMPORTED_ENDS)
+        .is_some_and(|ends| ends.len() <= ENDS_BYTES_MAX)
+    {
+        kafka_config.remove(IMPORTED_ENDS);
+    }
+    check_pairs("kafka_config", &kafka_config)?;
     let durability = match Durability::try_from(spec.durability) {
         Ok(level) => Durability::of(level == Durability::Mirrored),
         Err(_) => {
@@ -158,6 +167,10 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         let why =
             "not supported on a stream partitioned by key, which spreads a subject's messages over several shards";
         return Err(SpecError::new("max_per_subject", why));
+    }
+    if !spec.key_prefix.is_empty() {
+        crate::model::subject::validate_subject(&spec.key_prefix)
+            .map_err(|error| SpecError::new("key_prefix", error))?;
     }
     growth::check_hashed(spec)?;
     timed::check(spec, by_key)?;

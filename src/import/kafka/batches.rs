@@ -10,6 +10,7 @@ use super::Error;
 
 /// The size of the offset and the length, which the length excludes.
 const PREFIX_BYTES: usize = 12;
+const EPOCH_AT: usize = 12;
 const FORMAT_AT: usize = 16;
 const HEADER_BYTES: usize = 61;
 const TRANSACTIONAL: i16 = 0x10;
@@ -18,6 +19,7 @@ const CONTROL: i16 = 0x20;
 /// The fields of a batch in format 2.
 struct Header {
     end_offset: u64,
+    leader_epoch: Option<u32>,
     attributes: i16,
     producer: i64,
     count: u64,
@@ -31,6 +33,7 @@ impl Header {
             return Err(Error::Unsupported(vec![why]));
         }
         Ok(Self {
+            leader_epoch: (&batch[EPOCH_AT..]).get_i32().try_into().ok(),
             attributes: (&batch[21..]).get_i16(),
             end_offset: first_offset.saturating_add(u64::from((&batch[23..]).get_u32()) + 1),
             producer: (&batch[43..]).get_i64(),
@@ -59,6 +62,7 @@ pub fn committed(data: PartitionData, offset: u64) -> Result<(KafkaRecords, u64)
             aborting.insert(started.producer_id.0);
         }
         selected.end_offset = selected.end_offset.max(header.end_offset);
+        selected.leader_epoch = header.leader_epoch;
         let is_aborted = header.attributes & TRANSACTIONAL != 0 && aborting.contains(&header.producer);
         if header.attributes & CONTROL != 0 {
             aborting.remove(&header.producer);

@@ -10,6 +10,9 @@ use kafka_protocol::messages::{ListGroupsRequest, OffsetFetchRequest};
 use super::source::{Topic, topic_name};
 use super::{Error, Source, check};
 
+/// The first version of `OffsetFetch` that can fail while a transaction has uncommitted offsets.
+const STABLE_OFFSETS_FROM: i16 = 7;
+
 /// The groups that have offsets in a topic, by ID.
 pub type Groups = BTreeMap<String, Group>;
 
@@ -45,7 +48,11 @@ impl Source {
         let request = OffsetFetchRequest::default()
             .with_group_id(listed.group_id.clone())
             .with_topics(Some(vec![wanted]));
-        let response = self.call(coordinator, 2..=7, |_| request).await?;
+        let response = self
+            .call(coordinator, 2..=7, |version| {
+                request.with_require_stable(version >= STABLE_OFFSETS_FROM)
+            })
+            .await?;
         let mut group = Group {
             has_members: !["", "Empty", "Dead"].contains(&listed.group_state.as_str()),
             offsets: BTreeMap::new(),

@@ -12,8 +12,10 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic};
 use kafka_protocol::messages::{
-    DescribeConfigsRequest, FetchRequest, ListOffsetsRequest, MetadataRequest, MetadataResponse, TopicName,
+    ApiVersionsRequest, DescribeConfigsRequest, FetchRequest, ListOffsetsRequest, MetadataRequest, MetadataResponse,
+    OffsetForLeaderEpochRequest, TopicName,
 };
 use kafka_protocol::protocol::Request;
 use tokio_rustls::TlsConnector;
@@ -21,6 +23,8 @@ use tokio_rustls::TlsConnector;
 use super::connection::{Connection, split_address};
 use super::{Error, Login, SourceOptions, check};
 
+/// The first version of `OffsetForLeaderEpoch` that clients may use.
+const CLIENT_EPOCH_LOOKUP_FROM: i16 = 3;
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
 const BACKOFF: Range<Duration> = Duration::from_millis(50)..Duration::from_secs(2);
 const FETCH_BYTES: i32 = 2 << 20;
@@ -276,6 +280,45 @@ impl Source {
                 stable: list(leader, LATEST, READ_COMMITTED).await?,
                 end: list(leader, LATEST, 0).await?,
             })
+        })
+        .await
+    }
+
+    /// Returns whether a partition has lost records that were written below the offset `end` in the leader epoch `epoch`. Always
+    /// `false` before Kafka 2.3, which tells only other brokers.
+    pub(super) async fn has_truncated(
+        &self,
+        topic: &Topic,
+        partition: u32,
+        epoch: u32,
+        end: u64,
+    ) -> Result<bool, Error> {
+        let wanted = OffsetForLeaderPartition::default()
+            .with_partition(partition as i32)
+            .with_leader_epoch(epoch as i32);
+        let wanted = OffsetForLeaderTopic::default()
+            .with_topic(topic_name(&topic.name))
+            .with_partitions(vec![wanted]);
+        let request = OffsetForLeaderEpochRequest::default()
+            .with_replica_id((-1).into())
+            .with_topics(vec![wanted]);
+        self.at_leader(topic, partition, async |leader| {
+            let apis = self
+                .call(leader, 0..=0, |_| ApiVersionsRequest::default())
+                .await?
+                .api_keys;
+            if !apis.iter().any(|api| {
+                api.api_key == OffsetForLeaderEpochRequest::KEY && api.max_version >= CLIENT_EPOCH_LOOKUP_FROM
+            }) {
+                return Ok(false);
+            }
+            let found = self.call(leader, 3..=4, |_| request.clone()).await?.topics.pop();
+            let found = found
+                .and_then(|mut topic| topic.partitions.pop())
+                .ok_or_else(|| missing("partition"))?;
+            check(found.error_code, &format!("the leader epochs of partition {partition}"))?;
+            // The response describes the latest epoch up to the requested one that the partition has.
+            Ok(found.leader_epoch != epoch as i32 || found.end_offset < end as i64)
         })
         .await
     }

@@ -2,14 +2,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use futures_util::future::{join, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mainstem_client::current::Client;
 use mainstem_client::current::proto::import_kafka_request::Content;
 use mainstem_client::current::proto::{
-    BeginRestoreRequest, ConvertKafkaTopicRequest, KafkaGroupOffset, KafkaGroups, KafkaRecords, RestoredShard, Stream,
+    BeginRestoreRequest, ConvertKafkaTopicRequest, ImportKafkaResponse, KafkaGroupOffset, KafkaGroups, KafkaRecords,
+    RestoredShard, Stream,
 };
 use mainstem_protocol::wire::topics::{IMPORTED_ENDS, imported_end, imported_ends};
 use sha2::{Digest as _, Sha256};
@@ -25,8 +26,19 @@ const PARTITIONS: usize = 4;
 /// Time for which the source must not change before the import finishes.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of offsets at the end of the copy that are compared with the source.
+const COMPARED_OFFSETS: u64 = 16;
 /// Number of reasons that a dry run reports for the records of a topic.
 const PROBLEMS_MAX: usize = 20;
+/// The settings of a broker that a resumed import cannot apply to its stream.
+const FIXED_SETTINGS: [&str; 6] = [
+    "cleanup.policy",
+    "delete.retention.ms",
+    "max.compaction.lag.ms",
+    "message.timestamp.type",
+    "min.compaction.lag.ms",
+    "retention.bytes",
+];
 /// The `config_source` of a setting that is set on the topic.
 const SET_ON_TOPIC: i8 = 1;
 
@@ -41,7 +53,7 @@ pub async fn run(
     let groups = source.groups(&topic).await?;
     let request = describe(source, &topic, &groups, options).await?;
     let restore_key = request.restore_key.clone();
-    let converted = client.convert_kafka_topic(request).await?;
+    let converted = client.convert_kafka_topic(request.clone()).await?;
     let mut problems = converted.problems;
     let collides = |other: &&String| *other != name && other.replace('.', "_") == name.replace('.', "_");
     let collisions = options.streams.iter().filter(collides);
@@ -68,6 +80,7 @@ pub async fn run(
     if !problems.is_empty() {
         return Err(Error::Unsupported(problems));
     }
+    let described = request;
     let request = BeginRestoreRequest {
         spec: converted.spec,
         restore_key,
@@ -90,7 +103,7 @@ pub async fn run(
         transfer.check_size().await?;
         return Ok(Outcome::Copied);
     }
-    transfer.finish(request).await
+    transfer.finish(request, &described).await
 }
 
 /// Returns the request that converts a topic.
@@ -106,8 +119,15 @@ async fn describe(
     request.replication_factor = options.replicas.unwrap_or(topic.replication_factor);
     request.groups = groups.keys().cloned().collect();
     let mut own = BTreeMap::new();
+    let mut has_dormant_limits = false;
     for setting in source.settings(topic).await? {
         let name = setting.name.to_string();
+        if name == "cleanup.policy" && options.drop_settings.contains(&name) {
+            has_dormant_limits = setting
+                .value
+                .as_deref()
+                .is_some_and(|policy| !policy.contains("delete"));
+        }
         let Some(value) = setting.value.filter(|_| !options.drop_settings.contains(&name)) else {
             continue;
         };
@@ -117,8 +137,14 @@ async fn describe(
             request.inherited_settings.insert(name, value.to_string());
         }
     }
+    if has_dormant_limits {
+        // Kafka ignores these limits unless the policy has `delete`, so they must not take effect without the policy.
+        own.extend(["retention.ms", "retention.bytes"].map(|name| (name.to_owned(), "-1".to_owned())));
+    }
     // A run does not resume if the topic was recreated or edited.
-    let digest = Sha256::digest(format!("{} {} {own:?}", request.partitions, request.replication_factor));
+    let inherited = FIXED_SETTINGS.map(|name| request.inherited_settings.get(name));
+    let shape = [request.partitions, request.replication_factor];
+    let digest = Sha256::digest(format!("{shape:?} {own:?} {inherited:?}"));
     request.restore_key = format!("kafka {} {digest:x}", topic.identity);
     request.settings = own.into_iter().collect();
     Ok(request)
@@ -205,8 +231,17 @@ impl Transfer<'_> {
             } else {
                 None
             };
+            self.compare_end(partition, at.start).await?;
+            let mut epoch = None;
             while let Some(data) = fetched {
                 let (records, count) = committed(data, end.get())?;
+                // Only a new leader can have replaced records.
+                if epoch
+                    .replace(records.leader_epoch)
+                    .is_some_and(|previous| previous != records.leader_epoch)
+                {
+                    self.compare_end(partition, at.start).await?;
+                }
                 let next = records.end_offset;
                 let prefetch = async { if next < at.stable { fetch(next).await } else { Ok(None) } };
                 let (stored, prefetched) = join(self.store(partition, records), prefetch).await;
@@ -229,6 +264,45 @@ impl Transfer<'_> {
         }
     }
 
+    /// Fails if the source has replaced copied records, as it does after an unclean leader election. The server compares the
+    /// last records, and returns the leader epoch in which they were written.
+    async fn compare_end(&self, partition: u32, start: u64) -> Result<(), Error> {
+        let end = self.ends[partition as usize].get();
+        let mut offset = end.saturating_sub(COMPARED_OFFSETS).max(start);
+        let mut copied = ImportKafkaResponse::default();
+        while offset < end && !self.options.dry_run {
+            let Some(data) = self.source.fetch(&self.topic, partition, offset).await? else {
+                break;
+            };
+            let (mut records, _) = committed(data, offset)?;
+            offset = records.end_offset.min(end);
+            records.end_offset = offset;
+            copied = self.send(partition, records).await?;
+        }
+        if let Some(epoch) = copied.leader_epoch
+            && self
+                .source
+                .has_truncated(&self.topic, partition, epoch, copied.end_offset)
+                .await?
+        {
+            return Err(Error::Source(format!(
+                "an unclean leader election has replaced records of partition {partition} that were already copied; remove the \
+                 stream, and import it again"
+            )));
+        }
+        Ok(())
+    }
+
+    async fn send(&self, partition: u32, records: KafkaRecords) -> Result<ImportKafkaResponse, Error> {
+        let content = Content::Records(records);
+        match self.client.import_kafka(&self.target, partition, content).await {
+            Err(error) if error.reason == "BAD_REQUEST" => {
+                Err(Error::Unsupported(vec![format!("partition {partition}: {error}")]))
+            }
+            stored => Ok(stored?),
+        }
+    }
+
     async fn trim(&self, partition: u32, start: u64) -> Result<(), Error> {
         if start > 0 && !self.target.stream_id.is_empty() {
             self.client
@@ -243,15 +317,7 @@ impl Transfer<'_> {
     async fn store(&self, partition: u32, records: KafkaRecords) -> Result<(), Error> {
         let end = &self.ends[partition as usize];
         while end.get() < records.end_offset {
-            let stored = self
-                .client
-                .import_kafka(&self.target, partition, Content::Records(records.clone()));
-            let stored = match stored.await {
-                Err(error) if error.reason == "BAD_REQUEST" => {
-                    return Err(Error::Unsupported(vec![format!("partition {partition}: {error}")]));
-                }
-                stored => stored?,
-            };
+            let stored = self.send(partition, records.clone()).await?;
             end.set(stored.end_offset.min(records.end_offset));
             let mut checked = self.checked.borrow_mut();
             *checked.bytes.entry(partition).or_default() += stored.bytes;
@@ -305,7 +371,11 @@ impl Transfer<'_> {
     }
 
     /// Copies the remaining records and the groups, and makes the stream available unless the source is in use.
-    async fn finish(&self, mut begin: BeginRestoreRequest) -> Result<Outcome, Error> {
+    async fn finish(
+        &self,
+        mut begin: BeginRestoreRequest,
+        described: &ConvertKafkaTopicRequest,
+    ) -> Result<Outcome, Error> {
         let (groups, offsets) = (self.source.groups(&self.topic).await?, self.offsets().await?);
         if let Some((id, _)) = groups.iter().find(|(_, group)| group.has_members) {
             return Err(Error::InUse(format!("group {id:?} has members")));
@@ -314,11 +384,7 @@ impl Transfer<'_> {
             return Err(Error::InUse(format!("partition {partition} has an open transaction")));
         }
         self.catch_up(&offsets).await?;
-        if self.may_have_missed_tombstones() {
-            // Another pass deletes the copied records that Kafka has removed since.
-            self.ends.iter().for_each(|end| end.set(0));
-            self.catch_up(&offsets).await?;
-        }
+        self.delete_compacted(&offsets).await?;
         self.check_size().await?;
         self.each_partition(async |partition| self.store_groups(partition, &groups).await)
             .await?;
@@ -333,6 +399,10 @@ impl Transfer<'_> {
         self.source
             .retry(async || self.source.refresh(&self.topic).await)
             .await?;
+        let current = describe(self.source, &self.topic, &groups, self.options).await?;
+        if current.settings != described.settings || current.inherited_settings != described.inherited_settings {
+            return Err(Error::InUse("its settings have changed during the import".to_owned()));
+        }
         let ends = Vec::from_iter(offsets.iter().map(|at| at.end));
         let settings = &mut begin.spec.get_or_insert_default().kafka_config;
         settings.insert(IMPORTED_ENDS.to_owned(), imported_ends(&ends));
@@ -348,20 +418,26 @@ impl Transfer<'_> {
         })
     }
 
-    /// Kafka keeps a tombstone for `delete.retention.ms` after it has removed the key's value. Half of that time is a margin
-    /// for differences between clocks.
-    fn may_have_missed_tombstones(&self) -> bool {
-        if self
-            .options
-            .drop_settings
-            .iter()
-            .any(|name| name == "delete.retention.ms")
-        {
-            return true;
+    /// Deletes the copied records that Kafka has removed by compaction, because the copy may have missed their tombstones.
+    ///
+    /// Each replica compacts on its own schedule, so the age of the copy proves nothing. A pass can delete a tombstone
+    /// after it has kept the value, so the last pass must delete nothing.
+    async fn delete_compacted(&self, offsets: &[Offsets]) -> Result<(), Error> {
+        let Some(spec) = self.target.spec.as_ref().filter(|spec| spec.compact_after_us.is_some()) else {
+            return Ok(());
+        };
+        let count = async || {
+            let shards = self.client.get_stream(&spec.name).await?.shards;
+            Ok::<u64, Error>(shards.iter().map(|shard| shard.messages).sum())
+        };
+        loop {
+            let before = count().await?;
+            self.ends.iter().for_each(|end| end.set(0));
+            self.catch_up(offsets).await?;
+            if count().await? == before {
+                return Ok(());
+            }
         }
-        let created = UNIX_EPOCH + Duration::from_micros(self.target.created_us);
-        let ttl_us = self.target.spec.as_ref().and_then(|spec| spec.tombstone_ttl_us);
-        ttl_us.is_some_and(|ttl_us| created.elapsed().unwrap_or_default() >= Duration::from_micros(ttl_us / 2))
     }
 
     async fn store_groups(&self, partition: u32, groups: &Groups) -> Result<(), Error> {

@@ -7,6 +7,8 @@ pub const TTL: &str = "Mainstem-TTL";
 /// The header with which a copy records that its [`TTL`] has no effect, because its stream did not allow TTLs. Mirrors and
 /// restores derive their timers from the headers.
 pub const TTL_IGNORED: &str = "mainstem-ttl-ignored";
+/// The header that lists the streams through which a copied message has passed. It prevents loops between sources.
+pub const VIA: &str = "mainstem-via";
 /// The header of a delete marker that the server writes when a subject's last message expires. Its value is the reason.
 pub const MARKER_REASON: &str = "Mainstem-Marker-Reason";
 /// Maximum size of a delete marker written by the server, for a subject of up to 255 bytes.

@@ -8,6 +8,8 @@ use super::v1::{JetStreamSettings, SourceStart, StreamSource};
 
 type Metadata = BTreeMap<String, String>;
 
+/// The key with the configuration that a NATS client has declared.
+pub const CONFIG_KEY: &str = "nats.config";
 /// Present if the stream has the settings. All other keys start with this one.
 const RULES: &str = "mainstem.jetstream";
 const MIRROR: &str = "mainstem.jetstream.mirror";

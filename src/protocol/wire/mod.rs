@@ -7,7 +7,10 @@ pub mod codec;
 mod convert_partition;
 mod durability;
 pub mod jetstream_keys;
+#[doc(hidden)]
+pub mod losses;
 pub mod options;
+mod pending;
 pub mod topics;
 pub mod unary;
 mod version;
@@ -33,6 +36,8 @@ pub const CLUSTER_HEADER: &str = "mainstem-cluster";
 pub const PASSED_ON_HEADER: &str = "mainstem-passed-on";
 /// The request header with the newest batch format version that the client can decode. The default is 1.
 pub const BATCH_VERSION_HEADER: &str = "mainstem-batch-version";
+/// The request header that lists the codecs that the client can decompress, separated by commas.
+pub const CODECS_HEADER: &str = "mainstem-codecs";
 /// Marks the error that a TLS port returns to a plaintext client.
 pub const TLS_REQUIRED_HEADER: &str = "mainstem-tls-required";
 /// The feature reported by servers that can forward requests to linked clusters. Other servers would execute such

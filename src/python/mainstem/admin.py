@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
@@ -14,7 +15,7 @@ from mainstem.reader import filters_of
 from mainstem.v1 import consumer_pb2 as consumer
 from mainstem.v1 import types_pb2 as types
 
-PartitionBy = Literal["subject", "key"] | Iterable[int]
+PartitionBy = str | Iterable[int]
 
 
 @dataclass(frozen=True)
@@ -46,7 +47,7 @@ class StreamSettings(TypedDict, total=False):
 
     description: str
     subjects: str | Iterable[str]
-    """The subject filters of the stream. Default: its name and `NAME.>`."""
+    """The subject filters of the stream, as a list or separated by commas. Default: its name and `NAME.>`."""
     max_age: Span | None
     max_bytes: int | None
     """The size limit of each shard."""
@@ -112,7 +113,7 @@ class NewStreamSettings(StreamSettings, total=False):
 
     shards: int
     partition_by: PartitionBy
-    """The part of a message that selects its shard: "subject", "key", or subject token positions such as `[2]`."""
+    """The part of a message that selects its shard: "subject", "key", or token positions: `[1, 3]` or "tokens:1,3"."""
     dedicated: bool
     retention: Literal["limits", "interest", "work-queue"]
     """"interest" also deletes a message once every consumer has acknowledged it, and "work-queue" once one has."""
@@ -173,6 +174,16 @@ def _errors_for(setting: str, value: object) -> Iterator[None]:
         raise TypeError(f"{setting}={value!r} has the wrong type: {error}") from error
 
 
+def _list_of(value: str | Iterable[Any], setting: str) -> list[Any]:
+    """Splits text at its commas, as the command line does. A backslash before a comma makes it literal."""
+    if not isinstance(value, str):
+        return list(value)
+    entries = [entry.strip().replace("\\,", ",") for entry in re.split(r"(?<!\\),", value)]
+    if not all(entries):
+        raise invalid(f"{setting}={value!r} has an empty entry")
+    return entries
+
+
 def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple[types.StreamSpec, list[str]]:
     """Returns a spec with these settings, and the field paths that they set."""
     spec, paths = types.StreamSpec(namespace=namespace, name=name), []
@@ -187,7 +198,7 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
                 with _errors_for(setting, value):
                     setattr(spec.limits, setting, value)
         elif setting == "subjects":
-            spec.subjects[:] = filters_of(value)
+            spec.subjects[:] = _list_of(value, setting)
         elif setting == "max_age":
             path = "limits.max_age_us"
             if value is not None:
@@ -216,7 +227,7 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
         elif setting in ("zones", "tags"):
             path = "placement"
             if setting == "zones":
-                spec.placement.zones[:] = filters_of(value)
+                spec.placement.zones[:] = _list_of(value, setting)
             else:
                 spec.placement.tags.update(value)
         elif setting == "retention":
@@ -257,7 +268,9 @@ def _partitioning(by: PartitionBy) -> types.Partitioning:
     if by == "key":
         return types.Partitioning(key=types.ByKey())
     if isinstance(by, str):
-        raise invalid(f"partition_by is 'subject', 'key' or positions of tokens such as [2], not {by!r}")
+        if not re.fullmatch(r"tokens: *[0-9]+( *, *[0-9]+)*", by):
+            raise invalid(f"partition_by is 'subject', 'key' or positions of tokens such as [2], not {by!r}")
+        by = [int(position) for position in by.removeprefix("tokens:").split(",")]
     return types.Partitioning(subject_tokens=types.BySubjectTokens(positions=by))
 
 
@@ -367,7 +380,7 @@ class ConsumerSettings(TypedDict, total=False):
     description: str
     ack_wait: Span
     """A message that is not acknowledged within this time is redelivered. Default: 30 seconds."""
-    backoff: Iterable[Span]
+    backoff: str | Iterable[Span]
     """The ack wait and the default `nak` delay of each attempt. The last value applies to all further attempts."""
     max_deliver: int | None
     """A message becomes a dead letter after this many failed deliveries. Default: no limit."""
@@ -392,10 +405,12 @@ class ConsumerSettings(TypedDict, total=False):
 class NewConsumerSettings(ConsumerSettings, total=False):
     """All consumer settings, including those that are fixed at creation."""
 
-    start: StartAt
+    start: StartAt | Literal["last-per-subject"]
     """The start position. Default: the beginning of the stream."""
     ack: Literal["explicit", "all", "none"]
     """"explicit" requires an ack for each message, "all" makes acks cumulative, and "none" requires no acks."""
+    sharing: Literal["shared", "exclusive", "keyed"]
+    """How the sessions share the messages. See `exclusive` and `keyed`, which select the same modes."""
     exclusive: bool
     """One session receives all messages in order. Later messages overtake a retry, unless `strict_order` is set."""
     keyed: bool
@@ -415,7 +430,11 @@ _PLAIN_CONSUMER_SETTINGS = {
     "strict_order",
 }
 _REPLAY = {"instant": consumer.REPLAY_POLICY_INSTANT, "original": consumer.REPLAY_POLICY_ORIGINAL}
-_SHARING = {"exclusive": consumer.CONSUMER_SHARING_EXCLUSIVE, "keyed": consumer.CONSUMER_SHARING_KEYED}
+_SHARING = {
+    "shared": consumer.CONSUMER_SHARING_SHARED,
+    "exclusive": consumer.CONSUMER_SHARING_EXCLUSIVE,
+    "keyed": consumer.CONSUMER_SHARING_KEYED,
+}
 _ACK = {"explicit": consumer.ACK_POLICY_EXPLICIT, "all": consumer.ACK_POLICY_ALL, "none": consumer.ACK_POLICY_NONE}
 
 
@@ -429,6 +448,8 @@ def consumer_spec(
         if setting in _PLAIN_CONSUMER_SETTINGS:
             with _errors_for(setting, value):
                 setattr(spec, setting, 0 if value is None and setting == "max_deliver" else value)
+        elif setting == "start" and value == "last-per-subject":
+            path, spec.last_per_subject = "last_per_subject", True
         elif setting == "start":
             spec.start.CopyFrom(Start.of(value).at)
         elif setting == "filters":
@@ -441,21 +462,34 @@ def consumer_spec(
             if value not in _REPLAY:
                 raise invalid(f"replay is 'instant' or 'original', not {value!r}")
             spec.replay = _REPLAY[value]
-        elif setting in _SHARING:
-            path = "sharing"
-            spec.sharing = _SHARING[setting] if value else consumer.CONSUMER_SHARING_SHARED
+        elif setting in ("sharing", "exclusive", "keyed"):
+            path, spec.sharing = "sharing", _SHARING[_sharing(settings)]
         elif setting == "metadata":
             spec.metadata.update(value)
         elif setting in ("ack_wait", "backoff", "inactive", "paused_until"):
             path = f"{setting}_us"
             if setting == "backoff":
-                spec.backoff_us[:] = [span_us(span, setting) for span in value]
+                spec.backoff_us[:] = [span_us(span, setting) for span in _list_of(value, setting)]
             elif value is not None:
                 setattr(spec, path, microseconds_of(value) if setting == "paused_until" else span_us(value, setting))
         else:
             raise TypeError(f"a consumer has no setting {setting!r}")
         paths.append(path)
     return spec, paths
+
+
+def _sharing(settings: Mapping[str, Any]) -> str:
+    """Returns the mode that `sharing`, `exclusive` and `keyed` select together."""
+    flags = {mode: value for mode, value in settings.items() if mode in ("exclusive", "keyed")}
+    if "sharing" not in settings:
+        return next((mode for mode in reversed(flags) if flags[mode]), "shared")
+    sharing: str = settings["sharing"]
+    if sharing not in _SHARING:
+        raise invalid(f"sharing is one of {', '.join(_SHARING)}, not {sharing!r}")
+    for mode, value in flags.items():
+        if bool(value) != (mode == sharing):
+            raise invalid(f"sharing={sharing!r} contradicts {mode}={value!r}")
+    return sharing
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from mainstem import rpc
 from mainstem.access import Identity
 from mainstem.admin import ConsumerInfo, ServerInfo, StreamInfo, SubjectInfo, consumer_spec, stream_spec
 from mainstem.batch import Compression
-from mainstem.bucket import STREAM_PREFIX, Bucket, Watch, create_bucket, stream_of
+from mainstem.bucket import STREAM_PREFIX, Bucket, Watch, create_bucket, stream_of, stream_settings
 from mainstem.combiner import Combiner, acks_of, call_publish
 from mainstem.config import DEFAULT_SERVER, Config, ConnectionState
 from mainstem.connection import Connection, Repeat
@@ -35,6 +35,7 @@ from mainstem.messages import (
     StoredMessage,
     check_schedule,
     microseconds_of,
+    retry_seconds,
     span_us,
 )
 from mainstem.mirrors import MirrorInfo, Rejoined
@@ -209,14 +210,14 @@ class Client(Live):
         compression: Compression = "none",
         batch_bytes: int = 256 << 10,
         memory_bytes: int = 64 << 20,
-        retry_for: float = 60.0,
+        retry_for: Span = 60.0,
         producer_id: int | None = None,
         producer_epoch: int | None = None,
     ) -> Publisher:
         """Returns a batching, pipelined publisher for one stream.
 
         `memory_bytes` limits the unacknowledged messages. At the limit, `send` and `publish` wait. `retry_for` is the
-        number of seconds without progress after which the publisher fails. Pass `producer_id` to take over from an
+        time without progress after which the publisher fails. Pass `producer_id` to take over from an
         earlier publisher, and a higher `producer_epoch` to fence it.
         """
         return Publisher(
@@ -225,7 +226,7 @@ class Client(Live):
             compression=compression,
             batch_bytes=batch_bytes,
             memory_bytes=memory_bytes,
-            retry_for=retry_for,
+            retry_for=retry_seconds(retry_for),
             producer_id=producer_id,
             producer_epoch=producer_epoch,
         )
@@ -240,7 +241,7 @@ class Client(Live):
         follow: bool = False,
         filters: str | Iterable[str] = (),
         shards: Iterable[int] = (),
-        retry_for: float = 60.0,
+        retry_for: Span = 60.0,
     ) -> Reader:
         """Returns a reader that iterates over a stream from `start` (default: the beginning) to its current end.
 
@@ -254,7 +255,7 @@ class Client(Live):
             follow=follow,
             filters=filters,
             shards=shards,
-            retry_for=retry_for,
+            retry_for=retry_seconds(retry_for),
         )
 
     async def get(self, stream: str, sequence: int, *, shard: int = 0) -> StoredMessage:
@@ -451,6 +452,19 @@ class Client(Live):
         await create_bucket(self, name, settings)
         return self.bucket(name)
 
+    async def ensure_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
+        """Like `create_bucket`, but keeps the edits of an existing bucket.
+
+        Fails only if that bucket differs in a setting that cannot be edited, such as `shards`.
+        """
+        try:
+            return await self.create_bucket(name, **settings)
+        except MainstemError as error:
+            if error.reason != "STREAM_DIFFERS":
+                raise
+        await self.ensure_stream(stream_of(name), **stream_settings(name, settings))
+        return self.bucket(name)
+
     async def buckets(self) -> list[str]:
         """Lists the names of all buckets."""
         return [stream.name.removeprefix(STREAM_PREFIX) for stream in await self.streams(STREAM_PREFIX)]
@@ -473,7 +487,7 @@ class Client(Live):
         name: str,
         *,
         prefetch: int = 100,
-        retry_for: float | None = None,
+        retry_for: Span | None = None,
         priority: int = 0,
         min_behind: int = 0,
         min_ack_pending: int = 0,
@@ -488,7 +502,7 @@ class Client(Live):
         These arguments apply to sessions, but not to `fetch`:
 
         - `prefetch`: the maximum number of messages buffered in this client or in flight to it.
-        - `retry_for`: the seconds for which a session is reopened. Default: 60, and no limit while a reachable mirror
+        - `retry_for`: how long a session is reopened. Default: 60 seconds, and no limit while a reachable mirror
           has the consumer and the stream's writer is unreachable.
         - `priority`: this client receives messages only while no client with a lower number accepts any.
         - `min_behind`, `min_ack_pending`: this client receives messages from a shard only while at least this many are
@@ -500,7 +514,7 @@ class Client(Live):
             stream=stream,
             name=name,
             prefetch=prefetch,
-            retry_for=retry_for,
+            retry_for=None if retry_for is None else retry_seconds(retry_for),
             batch_acks=batch_acks,
             priority=priority,
             min_behind=min_behind,
@@ -516,6 +530,19 @@ class Client(Live):
         newer = "strict_order" if spec.strict_order else ""
         response = await self._connection.call(rpc.CREATE_CONSUMER, request, newer=newer, version=5)
         return ConsumerInfo.of(response.consumer)
+
+    async def ensure_consumer(self, stream: str, name: str, **settings: Unpack[NewConsumerSettings]) -> ConsumerInfo:
+        """Like `create_consumer`, but keeps the edits of an existing consumer, including those of its filters.
+
+        Fails only if that consumer differs in a setting that cannot be edited: its start, ack policy or sharing.
+        """
+        try:
+            return await self.create_consumer(stream, name, **settings)
+        except MainstemError as error:
+            # An older server does not list the fields that differ.
+            if error.reason != "CONSUMER_DIFFERS" or "fields" not in error.metadata or error.metadata.get("immutable"):
+                raise
+        return await self.consumer_info(stream, name)
 
     async def update_consumer(self, stream: str, name: str, **settings: Unpack[ConsumerSettings]) -> ConsumerInfo:
         """Changes the given settings of a consumer."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal, TypeVar
@@ -74,15 +75,15 @@ def encode_batch(records: Sequence[bytes], compression: Compression = "none") ->
     return head + _U32.pack(crc32(body, crc32(head))) + body
 
 
-def decode_batch(batch: bytes, kind: type[M]) -> list[M]:
-    """Decodes the messages of a batch. Raises an error with the reason BAD_BATCH if the batch is invalid."""
+def decode_batch(batch: bytes, kind: type[M], skip: int = 0) -> list[M]:
+    """Decodes the messages of a batch, except the first `skip`. Raises BAD_BATCH if the batch is invalid."""
     try:
-        return _decode(batch, kind)
+        return _decode(batch, kind, skip)
     except (struct.error, IndexError, UnicodeDecodeError) as error:
         raise _damaged(str(error)) from error
 
 
-def _decode(batch: bytes, kind: type[M]) -> list[M]:
+def _decode(batch: bytes, kind: type[M], skip: int) -> list[M]:
     magic, version, codec, count, stored, size, flags = _HEAD.unpack_from(batch)
     if magic != b"MB" or version not in (1, 2) or codec >= len(_CODECS) or flags:
         raise _damaged("its magic, version, codec or flags are unknown")
@@ -97,13 +98,14 @@ def _decode(batch: bytes, kind: type[M]) -> list[M]:
     if not 0 < count <= RECORDS_MAX:
         raise _damaged("the number of records is out of range")
     messages, at, record_flags = [], 0, 0
-    for _ in range(count):
+    for position in range(count):
         length, checksum = _RECORD.unpack_from(content, at)
         at += RECORD_PREFIX_BYTES
         record = content[at : at + length]
         if len(record) != length or crc32(record) != checksum:
             raise _damaged("the checksum of a record does not match")
-        messages.append(_decode_record(record, kind))
+        if position >= skip:
+            messages.append(_decode_record(record, kind))
         record_flags |= record[0]
         at += length
     if at != size:
@@ -217,6 +219,19 @@ def _codec(compression: Compression) -> Any:
                 f"{compression} is not installed: pip install 'mainstem[{compression}]'", reason="NO_CODEC"
             ) from error
     return _loaded[compression]
+
+
+@functools.cache
+def session_metadata() -> tuple[tuple[str, str], ...]:
+    """Returns the gRPC metadata that declares the batch format version and the installed codecs."""
+    installed = []
+    for compression in _CODECS:
+        try:
+            check_compression(compression)
+        except MainstemError:
+            continue
+        installed.append(compression)
+    return (("mainstem-batch-version", "2"), ("mainstem-codecs", ",".join(installed)))
 
 
 def check_compression(compression: Compression) -> None:

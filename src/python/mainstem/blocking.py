@@ -113,7 +113,7 @@ class Delivery(consumer.Delivered):
         if confirm or not feed.acks_in_background:
             run(consumer.ack(self, confirm=confirm))
         else:
-            running_loop().call_soon_threadsafe(feed.queue, feed.settle(self, ACK_KIND_DONE))
+            feed.post(feed.settle(self, ACK_KIND_DONE), running_loop())
 
     ack.__doc__ = consumer.ack.__doc__
     nak = blocking(consumer.nak)
@@ -499,6 +499,10 @@ class Client(Live):
         """Creates a bucket and returns it. Succeeds if an identical bucket exists."""
         return Bucket(run(self._aio.create_bucket(name, **settings)))
 
+    def ensure_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
+        return Bucket(run(self._aio.ensure_bucket(name, **settings)))
+
+    ensure_bucket.__doc__ = aio.Client.ensure_bucket.__doc__
     bucket = wrapping(aio.Client.bucket, Bucket)
     buckets = blocking(aio.Client.buckets)
     set_bucket_history = blocking(aio.Client.set_bucket_history)
@@ -506,6 +510,7 @@ class Client(Live):
 
     consumer = wrapping(aio.Client.consumer, Consumer)
     create_consumer = blocking(aio.Client.create_consumer)
+    ensure_consumer = blocking(aio.Client.ensure_consumer)
     update_consumer = blocking(aio.Client.update_consumer)
     consumer_info = blocking(aio.Client.consumer_info)
     consumers = blocking(aio.Client.consumers)

@@ -19,7 +19,7 @@ from concurrent import futures
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from mainstem.connection import close_all
-from mainstem.tasks import EXIT_SECONDS, holds_mutex
+from mainstem.tasks import EXIT_SECONDS, check_callback, check_result, holds_mutex
 
 if TYPE_CHECKING:
     from typing import Concatenate
@@ -32,6 +32,8 @@ T = TypeVar("T")
 W = TypeVar("W")
 
 _log = logging.getLogger("mainstem.blocking")
+
+_NEEDS_PLAIN_FUNCTION = "the blocking client needs a plain function as a callback: use mainstem.aio for coroutines"
 
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
@@ -171,7 +173,8 @@ class CallbackThreads:
         if callback is None:
             return None
         if inspect.iscoroutinefunction(callback):
-            raise TypeError("the blocking client needs a plain function as a callback: use mainstem.aio for coroutines")
+            raise TypeError(_NEEDS_PLAIN_FUNCTION)
+        check_callback(callback)
         return lambda argument: asyncio.wrap_future(self._submit(callback, argument))
 
 
@@ -187,10 +190,16 @@ def _run_job(future: futures.Future[object], call: Callable[[], object]) -> None
     if not future.set_running_or_notify_cancel():
         return
     try:
-        call()
+        result = call()
+        if inspect.isawaitable(result):
+            if inspect.iscoroutine(result):
+                # Prevents a redundant warning that it was never awaited.
+                result.close()
+            raise TypeError(f"the callback returned an awaitable, but {_NEEDS_PLAIN_FUNCTION}")
+        check_result(result)
     except BaseException as error:
         # asyncio cannot carry StopIteration, and SystemExit would end the event loop of every client.
         is_plain = isinstance(error, Exception) and not isinstance(error, StopIteration)
         future.set_exception(error if is_plain else RuntimeError(f"the callback raised {error!r}"))
     else:
-        future.set_result(None)
+        future.set_result(result)

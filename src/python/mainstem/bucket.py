@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import re
 import time
 import uuid
@@ -38,6 +39,7 @@ from mainstem.messages import (
     time_of,
 )
 from mainstem.reader import Reader, Sequential
+from mainstem.tasks import Retries
 from mainstem.v1 import admin_pb2, key_value_pb2, read_pb2
 
 if TYPE_CHECKING:
@@ -49,6 +51,8 @@ _MARKER_TTL = 3_600
 # The size of the marker that replaces an expired value.
 _MARKER_BYTES = 512
 _COMPACT_CONCURRENCY = 64
+# How long a watch keeps restarting without completing a snapshot.
+_RESYNC_SECONDS = 60.0
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 _TOKEN = r"[^\s\x00-\x1f\x7f-\x9f*>.]+"
@@ -89,7 +93,7 @@ def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
     size, marker_ttl = settings.get("max_value_bytes"), settings.get("marker_ttl")
     if marker_ttl is None and (size is None or size >= _MARKER_BYTES):
         marker_ttl = _MARKER_TTL
-    return NewStreamSettings(
+    stream = NewStreamSettings(
         subjects=f"$KV.{bucket}.>",
         replicas=settings.get("replicas", 0),
         shards=settings.get("shards", 0),
@@ -102,12 +106,13 @@ def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
         max_age=settings.get("max_age"),
         max_message_bytes=size,
     )
+    if "durability" in settings:
+        stream["durability"] = settings["durability"]
+    return stream
 
 
 async def create_bucket(client: Client, name: str, settings: BucketSettings) -> None:
     stream, fallback = stream_of(name), stream_settings(name, settings)
-    if "durability" in settings:
-        fallback["durability"] = settings["durability"]
     spec, _ = stream_spec(client._namespace, stream, fallback)
     # The service does not create buckets that are too small for expiry markers. An older one ignores `durability`.
     if spec.HasField("delete_marker_ttl_us") and not spec.durability:
@@ -241,7 +246,7 @@ class Bucket:
             # Unlike the service, this library accepts a TTL in a bucket without expiry markers.
             if not may_be_unknown_method(error) and error.reason != "HEADER_NOT_ALLOWED":
                 raise
-        revision = 0
+        revision, retries = 0, Retries(self._connection.config.retry_for)
         while True:
             try:
                 return await self._write(key, value, revision, ttl=ttl)
@@ -251,6 +256,7 @@ class Bucket:
                 if error.retry is Retry.MAY_HAVE_HAPPENED or (entry and entry.value is not None):
                     raise
                 revision = entry.revision if entry else 0
+                await asyncio.sleep(retries.next(error))
 
     async def update(self, key: str, value: Bytes, revision: int, *, ttl: Span | None = None) -> int:
         """Like `put`, but raises `ExpectationFailed` (see its `actual`) unless the key is at this revision."""
@@ -358,6 +364,7 @@ class Watch(Sequential[Entry]):
         self._unconfirmed: set[str] | None = set()
         # An older server replays the history, which is reduced to the last revision of each key here.
         self._replayed: dict[str, Entry] = {}
+        self._resyncs = Retries(_RESYNC_SECONDS)
         self._reader = self._read("new" if from_now else "beginning")
 
     def _read(self, start: StartAt, replaces: Reader | None = None) -> Reader:
@@ -367,7 +374,7 @@ class Watch(Sequential[Entry]):
             self.stream,
             start=start,
             follow=self._follow,
-            filters=self._subjects,
+            filters=[self._subjects],
             watch=watch,
             replaces=replaces,
         )
@@ -416,6 +423,7 @@ class Watch(Sequential[Entry]):
                     self._revisions = dict.fromkeys(self._revisions, 0)
                 # A deletion may have been missed, so the current values are compared with the reported ones.
                 self._unconfirmed, self._reader = set(self._revisions), self._read("beginning", self._reader)
+                await asyncio.sleep(min(self._resyncs.next(error), math.inf if left is None else left))
                 continue
             if has_messages:
                 while message := self._reader.take():
@@ -451,6 +459,7 @@ class Watch(Sequential[Entry]):
         self._buffer.append(entry)
 
     def _finish_snapshot(self) -> None:
+        self._resyncs.reset()
         for entry in self._replayed.values():
             self._report(entry)
         self._replayed.clear()

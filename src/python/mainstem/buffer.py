@@ -111,9 +111,14 @@ class Buffer(Generic[D]):
     def add(self, messages: Iterable[D], age: float = 0.0) -> None:
         """Appends messages. `age` is the part of their ack wait that has already elapsed."""
         now = time.monotonic()
+        stale_at = now - age + self.ack_wait * _STALE
         with self._lock:
+            may_be_dropped = bool(self._late or self._repeated)
             for message in messages:
-                message.stale_at = now - age + self.ack_wait * _STALE
+                message.stale_at = stale_at
+                if message.attempt <= 1 and not may_be_dropped and not self.gate:
+                    self._waiting.append(message)
+                    continue
                 attempt, until = self._late.get(message.at, (0, 0.0))
                 if message.at in self._repeated:
                     self._repeated.discard(message.at)
@@ -290,8 +295,8 @@ class Buffer(Generic[D]):
 
     def acknowledged(self, places: Iterable[Place]) -> None:
         """Records queued acks. Even if an ack is on time, the server may redeliver its message before applying it."""
-        with self._lock:
-            self._unconfirmed.update(places)
+        # Needs no lock: only the event loop changes the set, and other threads only test for membership.
+        self._unconfirmed.update(places)
 
     def confirmed(self, places: Iterable[Place]) -> bool:
         """Records durable acks, and drops prefetched redeliveries of their messages. Returns whether there were any.

@@ -18,13 +18,14 @@ import grpc
 from grpc import ChannelConnectivity, StatusCode
 
 from mainstem import rpc
+from mainstem.batch import session_metadata
 from mainstem.channels import AVOID_SECONDS, Address, Link
 from mainstem.config import ClientSettings, Config, ConnectionState
 from mainstem.errors import AccessDenied, MainstemError, Retry, Unavailable, closed, error_of, error_of_rpc, lost
 from mainstem.fork import check_process
 from mainstem.rpc import A, Q
 from mainstem.session import PROBE_DELAY, Session, away
-from mainstem.tasks import Backoff, Known, Lasting, Live, invoke, keep, within
+from mainstem.tasks import Backoff, Known, Lasting, Live, Retries, invoke, keep, within
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import types_pb2 as types
 
@@ -150,7 +151,7 @@ class Connection(Live):
 
     async def _watch_state(self) -> None:
         """Keeps the client connected even while it is idle, and reports each state change."""
-        backoff, failures = Backoff(), 0
+        backoff, failures, reconnects = Backoff(), 0, Retries()
         while not self._closed:
             address = self._current
             try:
@@ -162,11 +163,12 @@ class Connection(Live):
                     await self._report(ConnectionState.DISCONNECTED)
                     await asyncio.sleep(backoff.next())
                 continue
-            backoff, failures = Backoff(), 0
+            backoff, failures, connected_at = Backoff(), 0, time.monotonic()
             await self._report(ConnectionState.CONNECTED)
             if not self._closed:
                 await channel.wait_for_state_change(ChannelConnectivity.READY)
                 await self._report(ConnectionState.DISCONNECTED)
+                await asyncio.sleep(reconnects.next(since=connected_at))
 
     async def _report(self, state: ConnectionState) -> None:
         if self._is_redirect or not self.config.on_state_change or self._reported in (state, ConnectionState.CLOSED):
@@ -337,10 +339,13 @@ class Connection(Live):
             raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
         self._has_version_2 = info.cluster_version >= 2
 
-    def check_liveness(self, address: Address) -> asyncio.Task[bool]:
-        """Returns a shared task whose result is true if the server is silent. Closing the client cancels it."""
+    def check_liveness(self, address: Address, max_age: float = _PROBE_INTERVAL) -> asyncio.Task[bool]:
+        """Returns a shared task whose result is true if the server is silent. Closing the client cancels it.
+
+        A finished probe is reused for `max_age` seconds from its start.
+        """
         now = time.monotonic()
-        if address.probe is None or (address.probe.done() and now - address.probed_at >= _PROBE_INTERVAL):
+        if address.probe is None or (address.probe.done() and now - address.probed_at >= max_age):
             address.probe, address.probed_at = asyncio.create_task(self._is_silent(address)), now
         return address.probe
 
@@ -563,7 +568,10 @@ class Connection(Live):
                         has_warned = True
                         _log.warning("%s is waiting for its writer to return, or for a promotion: %s", stream, error)
                 limit = retry_for
-                if error.reason == "QUOTA_EXCEEDED" and not is_reconnect:
+                if error.reason == "CONNECTION_FULL":
+                    # The server is healthy, so finding another connection may take as long as one attempt.
+                    limit = max(retry_for, self.config.timeout)
+                elif error.reason == "QUOTA_EXCEEDED" and not is_reconnect:
                     limit = min(retry_for, _QUOTA_GRACE)
                 elif (
                     error.reason == "QUOTA_EXCEEDED"
@@ -572,7 +580,7 @@ class Connection(Live):
                 ):
                     self._quota_warning_at = time.monotonic() + _QUOTA_WARNING_INTERVAL
                     _log.warning("a session of %s is waiting to reconnect: %s", stream, error)
-                if tried < len(self.servers) or error.reason == "CONNECTION_FULL":
+                if tried < len(self.servers):
                     continue
                 pause = backoff.next()
                 if time.monotonic() - started + pause >= limit:
@@ -592,7 +600,7 @@ class Connection(Live):
             except MainstemError as error:
                 self.move_on(address, error)
                 raise
-            await session.start(channel, method, first, (*self._metadata(address), ("mainstem-batch-version", "2")))
+            await session.start(channel, method, first, (*self._metadata(address), *session_metadata()))
             answer = await within(session.receive(), self.config.timeout)
         except BaseException as error:
             if isinstance(error, asyncio.TimeoutError) and not isinstance(error, MainstemError):
@@ -615,6 +623,7 @@ class Connection(Live):
         except BaseException:
             session.cancel()
             raise
+        session.opened_at = time.monotonic()
         return session, answer
 
 

@@ -16,7 +16,7 @@ from mainstem.feed import ConsumerOptions
 from mainstem.messages import Span, seconds_of, span_us
 from mainstem.output import Output, check_window
 from mainstem.subscription import ErrorHandler, Subscription
-from mainstem.tasks import CLOSE_SECONDS, Live, invoke
+from mainstem.tasks import CLOSE_SECONDS, Live, check_callback, invoke
 from mainstem.v1 import consumer_pb2 as wire
 
 __all__ = ["Consumer", "DeadLetter", "Delivered", "Delivery"]
@@ -50,7 +50,12 @@ async def ack(message: Delivered, *, confirm: bool = False) -> None:
     a lost connection, and confirmed by `flush` or `close`. After `fetch` it always waits, unless the consumer was
     opened with `batch_acks=True`.
     """
-    await message._tie.feed.answer([message], wire.ACK_KIND_DONE, confirm=confirm)
+    feed = message._tie.feed
+    if confirm or not feed.acks_in_background:
+        await feed.answer([message], wire.ACK_KIND_DONE, confirm=confirm)
+    else:
+        feed.check_loop()
+        feed.queue(feed.settle(message, wire.ACK_KIND_DONE))
 
 
 async def nak(message: Delivered, delay: Span | None = None, *, reason: str = "") -> None:
@@ -193,12 +198,16 @@ class Consumer(Live, Generic[D]):
         Unless the handler settles the message itself, it is acknowledged when the handler returns. If the handler
         raises an exception, it is redelivered after the consumer's back-off, or after a second without one.
         A running handler keeps its message beyond the ack wait, provided that it does not block the event loop.
+
+        If the handler returns a future, the future's outcome counts. A result that has not run, such as a generator, or
+        an awaitable in the blocking client, counts as a `TypeError`.
         """
+        check_callback(handler)
 
         async def handle(message: D) -> None:
             try:
                 with self._feed.keeping(message):
-                    await invoke(handler, message)
+                    await invoke(handler, message, waits_for_futures=True)
             except Exception as error:
                 if not message.is_settled:
                     delay = None if message.retry_delay_us else _HANDLER_RETRY_DELAY

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import secrets
 import time
+from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -15,8 +16,8 @@ from mainstem.buffer import D, Delivered, is_common
 from mainstem.connection import Connection, may_repeat
 from mainstem.errors import MainstemError, TimedOut, closed, invalid, lost, may_be_unknown_method, timed_out
 from mainstem.feed import IDLE_TIMEOUT, ConsumerOptions, Feed
-from mainstem.outbox import AckBatcher, Verdict
-from mainstem.tasks import CLOSE_SECONDS, call_in, keep, wait_for_event, within
+from mainstem.outbox import AckBatcher, AckRange, Verdict
+from mainstem.tasks import CLOSE_SECONDS, Retries, call_in, keep, wait_for_event, within
 from mainstem.v1 import consumer_pb2 as wire
 from mainstem.v1.delivery_pb2 import PulledMessage, PullRequest, PullResponse, SettleRequest, TokenAck
 
@@ -35,6 +36,8 @@ _RETURN_TIMEOUT = 1.5
 # A loop over prefetched messages never has to wait. It yields at this interval, for as many iterations of the event
 # loop as a frame needs to pass through grpc.aio, so that acks are sent and `go_away` is seen.
 _YIELD_INTERVAL, _YIELD_ITERATIONS = 0.01, 8
+# Minimum interval at which such a loop yields to grant credit. A frame costs as much CPU time as dozens of messages.
+_CREDIT_INTERVAL = 0.001
 
 
 class Dispatcher(Feed[D]):
@@ -49,7 +52,11 @@ class Dispatcher(Feed[D]):
         self._fetch_token = b""
         self._fetches: set[asyncio.Task[list[D]]] = set()
         self._closing: asyncio.Task[None] | None = None
-        self._yielded_at = 0.0
+        self._yielded_at = self._credit_checked_at = 0.0
+        # Acks from other threads, which the event loop has not queued yet.
+        self._posted: deque[Verdict] = deque()
+        # How often `_queue_posted` has started, and the value of that count when it was last scheduled.
+        self._wakeups, self._scheduled_at = 0, -1
         connection.lasting.add(self)
 
     @property
@@ -60,9 +67,12 @@ class Dispatcher(Feed[D]):
     def acks_in_background(self) -> bool:
         return (self._task is not None or self.options.batch_acks) and not self.is_closed
 
-    def _enter(self) -> None:
-        self._connection.check_loop()
-        self._loop = asyncio.get_running_loop()
+    def check_loop(self) -> None:
+        """Binds the consumer to the running event loop, which must be the client's."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._connection.check_loop()
+            self._loop = loop
 
     # ---- taking messages
 
@@ -72,16 +82,19 @@ class Dispatcher(Feed[D]):
             return None
         message = self.buffer.take(worker)
         if message and self._is_credit_due and not self._work.is_set():
-            call_in(self._loop, self._work.set)
+            self._wake(self._loop)
         return message
 
     async def next(self, timeout: float | None, worker: object) -> D | None:
         """Waits for a message. Returns None after the timeout, or if the consumer is stopped."""
-        self._enter()
+        self.check_loop()
         end = None if timeout is None else time.monotonic() + timeout
         self._waiting += 1
         try:
-            await self._yield_to_session()
+            if self._session and self._is_credit_due:
+                self._work.set()
+            if time.monotonic() - self._credit_checked_at >= _CREDIT_INTERVAL:
+                await self._yield_to_session()
             task = None
             while True:
                 if self.is_closed:
@@ -99,21 +112,21 @@ class Dispatcher(Feed[D]):
                 if left is not None and left <= 0:
                     return None
                 await wait_for_event(self._arrived, left)
-                self._yielded_at = time.monotonic()
+                self._yielded_at = self._credit_checked_at = time.monotonic()
         finally:
             self._waiting -= 1
 
     async def _yield_to_session(self) -> None:
         if self._session and self._is_credit_due:
-            self._work.set()
             await asyncio.sleep(0)
         if len(self.buffer) and time.monotonic() - self._yielded_at >= _YIELD_INTERVAL:
             for _ in range(_YIELD_ITERATIONS):
                 await asyncio.sleep(0)
             self._yielded_at = time.monotonic()
+        self._credit_checked_at = time.monotonic()
 
     async def fetch(self, count: int, wait: float) -> list[D]:
-        self._enter()
+        self.check_loop()
         if self.is_closed:
             raise closed("consumer")
         if not 1 <= count <= 1_000:
@@ -142,14 +155,17 @@ class Dispatcher(Feed[D]):
             )
             self._spec = (await self._connection.call(rpc.GET_CONSUMER, which)).consumer.spec
             self.buffer.in_order = self._spec.ack == wire.ACK_POLICY_ALL
+        retries = Retries()
         while True:
-            left = max(end - time.monotonic(), 0.0)
+            sent = time.monotonic()
+            left = max(end - sent, 0.0)
             response = await self._pull(count, min(left, _FETCH_SECONDS))
             self._fetch_token = response.resume_token
             if response.HasField("failover"):
                 self.buffer.failed_over(response.failover.common_below)
             if response.messages or left <= _FETCH_SECONDS:
                 break
+            await asyncio.sleep(retries.next(since=sent))
         found = []
         for pulled in response.messages:
             message = self._kind.from_proto(pulled.delivery.message)
@@ -200,7 +216,7 @@ class Dispatcher(Feed[D]):
         self, messages: Sequence[Delivered], kind: Any, *, delay_us: int = 0, reason: str = "", confirm: bool = False
     ) -> None:
         """Sends an ack of any kind for these messages."""
-        self._enter()
+        self.check_loop()
         verdicts = [self.settle(message, kind, delay_us, reason) for message in messages]
         valid = [verdict for verdict in verdicts if self._is_valid(verdict.message)]
         uses_session = self._task is not None and not self._finishing
@@ -280,10 +296,10 @@ class Dispatcher(Feed[D]):
         return stale == 0
 
     async def _send_by_position(self, verdicts: list[Verdict], token: bytes) -> bool:
-        acks: list[wire.Ack] = []
+        acks: list[AckRange] = []
         for verdict in verdicts:
             verdict.add_to(acks)
-        response = await self._consume(acks, token, 0, 0.0)
+        response = await self._consume([ack.to_proto() for ack in acks], token, 0, 0.0)
         common_below = response.failover.common_below
         return not response.HasField("failover") or all(is_common(common_below, one.message.at) for one in verdicts)
 
@@ -317,6 +333,26 @@ class Dispatcher(Feed[D]):
             self._arrived.set()
         if not self.is_closed:
             self._start()
+        self._work.set()
+
+    def post(self, verdict: Verdict, loop: asyncio.AbstractEventLoop) -> None:
+        """Like `queue`, for any thread. The ack is queued before any work that the caller later submits to `loop`."""
+        self._posted.append(verdict)
+        self._wake(loop)
+
+    def _wake(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        """Schedules `_queue_posted` unless it is pending. Takes no lock, so a signal handler may call it."""
+        wakeups = self._wakeups
+        if self._scheduled_at != wakeups:
+            call_in(loop, self._queue_posted)
+            # Set last, so that a concurrent or interrupting caller never relies on a call that is not scheduled yet.
+            self._scheduled_at = wakeups
+
+    def _queue_posted(self) -> None:
+        """Queues the posted acks, and wakes the writer, which also grants credit."""
+        self._wakeups += 1
+        for _ in range(len(self._posted)):
+            self.queue(self._posted.popleft())
         self._work.set()
 
     async def flush(self) -> None:

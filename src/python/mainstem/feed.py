@@ -19,7 +19,7 @@ from mainstem.keys import Key, KeyGate
 from mainstem.outbox import Outbox, Verdict
 from mainstem.reader import messages_of
 from mainstem.session import Session, away
-from mainstem.tasks import EXIT_SECONDS, keep
+from mainstem.tasks import EXIT_SECONDS, Retries, keep
 from mainstem.v1 import consumer_pb2 as wire
 from mainstem.v1 import read_pb2
 
@@ -79,6 +79,8 @@ class Feed(Generic[D]):
         self._session: _ConsumeSession | None = None
         # Why the current session is being left, and the timer that ends it.
         self._leaving: tuple[MainstemError, asyncio.TimerHandle] | None = None
+        self._retry_for = _RETRY_FOR_DEFAULT if options.retry_for is None else options.retry_for
+        self._reconnects = Retries(self._retry_for)
         self._finishing = False
         self._arrived, self._work, self._confirmed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         # Callers that wait for a message and, with a prefetch of 1, the messages requested for them.
@@ -101,7 +103,6 @@ class Feed(Generic[D]):
     def _start(self) -> asyncio.Task[MainstemError]:
         """The background task, which is restarted if it has ended."""
         if self._task is None or self._task.done():
-            self._loop = asyncio.get_running_loop()
             self._task = keep(asyncio.create_task(self._run()))
         return self._task
 
@@ -109,8 +110,10 @@ class Feed(Generic[D]):
         """Keeps a session open. Returns the error that ended the last one."""
         try:
             while True:
-                if await self._serve(await self._connect()):
+                pause = await self._serve(await self._connect())
+                if pause is None:
                     return closed("consumer")
+                await asyncio.sleep(pause)
         except MainstemError as error:
             if isinstance(error, (NotFound, AccessDenied)):
                 # The prefetched messages can no longer be acknowledged.
@@ -134,21 +137,22 @@ class Feed(Generic[D]):
             loop.call_soon(self._arrived.set)
             loop.call_soon(self._confirmed.set)
 
-    async def _serve(self, session: _ConsumeSession) -> bool:
-        """Runs one session. Returns true if the consumer is finished, and false if it must reconnect."""
+    async def _serve(self, session: _ConsumeSession) -> float | None:
+        """Runs one session. Returns the pause before the next one, or None if the consumer is finished."""
         self._session = session
         writer = asyncio.create_task(self._write(session))
         try:
             while response := await session.receive():
                 self._receive(session, response)
             if self._finishing:
-                return True
-            session.failed(self._leaving[0] if self._leaving else lost("the server closed the session"))
+                return None
+            why = session.failed(self._leaving[0] if self._leaving else lost("the server closed the session"))
         except MainstemError as error:
             if error.reason in ("STREAM_IS_MIRROR", "HANDING_OVER"):
                 self._return_prefetched()
             elif not may_repeat(error):
                 raise
+            why = error.copy()
         finally:
             writer.cancel()
             session.cancel()
@@ -156,7 +160,7 @@ class Feed(Generic[D]):
                 self._leaving[1].cancel()
             self._session = self._leaving = None
             self._disconnected()
-        return False
+        return self._reconnects.next(why, since=session.opened_at)
 
     async def _connect(self) -> _ConsumeSession:
         options = self.options
@@ -176,7 +180,7 @@ class Feed(Generic[D]):
             rpc.CONSUME_SESSION,
             lambda: wire.ConsumeSessionRequest(open=opening),
             options.stream,
-            _RETRY_FOR_DEFAULT if options.retry_for is None else options.retry_for,
+            self._retry_for,
             is_reconnect=self._consumer_id != 0,
             awaits_promotion=self._consumer_id != 0 and options.retry_for is None,
         )
@@ -319,6 +323,8 @@ class Feed(Generic[D]):
 
     def _receive(self, session: _ConsumeSession, response: wire.ConsumeSessionResponse) -> None:
         kind = response.WhichOneof("frame")
+        if kind in ("batch", "acked"):
+            self._reconnects.reset()
         if kind == "batch":
             self._receive_batch(response.batch)
         elif kind == "acked":

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from mainstem import rpc
 from mainstem.connection import Connection
-from mainstem.errors import AccessDenied, ExpectationFailed, LockLost, MainstemError, may_be_unknown_method
+from mainstem.errors import AccessDenied, ExpectationFailed, LockLost, MainstemError, may_be_unknown_method, timed_out
 from mainstem.messages import Span, seconds_of, span_us
-from mainstem.tasks import Live, keep, wait_for_event, within
+from mainstem.tasks import Live, Retries, keep, wait_for_event, within
 from mainstem.v1 import key_value_pb2 as wire
 
 if TYPE_CHECKING:
@@ -83,6 +83,7 @@ class Lock(Live):
         seconds = seconds_of(timeout, "timeout")
         end = math.inf if seconds is None else time.monotonic() + seconds
         arrived, request_id = time.monotonic(), uuid.uuid4().hex
+        retries = Retries()
         while True:
             sent = time.monotonic()
             request = wire.AcquireLockRequest(
@@ -103,6 +104,7 @@ class Lock(Live):
                     raise
                 if time.monotonic() >= end:
                     return False
+                await asyncio.sleep(min(retries.next(since=sent), end - time.monotonic()))
                 continue
             self._lease, since = lock.lease_us / 1e6, min(sent + lock.waited_us / 1e6, time.monotonic())
             # After a slow response, too little of the lease remains. The repeated request restarts it.
@@ -110,6 +112,13 @@ class Lock(Live):
                 self.token = lock.fencing_token
                 self._hold(lock.lock_id, 0, since)
                 return True
+            await self._pause(retries, end)
+
+    async def _pause(self, retries: Retries, end: float) -> None:
+        """Waits before another attempt at a free lock. These attempts may exceed `end` by the client's timeout."""
+        if time.monotonic() >= end + self._connection.config.timeout:
+            raise timed_out(f"the lock {self.name!r} was not acquired: it is contended, or the server responds slowly")
+        await asyncio.sleep(retries.next())
 
     async def _acquire_by_key(self, end: float) -> bool:
         """Acquires the lock on a server without `KeyValueService`."""
@@ -120,6 +129,7 @@ class Lock(Live):
         record = self._record(lock_id)
         seen_revision, free_at = 0, 0.0
         actual: int | None = None
+        retries = Retries()
         while True:
             begun = time.monotonic()
             entry = await self._bucket._last_entry_since(self.name, actual)
@@ -134,17 +144,20 @@ class Lock(Live):
                 if now >= end:
                     return False
                 await asyncio.sleep(min(self._lease / _POLLS_PER_LEASE, _POLL_INTERVAL_MAX, end - now, free_at - now))
+                retries.reset()
                 continue
             try:
                 ack = await self._bucket._publish(self.name, record, entry.revision if entry else 0)
             except ExpectationFailed as error:
                 actual = error.actual
+                await self._pause(retries, end)
                 continue
             # After a slow response, another client may already count the lease as over.
             if ack.sequence and time.monotonic() < begun + self._lease * _VALID:
                 self.token = (max(ack.epoch - 1, 0) << _EPOCH_SHIFT) + ack.sequence
                 self._hold(lock_id, ack.sequence, begun)
                 return True
+            await self._pause(retries, end)
 
     def _record(self, lock_id: str) -> bytes:
         return f"lease_ms={round(self._lease * 1e3)} by={lock_id}".encode()
@@ -201,7 +214,7 @@ class Lock(Live):
         return await self._write_by_key(release=release)
 
     async def _write_by_key(self, *, release: bool) -> bool:
-        record = self._record(self._id)
+        record, retries = self._record(self._id), Retries(self._connection.config.retry_for)
         while True:
             try:
                 if release:
@@ -215,6 +228,7 @@ class Lock(Live):
                 if entry is None or entry.value != record:
                     return False
                 self._revision = entry.revision
+                await asyncio.sleep(retries.next(error))
 
     async def wait_lost(self, timeout: Span | None = None) -> bool:
         """Waits until the lock is lost or released. Returns false if it is still held after the `timeout`.

@@ -20,8 +20,8 @@ Bytes = bytes | bytearray | memoryview | str
 """A payload, key or header value. Text is encoded as UTF-8."""
 Headers = Mapping[str, Bytes] | Iterable[tuple[str, Bytes]]
 """Headers of a message to publish. Pairs can repeat a name."""
-Span = timedelta | float | int
-"""A duration. Numbers are seconds."""
+Span = timedelta | float | int | str
+"""A duration. Numbers are seconds, and text is written as on the command line: "250ms", "1h30m" or "7d"."""
 Rollup = Literal["subject", "all"]
 """The earlier messages that a rollup replaces: those on its subject, or all in the stream."""
 
@@ -32,6 +32,23 @@ _MICROSECOND = timedelta(microseconds=1)
 SUBJECT_BYTES_MAX = 2_048
 _U64_MAX = (1 << 64) - 1
 _NOT_IN_SUBJECTS = re.compile(r"[\s\x00-\x1f\x7f-\x9f*>]")
+_UNIT_SECONDS = {
+    unit: seconds
+    for units, seconds in (
+        ("ns nsec nanos", 1e-9),
+        ("us µs usec", 1e-6),
+        ("ms msec millis", 1e-3),
+        ("s sec secs second seconds", 1),
+        ("m min mins minute minutes", 60),
+        ("h hr hrs hour hours", 3_600),
+        ("d day days", 86_400),
+        ("w wk wks week weeks", 604_800),
+        ("M month months", 2_630_016),
+        ("y yr yrs year years", 31_557_600),
+    )
+    for unit in units.split()
+}
+_DURATION_TERM = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-zµ]+)")
 
 
 def time_of(microseconds: int) -> datetime:
@@ -52,12 +69,30 @@ def microseconds_of(time: datetime) -> int:
 
 def span_us(span: Span, what: str) -> int:
     """Converts a duration to microseconds. `what` names the argument in error messages."""
+    if isinstance(span, str):
+        span = _parse_duration(span, what)
     if not isinstance(span, (timedelta, float, int)) or isinstance(span, bool):
-        raise TypeError(f"{what} is a number of seconds or a timedelta, not {type(span).__name__}")
+        raise TypeError(f"{what} is a number of seconds, a timedelta or text such as '10m', not {type(span).__name__}")
     seconds = span.total_seconds() if isinstance(span, timedelta) else span
     if not 0 <= seconds <= _U64_MAX / 1e6:
         raise invalid(f"{what} must not be negative or infinite, and is {span}")
-    return round(seconds * 1_000_000)
+    # The largest allowed float rounds up to 2**64.
+    return min(round(seconds * 1_000_000), _U64_MAX)
+
+
+def _parse_duration(text: str, what: str) -> float:
+    """Returns the seconds of a duration in the syntax of the command line."""
+    if text == "0":
+        return 0.0
+    terms = _DURATION_TERM.findall(text)
+    if not terms or _DURATION_TERM.sub("", text).strip() or any(unit not in _UNIT_SECONDS for _, unit in terms):
+        raise invalid(f"{what} must be a duration such as '250ms', '10m', '1h30m' or '7d', and is {text!r}")
+    return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in terms)
+
+
+def retry_seconds(retry_for: Span) -> float:
+    """Converts the `retry_for` of a session. Unlike other durations, it may be infinite."""
+    return span_us(retry_for, "retry_for") / 1e6 if isinstance(retry_for, (str, timedelta)) else retry_for
 
 
 def seconds_of(span: Span | None, what: str) -> float | None:

@@ -24,6 +24,32 @@ _FINAL = (wire.ACK_KIND_DONE, wire.ACK_KIND_DEAD)
 
 
 @dataclass(slots=True)
+class AckRange:
+    """An ack for consecutive messages. It is much cheaper to compare and extend than a `wire.Ack`."""
+
+    shard: int
+    sequence: int
+    kind: Any
+    delay_us: int = 0
+    session: int = 0
+    attempt: int = 0
+    reason: str = ""
+    count: int = 1
+
+    def to_proto(self) -> wire.Ack:
+        return wire.Ack(
+            shard=self.shard,
+            sequence=self.sequence,
+            count=self.count,
+            kind=self.kind,
+            delay_us=self.delay_us,
+            session=self.session,
+            attempt=self.attempt,
+            reason=self.reason,
+        )
+
+
+@dataclass(slots=True)
 class Verdict:
     """An ack of any kind for one message."""
 
@@ -34,41 +60,34 @@ class Verdict:
     earlier: Sequence[Place] = ()
     """The messages that a cumulative ack also covers."""
 
-    def add_to(self, acks: list[wire.Ack]) -> None:
+    def add_to(self, acks: list[AckRange]) -> None:
         for place in self.earlier:
             _append(acks, place, wire.ACK_KIND_DONE, 0, _NO_SESSION, 0)
         message = self.message
         if self.kind == wire.ACK_KIND_DONE:
             _append(acks, message.at, self.kind, 0, _NO_SESSION, 0)
         elif self.kind == wire.ACK_KIND_DEAD:
-            ack = wire.Ack(shard=message.shard, sequence=message.sequence, count=1, kind=self.kind, reason=self.reason)
-            acks.append(ack)
-        else:
+            acks.append(AckRange(*message.at, self.kind, reason=self.reason))
+        elif self.reason:
             # An ack with a reason is not merged with others.
-            own: list[wire.Ack] = []
-            _append(
-                own if self.reason else acks, message.at, self.kind, self.delay_us, message.session, message.attempt
-            )
-            if own:
-                own[0].reason = self.reason
-                acks += own
+            acks.append(AckRange(*message.at, self.kind, self.delay_us, message.session, message.attempt, self.reason))
+        else:
+            _append(acks, message.at, self.kind, self.delay_us, message.session, message.attempt)
 
 
-def _append(acks: list[wire.Ack], place: Place, kind: Any, delay_us: int, session: int, attempt: int) -> None:
+def _append(acks: list[AckRange], place: Place, kind: Any, delay_us: int, session: int, attempt: int) -> None:
     """Extends the last ack if the message follows it."""
+    shard, sequence = place
     if acks:
         last = acks[-1]
-        is_next = (last.shard, last.sequence + last.count) == place and not last.reason
+        is_next = last.sequence + last.count == sequence and last.shard == shard and not last.reason
         if is_next and (last.kind, last.delay_us, last.session, last.attempt) == (kind, delay_us, session, attempt):
             last.count += 1
             return
-    shard, sequence = place
-    ack = wire.Ack(shard=shard, sequence=sequence, count=1, kind=kind, delay_us=delay_us)
-    ack.session, ack.attempt = session, attempt
-    acks.append(ack)
+    acks.append(AckRange(shard, sequence, kind, delay_us, session, attempt))
 
 
-def _places(ack: wire.Ack) -> Iterator[Place]:
+def _places(ack: AckRange) -> Iterator[Place]:
     return zip(itertools.repeat(ack.shard), range(ack.sequence, ack.sequence + ack.count))
 
 
@@ -78,8 +97,8 @@ class Outbox:
     def __init__(self) -> None:
         self.ticket = 0
         """The latest ticket."""
-        self._queued: list[wire.Ack] = []
-        self._sent: deque[tuple[int, list[wire.Ack]]] = deque()
+        self._queued: list[AckRange] = []
+        self._sent: deque[tuple[int, list[AckRange]]] = deque()
         self._sent_through = self._confirmed_through = 0
         self._shards_through: dict[int, int] = {}
         # Messages that were returned unused, and whose return may still be unconfirmed.
@@ -99,11 +118,11 @@ class Outbox:
             return None
         acks, self._queued, self._sent_through = self._queued, [], self.ticket
         self._sent.append((self.ticket, acks))
-        return wire.ConsumeAcks(acks=acks, number=self.ticket)
+        return wire.ConsumeAcks(acks=[ack.to_proto() for ack in acks], number=self.ticket)
 
     def confirm(self, acked: wire.ConsumeAcked) -> Iterator[Place]:
         """Forgets the confirmed acks. Returns the messages that they acknowledge as processed."""
-        confirmed: list[wire.Ack] = []
+        confirmed: list[AckRange] = []
         self._confirmed_through = max(self._confirmed_through, acked.through)
         while self._sent and self._sent[0][0] <= acked.through:
             confirmed += self._sent.popleft()[1]
@@ -126,7 +145,7 @@ class Outbox:
             return True
         return shards is not None and all(self._shards_through.get(shard, 0) >= ticket for shard in shards)
 
-    def _pending(self) -> Iterator[wire.Ack]:
+    def _pending(self) -> Iterator[AckRange]:
         return itertools.chain(*(acks for _, acks in self._sent), self._queued)
 
     @property
@@ -145,7 +164,7 @@ class Outbox:
             return
         self._returned -= again
         for _, acks in self._sent:
-            rest: list[wire.Ack] = []
+            rest: list[AckRange] = []
             for ack in acks:
                 if ack.kind != wire.ACK_KIND_UNUSED:
                     rest.append(ack)

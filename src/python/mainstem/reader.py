@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -15,7 +16,7 @@ from mainstem.errors import Closed, MainstemError, Retry, Truncated, closed, inv
 from mainstem.messages import Span, Start, StartAt, StoredMessage, cursor_ahead, seconds_of
 from mainstem.session import Session, away
 from mainstem.subscription import ErrorHandler, Subscription
-from mainstem.tasks import Live, call_in, invoke, keep
+from mainstem.tasks import Live, Retries, call_in, check_callback, invoke, keep
 from mainstem.v1 import admin_pb2, read_pb2
 
 _ReadSession = Session[read_pb2.ReadSessionRequest, read_pb2.ReadSessionResponse]
@@ -23,12 +24,22 @@ _ReadSession = Session[read_pb2.ReadSessionRequest, read_pb2.ReadSessionResponse
 S = TypeVar("S", bound=StoredMessage)
 T = TypeVar("T")
 
+_log = logging.getLogger(__name__)
+
 _CREDIT = read_pb2.ReadCredit(messages=100_000, bytes=8 << 20)
 
 
 def filters_of(filters: str | Iterable[str]) -> list[str]:
-    """Subject filters, given as one or several."""
-    return [filters] if isinstance(filters, str) else list(filters)
+    """Subject filters, given as one or several. Text is not split, because programs match subjects with commas."""
+    if not isinstance(filters, str):
+        return list(filters)
+    if "," in filters:
+        _log.warning(
+            "filters=%r is one filter that contains a comma: pass a list for several filters, or a list of one filter "
+            "to avoid this warning",
+            filters,
+        )
+    return [filters]
 
 
 class Credit:
@@ -50,17 +61,20 @@ class Credit:
 
 def messages_of(frame: read_pb2.ReadBatch, kind: type[S]) -> list[S]:
     """Decodes the messages that a frame delivers and assigns their sequences."""
-    decoded = decode_batch(frame.batch, kind)
     base, offsets, below = frame.base_sequence, frame.sequence_offsets, frame.skip_below
+    places: Iterable[tuple[int, S]]
     if offsets:
-        places = [(base + offset, message) for offset, message in zip(offsets, decoded, strict=False)]
+        places = zip([base + offset for offset in offsets], decode_batch(frame.batch, kind), strict=False)
+    elif absent := set(frame.absent):
+        places = enumerate((m for at, m in enumerate(decode_batch(frame.batch, kind)) if at not in absent), base)
     else:
-        absent = set(frame.absent)
-        places = list(enumerate((m for at, m in enumerate(decoded) if at not in absent), base))
-    found = []
+        # The server sends the whole batch to deliver its last messages.
+        first = max(base, below)
+        places = enumerate(decode_batch(frame.batch, kind, skip=first - base), first)
+    found, shard, append_time_us = [], frame.shard, frame.append_time_us
     for sequence, message in places:
         if sequence >= below:
-            message.place(frame.shard, sequence, frame.append_time_us)
+            message.place(shard, sequence, append_time_us)
             found.append(message)
     if len(found) != frame.messages:
         raise MainstemError(
@@ -139,6 +153,7 @@ class Sequential(Live, Generic[T]):
 
     async def subscribe(self, handler: Callable[[T], object], *, on_error: ErrorHandler | None = None) -> Subscription:
         """Calls `handler` for each item in the background, one at a time."""
+        check_callback(handler)
         await self.open()
         return Subscription(self._connection, self, lambda item: invoke(handler, item), on_error)
 
@@ -180,6 +195,7 @@ class Reader(Sequential[StoredMessage]):
         )
         self._is_from_beginning = start.at.HasField("beginning")
         self._retry_for = retry_for
+        self._reconnects = Retries(retry_for)
         self._identity: tuple[str, int] | None = None
         # The identity that the stream must have, because this reader continues the work of another.
         self._expected: tuple[str, int] | None = (replaces._identity or replaces._expected) if replaces else None
@@ -274,14 +290,16 @@ class Reader(Sequential[StoredMessage]):
                 self._session = None
                 if not may_repeat(error) and not await self._has_failed_over(error):
                     raise
+                await asyncio.sleep(self._reconnects.next(error, since=session.opened_at))
                 continue
             if response.HasField("batch"):
+                self._reconnects.reset()
                 credit = self._credit.use(response.batch.messages, len(response.batch.batch))
                 if credit:
                     await session.send(read_pb2.ReadSessionRequest(credit=credit))
             elif response.HasField("go_away"):
-                session.failed(away(response))
-                self._session = None
+                why, self._session = session.failed(away(response)), None
+                await asyncio.sleep(self._reconnects.next(why, since=session.opened_at))
             return response
 
     async def _has_failed_over(self, error: MainstemError) -> bool:

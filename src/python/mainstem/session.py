@@ -16,7 +16,6 @@ from mainstem import rpc
 from mainstem.channels import Address, Link
 from mainstem.errors import AccessDenied, Closed, MainstemError, Retry, Unavailable, closed, error_of_rpc, lost
 from mainstem.rpc import A, Q
-from mainstem.tasks import within
 
 if TYPE_CHECKING:
     from mainstem.connection import Connection
@@ -25,8 +24,9 @@ _log = logging.getLogger("mainstem.connection")
 
 PROBE_DELAY = 1.5
 """How long a call or session waits for its server before it sends a liveness probe."""
-# The first write completes immediately, unless gRPC has queued the call because the connection is at its limit.
-_FIRST_WRITE_TIMEOUT = 2.0
+# How many consecutive probes must overtake a first write to show that its call is queued. The first probe may be older
+# than the write, and the others must together need more iterations of the event loop than the write does.
+_OVERTAKING_PROBES = 3
 _WRITE_ERRORS = (grpc.aio.AioRpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 
 
@@ -49,10 +49,12 @@ class Session(Generic[Q, A]):
         self.address = address
         self.cluster = connection.config.cluster
         self.is_over = False
+        self.opened_at = 0.0
         self.name = ""
         """For the log; set once the session is open."""
         self._connection = connection
         self._link = link
+        self._is_started = False
         self._call: grpc.aio.StreamStreamCall[Q, A] | None = None
         self._reading: asyncio.Future[Any] | None = None
         self._waiting_since = 0.0
@@ -70,20 +72,39 @@ class Session(Generic[Q, A]):
             with contextlib.suppress(*_WRITE_ERRORS):
                 await call.write(first)
 
+        writing = asyncio.create_task(write())
         try:
-            await within(write(), _FIRST_WRITE_TIMEOUT)
-        except asyncio.TimeoutError:
-            others = len(self._link.sessions) - 1
-            if not others:
-                what = "the connection accepts no further call: see the server's connection_requests_max"
-                raise self.failed(lost(what, Retry.DID_NOT_HAPPEN)) from None
-            self._link.sessions_max = min(self._link.sessions_max, others)
-            raise Unavailable(
-                "the connection has reached the server's connection_requests_max",
-                reason="CONNECTION_FULL",
-                retry=Retry.DID_NOT_HAPPEN,
-                code=StatusCode.UNAVAILABLE,
-            ) from None
+            if not (await asyncio.wait({writing}, timeout=PROBE_DELAY))[0]:
+                await self._check_queued(writing)
+        finally:
+            writing.cancel()
+        self._is_started = True
+
+    async def _check_queued(self, writing: asyncio.Task[None]) -> None:
+        """Returns when a slow first write completes. Raises an error if later calls to the same server overtake it.
+
+        gRPC silently queues a call while its connection is at the server's limit. A busy event loop delays the write
+        too, but it delays the probes equally.
+        """
+        for _ in range(_OVERTAKING_PROBES):
+            probe = self._connection.check_liveness(self.address, max_age=0.0)
+            either: set[asyncio.Future[Any]] = {writing, probe}
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if writing.done() or self.is_over or probe.cancelled():
+                return
+            if probe.result():
+                raise self.failed(lost(f"the server at {self.address.name} is not responding", Retry.DID_NOT_HAPPEN))
+        started = sum(session._is_started for session in self._link.sessions.all())
+        if not started:
+            what = "the connection accepts no further call: see the server's connection_requests_max"
+            raise self.failed(lost(what, Retry.DID_NOT_HAPPEN))
+        self._link.sessions_max = min(self._link.sessions_max, started)
+        raise Unavailable(
+            "the connection has reached the server's connection_requests_max",
+            reason="CONNECTION_FULL",
+            retry=Retry.DID_NOT_HAPPEN,
+            code=StatusCode.UNAVAILABLE,
+        )
 
     async def send(self, frame: Q) -> None:
         """Waits while the connection is congested. If the call has ended, `receive` reports why."""

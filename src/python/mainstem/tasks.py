@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
 import random
 import threading
+import time
 import weakref
 from collections.abc import Awaitable, Callable
+from concurrent import futures
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -17,6 +21,11 @@ CLOSE_SECONDS = 10.0
 """How long `close` waits for unfinished work by default."""
 EXIT_SECONDS = 5.0
 """How long unfinished work may delay the exit of the program."""
+# A session or connection that lasts this long ends a series of failures.
+_STABLE_SECONDS = 1.0
+# Results whose code runs only when they are iterated or entered. Other iterators, such as database cursors, can be the
+# result of finished work.
+_LAZY_RESULTS = (GeneratorType, AsyncGeneratorType, map, contextlib.ContextDecorator, contextlib.AsyncContextDecorator)
 
 
 async def within(work: Awaitable[T], seconds: float | None) -> T:
@@ -39,11 +48,55 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
         await within(event.wait(), seconds)
 
 
-async def invoke(callback: Callable[..., object], *arguments: object) -> None:
-    """Calls an application's callback, which may be a coroutine function."""
-    result = callback(*arguments)
-    if inspect.isawaitable(result):
-        await result
+def check_callback(callback: Callable[..., object]) -> None:
+    """Rejects a callback whose body would not run when it is called."""
+    if inspect.isgeneratorfunction(callback) or inspect.isasyncgenfunction(callback):
+        raise TypeError("a callback cannot be a generator function, because calling it does not run it")
+
+
+def check_result(result: object) -> None:
+    """Rejects the result of a callback if it shows that the callback's work has not run."""
+    if isinstance(result, _LAZY_RESULTS):
+        raise TypeError(
+            f"the callback returned an object of type {type(result).__name__}, whose code the client does not run: "
+            "finish the work in the callback"
+        )
+
+
+async def invoke(callback: Callable[[T], object], argument: T, *, waits_for_futures: bool = False) -> None:
+    """Calls an application's callback, which may be a coroutine function, and runs the coroutines that it returns.
+
+    An executor's future, or a task that a coroutine returns, runs independently. `waits_for_futures` waits for it too.
+    """
+    result = callback(argument)
+    if inspect.isawaitable(result) and not waits_for_futures:
+        result = await result
+    while True:
+        if isinstance(result, (asyncio.Future, futures.Future)):
+            if not waits_for_futures:
+                return
+            result = await _result_of(result)
+        elif inspect.isawaitable(result):
+            result = await result
+        else:
+            check_result(result)
+            return
+
+
+async def _result_of(future: asyncio.Future[T] | futures.Future[T]) -> T:
+    """Waits for an application's future. Its cancellation or `SystemExit` must not end the waiting task."""
+    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    future.add_done_callback(lambda _: call_in(loop, done.set))
+    try:
+        await done.wait()
+    finally:
+        future.cancel()
+    try:
+        return future.result()
+    except Exception:
+        raise
+    except BaseException as error:
+        raise RuntimeError(f"the callback's future raised {error!r}") from error
 
 
 def call_in(loop: asyncio.AbstractEventLoop | None, work: Callable[[], object]) -> None:
@@ -142,3 +195,32 @@ class Backoff:
     def next(self) -> float:
         pause, self._next = self._next, min(self._next * 2, 1.0)
         return pause * random.uniform(0.5, 1.0)
+
+
+class Retries:
+    """The backoff and the deadline of consecutive failures. The first retry is immediate."""
+
+    def __init__(self, retry_for: float = math.inf) -> None:
+        # Even without `retry_for`, a short burst of conflicts or reconnects is normal.
+        self._retry_for = max(retry_for, _STABLE_SECONDS)
+        self._backoff = Backoff()
+        self._deadline: float | None = None
+
+    def reset(self) -> None:
+        """Records progress."""
+        self._deadline = None
+
+    def next(self, error: Exception | None = None, *, since: float = math.inf) -> float:
+        """Returns the pause before the next attempt, or raises `error` after the deadline.
+
+        `since` is the start of the session or long poll that has ended. If it lasted, it counts as progress.
+        """
+        now = time.monotonic()
+        if self._deadline is None or now - since >= _STABLE_SECONDS:
+            self._deadline = now + self._retry_for
+            self._backoff.reset()
+            return 0.0
+        if error and now >= self._deadline:
+            self.reset()
+            raise error
+        return min(self._backoff.next(), self._deadline - now)

@@ -64,6 +64,7 @@ class Fake:
             (rpc.SERVER_INFO, self._info),
             (rpc.PUBLISH_SESSION, self._publish),
             (rpc.CONSUME_SESSION, self._consume),
+            (rpc.READ_SESSION, self._read),
             (rpc.GET_CONSUMER, self._get_consumer),
             (rpc.PULL, self._pull),
         ]
@@ -93,6 +94,9 @@ class Fake:
 
     async def _info(self, request: Any, context: Any) -> admin_pb2.GetServerInfoResponse:
         return admin_pb2.GetServerInfoResponse()
+
+    async def _read(self, requests: Any, context: Any) -> Any:
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "only subclasses serve readers")
 
     # ---- publishing
 

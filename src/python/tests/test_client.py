@@ -18,7 +18,7 @@ import pytest
 import mainstem
 from mainstem import Client, Message, Start, aio
 from mainstem.batch import Compression
-from servers import Server, program, until
+from servers import Server, cli, program, until
 
 
 def test_publish_and_read_back(client: Client, stream: str) -> None:
@@ -567,3 +567,28 @@ def test_ensure_stream_keeps_the_edits_of_an_operator(client, stream):
         with pytest.raises(mainstem.MainstemError) as refusal:
             client.ensure_stream(stream, **settings)
         assert refusal.value.reason == "STREAM_DIFFERS"
+
+
+def test_ensure_consumer_keeps_the_edits_of_an_operator(server, client, stream):
+    client.create_stream(stream)
+    settings = {"keyed": True, "start": "new", "ack_wait": 5, "filters": f"{stream}.a"}
+    assert client.ensure_consumer(stream, "c", **settings).max_deliver is None
+    cli(server.address, "consumer", "edit", stream, "c", "--max-deliver=5", "--ack-wait=1m", f"--filter={stream}.*")
+    client.reset_consumer(stream, "c", "beginning")
+    found = client.ensure_consumer(stream, "c", **settings)
+    assert (found.max_deliver, found.ack_wait, found.filters) == (5, timedelta(minutes=1), (f"{stream}.*",))
+    for fixed in ({"keyed": False}, {"start": "beginning"}, {"ack": "all", "keyed": False, "exclusive": True}):
+        with pytest.raises(mainstem.AlreadyExists, match="CONSUMER_DIFFERS"):
+            client.ensure_consumer(stream, "c", **settings | fixed)
+
+
+@pytest.mark.parametrize("settings", [{}, {"shards": 2, "history": 3}, {"max_value_bytes": 100}])
+def test_ensure_bucket_keeps_the_edits_of_an_operator(server, client, stream, settings):
+    client.ensure_bucket(stream, **settings).put("k", "v")
+    edits = ("--history=9", "--max-age=1h", "--max-value-size=1KiB", "--marker-ttl=5m")
+    cli(server.address, "kv", "edit", stream, *edits)
+    bucket = client.ensure_bucket(stream, **settings)
+    assert bucket.get("k").value == b"v"
+    assert client.stream(bucket.stream).limits.max_per_subject == 9
+    with pytest.raises(mainstem.AlreadyExists, match="STREAM_DIFFERS"):
+        client.ensure_bucket(stream, shards=3)

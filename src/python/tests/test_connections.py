@@ -17,7 +17,8 @@ import pytest
 
 import mainstem
 from mainstem import Client, ConnectionState, aio, rpc
-from mainstem.errors import error_of_rpc
+from mainstem.errors import error_of, error_of_rpc
+from mainstem.session import Session
 from mainstem.v1 import admin_pb2, admin_pb2_grpc
 from servers import Server, freeze, program
 
@@ -200,3 +201,40 @@ def test_the_package_has_the_service_stubs(server: Server) -> None:
     with grpc.insecure_channel(server.address) as channel:
         stub = admin_pb2_grpc.ServerServiceStub(channel)  # type: ignore[no-untyped-call]
         assert stub.GetServerInfo(admin_pb2.GetServerInfoRequest()).version
+
+
+def test_a_busy_event_loop_is_not_a_full_connection(server: Server, stream: str) -> None:
+    async def main() -> None:
+        async with aio.Client(server.address) as client:
+            await client.create_stream(stream)
+            readers = [client.read(stream, follow=True) for _ in range(4)]
+            opening = asyncio.gather(*(reader.open() for reader in readers))
+            await asyncio.sleep(0)
+            # The first frames of all sessions are pending while the loop is blocked.
+            time.sleep(2.1)  # noqa: ASYNC251
+            await asyncio.wait_for(opening, 10)
+            await client.publish(stream)
+            assert [(await anext(reader)).sequence for reader in readers] == [1] * 4
+            assert [link.sessions_max for link in client._connection._current._links] == [4]
+
+    asyncio.run(main())
+
+
+def test_full_connections_are_retried_with_backoff_until_a_deadline(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = []
+
+    async def start(*arguments: object) -> None:
+        attempts.append(arguments)
+        assert len(attempts) < 10
+        raise error_of("full", "CONNECTION_FULL", "did_not_happen", grpc.StatusCode.UNAVAILABLE)
+
+    async def main() -> None:
+        async with aio.Client(server.address, timeout=0.5) as client:
+            with pytest.raises(mainstem.Unavailable, match="full"):
+                await client.read("s", retry_for=0).open()
+
+    monkeypatch.setattr(Session, "start", start)
+    asyncio.run(main())
+    assert len(attempts) > 1

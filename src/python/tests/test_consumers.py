@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 
 import grpc
@@ -44,6 +45,22 @@ def test_each_message_is_handled_once(client: Client, stream: str) -> None:
     assert sorted(handled) == list(range(2_000))
     info = client.consumer_info(stream, "c")
     assert (info.pending, info.behind) == (0, 0)
+
+
+def test_flush_covers_the_acks_of_each_thread(client: Client, stream: str) -> None:
+    client.create_stream(stream)
+    client.create_consumer(stream, "c")
+    client.publish_many(stream, [Message(stream) for _ in range(800)])
+    with client.consumer(stream, "c") as consumer, ThreadPoolExecutor(8) as threads:
+
+        def work(_: int) -> None:
+            for _ in range(10):
+                next(consumer).ack()
+            consumer.flush()
+
+        for done in range(80, 801, 80):
+            list(threads.map(work, range(8)))
+            assert client.consumer_info(stream, "c").proto.shards[0].acknowledged == done
 
 
 def test_redelivery_ends_in_a_dead_letter(client: Client, stream: str) -> None:

@@ -87,3 +87,14 @@ def test_curl_receives_an_early_error_over_http2(server):
     command = ["curl", "-sS", "--http2-prior-knowledge", "-u", "a:mst_wrong", "--data-binary", "@-"]
     output = subprocess.check_output([*command, f"http://{server.address}/v1/pub/a"], input=bytes(8 << 20), timeout=60)
     assert json.loads(output)["code"] == "unauthenticated"
+
+
+def test_sender_checks_and_extends_the_url(server, client, stream):
+    client.create_stream(stream)
+    url = f"http://{server.address}/v1/pub/{stream}?keep_query=uuid"
+    urllib.request.urlopen(urllib.request.Request(url, method="HEAD")).close()
+    urllib.request.urlopen(f"{url}&uuid=c12b", BODY).close()
+    with pytest.raises(urllib.error.HTTPError, match="400") as refusal:
+        urllib.request.urlopen(f"{url}&uid=c12b", BODY)
+    refusal.value.close()
+    assert [message.headers["uuid"] for message in client.read(stream)] == [b"c12b"]

@@ -11,15 +11,27 @@ use crate::model::{GroupId, Sequence};
 use crate::raft::ProposeError;
 
 /// The number of a group's voters that are reachable from this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reachability {
     pub live: usize,
     pub needed: usize,
     pub replicas: usize,
+    /// The names of the voters that are known to be unreachable.
+    pub unreachable: Vec<String>,
+}
+
+impl std::fmt::Display for Reachability {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of its {} nodes are reachable", self.live, self.replicas)?;
+        if !self.unreachable.is_empty() {
+            write!(f, " (unreachable: {})", self.unreachable.join(", "))?;
+        }
+        write!(f, ", {} are needed", self.needed)
+    }
 }
 
 impl Reachability {
-    pub fn has_quorum(self) -> bool {
+    pub fn has_quorum(&self) -> bool {
         self.live >= self.needed
     }
 }
@@ -135,20 +147,11 @@ pub enum PublishError {
     #[error("{group} has had no reachable leader for {}.{} s; nothing was stored, try again", waited.as_secs(), waited.subsec_millis() / 100)]
     NoLeader { group: GroupId, waited: Duration },
     /// Too few of the group's voters are reachable to form a quorum. The batch was not proposed.
-    #[error(
-        "{group} has no quorum: {} of its {} nodes are reachable, {} are needed; nothing was stored, try again",
-        reach.live,
-        reach.replicas,
-        reach.needed
-    )]
+    #[error("{group} has no quorum: {reach}; nothing was stored, try again")]
     NoQuorum { group: GroupId, reach: Reachability },
     /// The leader appended the batch to its log and then lost its quorum, so the outcome is unknown.
     #[error(
-        "{group} has no quorum: {} of its {} nodes are reachable, {} are needed; the message was already proposed \
-         and may be stored when the quorum is restored",
-        reach.live,
-        reach.replicas,
-        reach.needed
+        "{group} has no quorum: {reach}; the message was already proposed and may be stored when the quorum is restored"
     )]
     Unconfirmed { group: GroupId, reach: Reachability },
     /// An earlier batch of the same producer has an unknown outcome. The producer must resend that batch first, so that
@@ -276,7 +279,7 @@ pub enum ReadError {
     Deleted(Sequence),
     #[error("no message found {0}")]
     NoMessage(String),
-    /// The leader could not confirm its leadership. Contains the cause.
+    /// The group has no quorum, or its leader could not confirm its leadership. Contains the cause.
     #[error("{0}; nothing was read: try again, or read from a single replica (consistency local)")]
     Barrier(String),
     /// No node that can serve the read responded.

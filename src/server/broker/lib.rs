@@ -312,6 +312,11 @@ impl Broker {
         self.node
     }
 
+    /// Returns whether this node reaches no quorum of a group.
+    pub fn is_without_quorum(&self, group: GroupId) -> bool {
+        self.router.without_quorum(group).is_some()
+    }
+
     /// Returns the last known leader of a group.
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         if self.is_standalone() {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::error::{Reachability, ReadError};
+use crate::base::Backoff;
 use crate::base::RetryClass;
 use crate::control::view::View;
 use crate::machine::placement::voters_of;
@@ -26,10 +27,18 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCONNECTED_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 /// Total time that a read spends looking for a node that can serve it.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(6);
+/// The shorter time that applies if the group has no quorum.
+const NO_QUORUM_READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time that a read waits for one node before it tries the next.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two attempts of a read.
 pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The first delay of a search for a leader. A leadership transfer takes a few milliseconds.
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(2);
+
+pub(super) fn leader_backoff() -> Backoff {
+    Backoff::new(LEADER_RETRY_DELAY, READ_RETRY_DELAY)
+}
 
 /// The location of a group's leader.
 pub(super) enum Route {
@@ -191,10 +200,17 @@ impl Router {
         self.peers.as_ref()?;
         let record = self.view.group_record(group)?;
         let replicas = voters_of(&record).count();
+        let mut unreachable = Vec::from_iter(
+            self.disconnected_voters(&record)
+                .into_iter()
+                .map(|node| self.name(node)),
+        );
+        unreachable.sort_unstable();
         Some(Reachability {
-            live: replicas - self.disconnected_voters(&record).len(),
+            live: replicas - unreachable.len(),
             needed: replicas / 2 + 1,
             replicas,
+            unreachable,
         })
     }
 
@@ -216,25 +232,23 @@ impl Router {
         if !matches!(error, BarrierError::NoQuorum { .. }) {
             return error.to_string();
         }
-        let record = self.view.group_record(group);
-        let lost = record
-            .map(|record| self.disconnected_voters(&record))
-            .unwrap_or_default();
-        let mut lost: Vec<String> = lost.into_iter().map(|node| self.name(node)).collect();
-        lost.sort_unstable();
-        let lost = if lost.is_empty() {
-            String::new()
-        } else {
-            format!(" (unreachable: {})", lost.join(", "))
-        };
         match self.without_quorum(group) {
-            Some(Reachability { live, needed, replicas }) => {
-                format!(
-                    "{group} has no quorum: {live} of its {replicas} nodes are reachable{lost}, {needed} are needed"
-                )
-            }
-            None => format!("too few nodes of {group} respond to its leader{lost}"),
+            Some(reach) => format!("{group} has no quorum: {reach}"),
+            None => format!("too few nodes of {group} respond to its leader"),
         }
+    }
+
+    /// Returns the error for a request that no node has served. `last` describes the last attempt.
+    pub fn unserved(&self, group: GroupId, last: String) -> ReadError {
+        match self.without_quorum(group) {
+            Some(reach) => ReadError::Barrier(format!("{group} has no quorum: {reach}")),
+            None => ReadError::Unreachable(last),
+        }
+    }
+
+    /// Returns whether a read that began at `started` should stop waiting, because the group has no quorum.
+    pub fn is_hopeless(&self, group: GroupId, started: Instant) -> bool {
+        started.elapsed() >= NO_QUORUM_READ_TIMEOUT && self.without_quorum(group).is_some()
     }
 
     /// Returns `true` if the connection to `node` is down.
@@ -326,6 +340,7 @@ impl Router {
         };
         let (started, owner) = (Instant::now(), self.view.owner_of(shard));
         let mut last = format!("the leader of {group} is unknown");
+        let mut backoff = leader_backoff();
         loop {
             let candidates = self.candidates(group, target);
             let mut damaged = 0;
@@ -376,10 +391,10 @@ impl Router {
             {
                 return Err(ReadError::Unreachable(format!("{shard} has moved to another group")));
             }
-            if started.elapsed() + READ_RETRY_DELAY >= timeout {
-                return Err(ReadError::Unreachable(last));
+            if started.elapsed() + READ_RETRY_DELAY >= timeout || self.is_hopeless(group, started) {
+                return Err(self.unserved(group, last));
             }
-            tokio::time::sleep(READ_RETRY_DELAY).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -23,7 +23,7 @@ pub enum AdminError {
     #[error("the cluster's metadata is not ready on this node: {0}")]
     NotReady(String),
     /// Too few catalog voters are reachable. The operation was not performed.
-    #[error("the cluster's metadata has no quorum: {0}; publishing and reading are not affected; try again later")]
+    #[error("the cluster's metadata has no quorum: {0}; only streams that have their own quorum keep working")]
     NoQuorum(String),
     /// A request forwarded to another node failed or timed out.
     #[error("{message}")]

@@ -16,12 +16,17 @@ pub(super) async fn watch(local: Arc<LocalNode>, peers: Peers, token: Cancellati
     loop {
         changes.borrow_and_update();
         let known = local.view.node(local.facts.node);
-        if *notified.borrow_and_update() || known.is_some_and(|node| node.state() == NodeState::Removed) {
+        let is_listed = known.is_some_and(|node| node.state() == NodeState::Removed);
+        if *notified.borrow_and_update() || is_listed || peers.map().is_removed(local.facts.node) {
             local.alarms.raise(
                 AlarmKind::Removed,
                 "this node was permanently removed from its cluster and serves no clients: stop it; to reuse the \
                  machine, start it with an empty data directory",
             );
+            // The nodes that a recovery has removed could otherwise form a quorum at their next start.
+            if let Err(error) = local.fence(vec![local.facts.node]).await {
+                tracing::warn!(%error, "cannot record the removal of this node");
+            }
             return;
         }
         tokio::select! {

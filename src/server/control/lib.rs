@@ -35,6 +35,7 @@ mod peer_service;
 pub mod placement;
 pub mod quarantine;
 mod reconcile;
+pub mod recovery;
 pub mod region;
 mod remotes;
 pub mod reports;
@@ -99,6 +100,11 @@ impl Control {
     /// Waits until this node's copy of the catalog includes everything that was committed before the call.
     pub async fn catch_up(&self) -> Result<(), AdminError> {
         self.catalog.barrier().await
+    }
+
+    /// Returns an error if this node's connections do not reach a quorum of the catalog.
+    pub fn lost_quorum(&self) -> Option<AdminError> {
+        self.catalog.lost_quorum()
     }
 
     /// Returns true if this node leads the catalog with a live quorum. Always true on a standalone node.

@@ -11,11 +11,13 @@ use super::catalog::QUORUM_TIMEOUT;
 use super::view::View;
 use super::{AdminError, NodeIdentity};
 use crate::base::alarms::Alarms;
+use crate::base::blocking::run_blocking;
 use crate::base::clock::Clock;
 use crate::machine::placement::{may_have_changed, voters_after};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, Groups, ProposeError};
+use crate::storage::RemovedNodes;
 use crate::wire::internal as pb;
 
 /// Timeout for proposing a command to a shard's Raft group.
@@ -46,6 +48,16 @@ impl LocalNode {
         } else {
             self.peers.as_ref()
         }
+    }
+
+    /// Ends all contact with these nodes, also after a restart.
+    pub async fn fence(&self, nodes: Vec<NodeId>) -> std::io::Result<()> {
+        let Some(peers) = self.peers.as_ref().filter(|_| !nodes.is_empty()) else {
+            return Ok(());
+        };
+        peers.map().set_removed(nodes.iter().copied());
+        let state = self.groups.state().clone();
+        run_blocking(move || RemovedNodes::add(state.data_dir(), &nodes)).await?
     }
 
     pub fn is_stopping(&self) -> bool {

@@ -190,6 +190,11 @@ impl StreamAdmin {
             .clone()
             .with_options_of(&stream.spec, |option| option.mirroring == Some(Mirroring::Local));
         spec.sources = localize_sources(theirs, clusters);
+        // A forced promotion can lose shards that this mirror has received. They remain until a rejoin, and must not hold up the
+        // other settings. A planned promotion names no revision, and needs the exact settings.
+        if settings_revision.is_some() && stream.spec.shards > spec.shards {
+            (spec.shards, spec.hashed_shards) = (stream.spec.shards, stream.spec.hashed_shards);
+        }
         self.check_durability(&spec)?;
         let own = (&stream.spec, self.local.view.feature_level());
         options::merge_from_cluster(STREAM, (&mut spec, their_level), own);

@@ -14,10 +14,11 @@ use crate::model::NodeId;
 use crate::raft::transport::{CallFailure, PeerMethod, PeerService, Peers};
 use crate::wire::internal as pb;
 
-/// Registers the handlers for proposals, barriers and pings from peers.
+/// Registers the handlers for proposals, barriers, pings and recovery calls from peers.
 pub(super) fn serve(control: &Arc<Control>, peers: &Peers) {
     let methods = [PeerMethod::MetaPropose, PeerMethod::MetaBarrier, PeerMethod::NodePing];
     peers.serve_calls(methods, Arc::new(ControlService(Arc::downgrade(control))));
+    control.node_calls().serve(control);
 }
 
 struct ControlService(Weak<Control>);
@@ -81,6 +82,7 @@ async fn handle(control: &Control, method: PeerMethod, payload: Bytes) -> Result
         | PeerMethod::LockTurn
         | PeerMethod::Clients
         | PeerMethod::Tier
+        | PeerMethod::Recovery
         | PeerMethod::NodeReport
         | PeerMethod::GroupAdmin
         | PeerMethod::Publish

@@ -79,7 +79,10 @@ impl Coverage {
             Self::Removed => Some("its mirror was removed; `mainstem mirror create` creates it again"),
             Self::Detached => Some("its mirror was detached; remove that stream with --now to mirror it again"),
             Self::NameTaken => Some("another stream in this cluster has the same name"),
-            Self::Replaced => Some("the local mirror is a copy of an earlier stream with this name; remove the mirror"),
+            Self::Replaced => Some(
+                "the local mirror is a copy of an earlier stream with this name; export any messages that you need, and \
+                 remove the mirror",
+            ),
         }
     }
 }

@@ -399,7 +399,8 @@ impl Control {
         };
         let voters = voters_of(&record).map(|replica| ReplicaId::new(replica.replica_id));
         let voters: std::collections::BTreeSet<_> = voters.collect();
-        if !record.formed && record.change.is_none() && voters.contains(&replica) {
+        let is_new = !record.formed && record.change.is_none() && record.recovery.is_none();
+        if is_new && voters.contains(&replica) {
             StartMode::Bootstrap(voters)
         } else {
             StartMode::Join

@@ -436,6 +436,9 @@ impl StreamAdmin {
         if requested.replicas == 0 {
             spec.replicas = current.spec.replicas;
         }
+        if spec.subjects != current.spec.subjects && Feature::KeptKeyPrefix.is_active(self.local.view.feature_level()) {
+            spec.key_prefix = mainstem_protocol::wire::topics::key_prefix_after(&current.spec, &spec);
+        }
         self.check_feature_level(&spec)?;
         self.check_added_subjects(&current.spec, &spec)?;
         self.check_dedicated(&current, &spec)?;

@@ -82,7 +82,11 @@ fn changes(
         let name = format!("{cluster}/{}", user.name);
         let mut user = v1::User { name, ..user.clone() };
         // A rebuilt cluster can have a revoked key as that of its last administrator, and would forward its requests.
+        let has_local_key = access
+            .user(&user.name)
+            .is_some_and(|local| !local.record.credentials.is_empty());
         user.disabled |= !user.credentials.is_empty()
+            && !has_local_key
             && user
                 .credentials
                 .iter()
@@ -295,6 +299,9 @@ impl Gateway {
         if version == std::mem::take(&mut request.version) {
             return Ok(());
         }
+        // This cluster can record a revocation only while it has the key. It needs that record if the linked cluster is
+        // recovered from a node that has missed the revocation.
+        self.repeat_revocations(cluster, &page.revoked_keys).await;
         loop {
             let (stored, deleted) = changes(&access, cluster, &request.page_token, &page);
             command.cluster_id = page.cluster_id;

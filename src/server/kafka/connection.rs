@@ -1,26 +1,26 @@
 //! Serves the requests of one connection in order. Only produce requests overlap.
 
-use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::ApiKey;
 use mainstem_protocol::feature::Feature;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
-use tokio::sync::mpsc::{self, Sender};
-use tokio::sync::{OnceCell, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, BufReader, BufWriter};
+use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio::sync::{OnceCell, Semaphore, oneshot};
+use tokio::time::{Instant, timeout};
 
 use crate::base::Principal;
 use crate::base::io::PeerStream;
 use crate::base::net::Connection;
 use crate::error::{Code, Error, Result};
 use crate::fetch::{self, Cursors};
-use crate::frame::{Frame, Header, Response};
+use crate::frame::{Frame, Header, Response, flush_output};
 use crate::handshake::Handshake;
 use crate::produce::Pipelines;
 use crate::request::Request;
@@ -32,11 +32,9 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum age of a connection that is closed because it writes to a mirror.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of produce requests that wait for their acks.
-const IN_FLIGHT_MAX: usize = 16;
-/// The number of requests that an idempotent producer has in flight, and the time to wait for them.
-const CLIENT_WINDOW: usize = 5;
-const WINDOW_TIMEOUT: Duration = Duration::from_millis(5);
+/// Maximum size and number of the requests that wait for their responses. librdkafka sends a request for each partition.
+const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
+const IN_FLIGHT_MAX: usize = 512;
 
 type Responses = Sender<BoxFuture<'static, Result<Response>>>;
 
@@ -75,8 +73,8 @@ async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result
         .service
         .clients
         .attach(&listed, &context, "kafka", header.client_id.as_bytes());
-    let (input, mut output) = tokio::io::split(socket);
-    let (responses, mut queued) = mpsc::channel(IN_FLIGHT_MAX);
+    let (input, output) = tokio::io::split(socket);
+    let (responses, queued) = mpsc::channel(IN_FLIGHT_MAX);
     let read = async {
         // The writer continues, because dropping a response would abandon its records.
         Ok(tokio::select! {
@@ -85,10 +83,10 @@ async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result
         })
     };
     let write = async {
-        while let Some(response) = queued.recv().await {
-            response.await?.write(&mut output).await?;
-        }
-        Ok::<_, Error>(())
+        let mut output = BufWriter::new(output);
+        let written = write_responses(queued, &mut output).await;
+        // The responses before a failure are still valid.
+        written.and(flush_output(&mut output).await)
     };
     tokio::select! {
         biased;
@@ -98,19 +96,38 @@ async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result
     }
 }
 
+/// Responses that are ready together share a write.
+async fn write_responses(
+    mut queued: Receiver<BoxFuture<'static, Result<Response>>>,
+    output: &mut (impl AsyncWrite + Unpin),
+) -> Result<()> {
+    while let Some(response) = flush_unless_ready(output, queued.recv()).await? {
+        flush_unless_ready(output, response).await??.write(output).await?;
+    }
+    Ok(())
+}
+
+async fn flush_unless_ready<T>(output: &mut (impl AsyncWrite + Unpin), next: impl Future<Output = T>) -> Result<T> {
+    let mut next = std::pin::pin!(next);
+    if let Poll::Ready(ready) = futures_util::poll!(&mut next) {
+        return Ok(ready);
+    }
+    flush_output(output).await?;
+    Ok(next.await)
+}
+
 async fn read_requests(
     kafka: &Arc<Kafka>,
     context: &RequestContext,
     mut input: impl AsyncBufRead + Unpin,
-    first: Option<(Header, Frame)>,
+    mut first: Option<(Header, Frame)>,
     responses: Responses,
 ) -> Result<()> {
     let (namespace, mut pipelines, mut cursors) = (context.nats_namespace(), Pipelines::default(), Cursors::default());
-    let connected = Instant::now();
-    let (mut received, mut is_saturated) = (VecDeque::from_iter(first.map(Ok)), false);
+    let (connected, window) = (Instant::now(), Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)));
     loop {
-        let (header, frame) = match received.pop_front() {
-            Some(request) => request?,
+        let (header, frame) = match first.take() {
+            Some(request) => request,
             None => {
                 let since = Instant::now();
                 while timeout(fetch::UNUSED_TIMEOUT, input.fill_buf()).await.is_err() {
@@ -119,13 +136,7 @@ async fn read_requests(
                         return Ok(());
                     }
                 }
-                received.push_back(read_request(kafka, &mut input).await);
-                // The channel counts neither this request nor the one whose ack the writer awaits.
-                is_saturated |= IN_FLIGHT_MAX - responses.capacity() + 2 >= CLIENT_WINDOW;
-                if is_saturated {
-                    is_saturated = read_window(kafka, &mut input, &mut received).await;
-                }
-                continue;
+                read_request(kafka, &mut input).await?
             }
         };
         let request = Request {
@@ -138,7 +149,10 @@ async fn read_requests(
             needs_writer: false.into(),
         };
         let response = if request.header.key == ApiKey::Produce {
-            request.produce(frame, &mut pipelines).await?
+            let bytes = frame.bytes.len().min(IN_FLIGHT_BYTES_MAX) as u32;
+            let permit = window.clone().acquire_many_owned(bytes).await;
+            let acks = request.produce(frame, &mut pipelines).await?;
+            acks.inspect(|_| drop(permit)).boxed()
         } else {
             flush(&responses).await;
             let may_wait = matches!(
@@ -163,29 +177,6 @@ async fn read_requests(
 async fn read_request(kafka: &Kafka, input: &mut (impl AsyncBufRead + Unpin)) -> Result<(Header, Frame)> {
     let mut frame = timeout(IDLE_TIMEOUT, Frame::read(input, Some(&kafka.request_memory))).await??;
     Ok((frame.header()?, frame))
-}
-
-/// Waits for the other requests of a producer that has a backlog, so that they share one round of replication. Returns
-/// whether they arrived in time.
-async fn read_window(
-    kafka: &Kafka,
-    input: &mut (impl AsyncBufRead + Unpin),
-    received: &mut VecDeque<Result<(Header, Frame)>>,
-) -> bool {
-    let deadline = Instant::now() + WINDOW_TIMEOUT;
-    while let Some(Ok((header, frame))) = received.back()
-        && header.key == ApiKey::Produce
-        && frame.is_small()
-    {
-        if received.len() == CLIENT_WINDOW {
-            return true;
-        }
-        if timeout_at(deadline, input.fill_buf()).await.is_err() {
-            break;
-        }
-        received.push_back(read_request(kafka, input).await);
-    }
-    false
 }
 
 /// Waits until the earlier responses have been written, so that the next request observes their effects.

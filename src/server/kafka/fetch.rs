@@ -50,12 +50,29 @@ impl Cursors {
             if matches!(cursor.state, State::Reading(..)) {
                 *cursor = Cursor {
                     used: cursor.used,
-                    grace: REPEATED_READ_GRACE,
+                    attempt: Attempt::Repeated,
                     ..Cursor::new(cursor.stream.clone(), cursor.shard, cursor.buffered.start)
                 };
             }
-            cursor.grace == REPEATED_READ_GRACE && now < cursor.used + IDLE_TIMEOUT
+            cursor.attempt == Attempt::Repeated && now < cursor.used + IDLE_TIMEOUT
         });
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    /// The previous read was dropped between two fetches.
+    Repeated,
+}
+
+impl Attempt {
+    /// Returns how long the next fetch waits for the read.
+    fn grace(self) -> Duration {
+        match self {
+            Self::First => READ_GRACE,
+            Self::Repeated => REPEATED_READ_GRACE,
+        }
     }
 }
 
@@ -85,8 +102,7 @@ struct Cursor {
     retained: Range<Sequence>,
     bytes_max: usize,
     used: Instant,
-    /// How long the next fetch waits for a read.
-    grace: Duration,
+    attempt: Attempt,
 }
 
 impl Cursor {
@@ -101,7 +117,7 @@ impl Cursor {
             retained: Range::default(),
             bytes_max: 0,
             used: Instant::now(),
-            grace: READ_GRACE,
+            attempt: Attempt::First,
         }
     }
 
@@ -249,6 +265,10 @@ impl Request<'_> {
                 data.error_code = error.if_temporary(Code::NotLeaderOrFollower).report();
                 continue;
             }
+            // A deletion moves the start without waking a reader at the end.
+            if let State::Idle(Some(reader)) = &cursor.state {
+                cursor.retained.start = reader.retained().start.min(cursor.retained.end);
+            }
             (data.log_start_offset, data.high_watermark) =
                 (offset_of(cursor.retained.start), offset_of(cursor.retained.end));
             data.last_stable_offset = data.high_watermark;
@@ -258,10 +278,11 @@ impl Request<'_> {
                 memory.append(&mut cursor.memory);
                 cursor.buffered.start = cursor.buffered.end;
             }
-            (cursor.used, cursor.grace) = (Instant::now(), READ_GRACE);
+            cursor.used = Instant::now();
+            cursor.attempt = Attempt::First;
             kept.0.insert((cursor.stream.id, cursor.shard), cursor);
         }
-        let mut response = self.header.respond(&response)?;
+        let mut response = crate::fetch_response::encode(&self.header, response)?;
         response.memory.append(&mut memory);
         Ok(response)
     }
@@ -282,7 +303,7 @@ impl Request<'_> {
             }
             for cursor in cursors.iter_mut() {
                 if let State::Reading(started, _) = cursor.state {
-                    let _ = timeout_at(started + cursor.grace, cursor.progress()).await;
+                    let _ = timeout_at(started + cursor.attempt.grace(), cursor.progress()).await;
                 }
             }
             if is_enough(cursors) || Instant::now() >= deadline || cursors.is_empty() {

@@ -1,5 +1,6 @@
 //! Reads requests in bounded memory, and encodes responses.
 
+use std::fmt::Display;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ pub fn invalid(why: impl Into<String>) -> Error {
 /// A request without its length.
 pub struct Frame {
     pub bytes: Bytes,
-    memory: Option<BytePermit>,
+    _memory: Option<BytePermit>,
 }
 
 impl Frame {
@@ -63,15 +64,10 @@ impl Frame {
             }
             Ok(Self {
                 bytes: bytes.into_inner().freeze(),
-                memory,
+                _memory: memory,
             })
         };
         timeout(TRANSFER_TIMEOUT, read).await?
-    }
-
-    /// Returns whether the request needs no memory permit, so that keeping it cannot block another.
-    pub fn is_small(&self) -> bool {
-        self.memory.is_none()
     }
 
     /// Removes the header. Fails if the API or its version is not supported.
@@ -143,13 +139,15 @@ pub struct Header {
 }
 
 impl Header {
+    pub fn encoding_error(&self, error: impl Display) -> Error {
+        Error::new(
+            Code::UnknownServerError,
+            format!("cannot encode the response to {:?}: {error}", self.key),
+        )
+    }
+
     pub fn respond(&self, body: &impl Encodable) -> Result<Response> {
-        let failed = |error| {
-            Error::new(
-                Code::UnknownServerError,
-                format!("cannot encode the response to {:?}: {error}", self.key),
-            )
-        };
+        let failed = |error| self.encoding_error(error);
         let size = body.compute_size(self.version).map_err(failed)?;
         if size > RESPONSE_BYTES_MAX {
             return Err(invalid(format!(
@@ -168,26 +166,43 @@ impl Header {
             .encode(&mut bytes, version)
             .and_then(|()| body.encode(&mut bytes, self.version))
             .map_err(failed)?;
-        Ok(Response {
-            bytes,
-            memory: Vec::new(),
-        })
+        Ok(bytes.into())
     }
 }
 
 /// An encoded response. The default sends nothing.
 #[derive(Default)]
 pub struct Response {
-    pub bytes: BytesMut,
+    pub parts: Vec<Bytes>,
     pub memory: Vec<BytePermit>,
+}
+
+impl From<BytesMut> for Response {
+    fn from(bytes: BytesMut) -> Self {
+        Self {
+            parts: vec![bytes.freeze()],
+            memory: Vec::new(),
+        }
+    }
 }
 
 impl Response {
     pub async fn write(self, socket: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
         let write = async {
-            socket.write_all(&self.bytes).await?;
-            socket.flush().await
+            for part in self.parts {
+                socket.write_all(&part).await?;
+            }
+            Ok(())
         };
-        Ok(timeout(TRANSFER_TIMEOUT, write).await??)
+        timeout(TRANSFER_TIMEOUT, write).await?
     }
+
+    pub async fn write_and_flush(self, socket: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
+        self.write(socket).await?;
+        flush_output(socket).await
+    }
+}
+
+pub async fn flush_output(output: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
+    Ok(timeout(TRANSFER_TIMEOUT, output.flush()).await??)
 }

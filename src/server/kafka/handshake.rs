@@ -44,7 +44,7 @@ impl Handshake<'_> {
                 let mut frame = Frame::read(socket, is_admitted.then_some(&self.kafka.request_memory)).await?;
                 let header = frame.header()?;
                 if header.key == ApiKey::ApiVersions {
-                    api::versions(&header)?.write(socket).await?;
+                    api::versions(&header)?.write_and_flush(socket).await?;
                 } else if header.key == ApiKey::SaslHandshake {
                     let request = frame.decode(header.version)?;
                     drop(frame);
@@ -81,18 +81,15 @@ impl Handshake<'_> {
         let response = SaslHandshakeResponse::default()
             .with_error_code(code(&accepted))
             .with_mechanisms(vec![MECHANISM.into()]);
-        header.respond(&response)?.write(socket).await?;
+        header.respond(&response)?.write_and_flush(socket).await?;
         accepted.map_err(|error| error.code)?;
         let mut frame = Frame::read(socket, None).await?;
         if header.version == 0 {
             // In this version, the tokens have no headers.
             let context = self.log_in(&frame.bytes).await?;
-            Response {
-                bytes: [0; 4][..].into(),
-                ..Response::default()
-            }
-            .write(socket)
-            .await?;
+            Response::from(bytes::BytesMut::zeroed(4))
+                .write_and_flush(socket)
+                .await?;
             return Ok(context);
         }
         let header = frame.header()?;
@@ -113,7 +110,7 @@ impl Handshake<'_> {
         {
             let mut response = SaslAuthenticateResponse::default();
             (response.error_code, response.error_message) = status(&context);
-            header.respond(&response)?.write(socket).await?;
+            header.respond(&response)?.write_and_flush(socket).await?;
         }
         context
     }

@@ -68,10 +68,7 @@ async fn describe_configs(request: &Request<'_>, frame: &mut Frame) -> Result<Re
     }
     let length = bytes.len() as u32 - 4;
     bytes[..4].copy_from_slice(&length.to_be_bytes());
-    Ok(Response {
-        bytes,
-        ..Response::default()
-    })
+    Ok(bytes.into())
 }
 
 fn put_string(bytes: &mut BytesMut, text: Option<&str>) {

@@ -9,6 +9,7 @@ mod configs;
 mod connection;
 mod error;
 mod fetch;
+mod fetch_response;
 mod frame;
 mod groups;
 mod handshake;

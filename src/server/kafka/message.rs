@@ -13,7 +13,9 @@ use crate::model::{BatchBuilder, Codec, RecordView, Sequence, TimeUs};
 use crate::records::{Batch, Compression, Header, Input, Record, TimestampType, encode_headers, read_headers};
 use crate::service::StreamView;
 use crate::topic_config::uses_append_time;
-use crate::wire::kafka::{EMPTY_KEY, FLAGS, key_prefix, keyed_subject};
+use crate::wire::kafka::{
+    EMPTY_KEY, FLAGS, WILDCARD_VALUE, implied_key, is_keyless_default, key_prefix, keyed_subject,
+};
 
 /// The subject of a record, if it is not the default.
 const SUBJECT: &str = "Mainstem-Subject";
@@ -23,8 +25,6 @@ const LONG_KEY: &str = "Mainstem-Kafka-Key";
 const PACKED_HEADERS: &str = "Mainstem-Kafka-Headers";
 /// A null value is stored as a delete marker.
 const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
-/// Replaces the wildcards of a filter, if the stream accepts no literal subject.
-const WILDCARD_VALUE: &str = "kafka";
 
 pub fn offset_of(sequence: Sequence) -> i64 {
     sequence.get() as i64 - 1
@@ -233,17 +233,32 @@ impl<'a> Mapping<'a> {
             })
     }
 
+    /// Returns the key for which the subject of a message without one stands. It must agree with compaction.
+    fn key_of_subject<'m>(&self, subject: &'m str) -> Option<&'m str> {
+        let spec = &self.stream.spec;
+        if spec.compact_by_key {
+            return implied_key(key_prefix(spec), subject);
+        }
+        let suffix = subject
+            .strip_prefix(&*self.subject)
+            .and_then(|rest| rest.strip_prefix('.'));
+        self.is_keyed.then_some(suffix.unwrap_or(subject))
+    }
+
     /// Returns whether a subject was the default of this key before compaction or the stream's name changed.
     fn is_former_default(&self, subject: &str, key: Option<&[u8]>) -> bool {
         let spec = &self.stream.spec;
         if !spec.compact_by_key {
             return false;
         }
-        let is_default_for = |key| {
-            let is_foreign = !self.stream.subjects.matches(subject);
-            is_foreign || (!self.is_keyed && subject == keyed_subject(key_prefix(spec), key))
+        let prefix = key_prefix(spec);
+        let is_foreign = !self.stream.subjects.matches(subject);
+        let was_default = match key {
+            Some(key) => is_foreign || (!self.is_keyed && subject == keyed_subject(prefix, key)),
+            None if is_foreign => is_keyless_default(prefix, subject),
+            None => subject == keyed_subject(prefix, WILDCARD_VALUE.as_bytes()),
         };
-        subject == spec.name || key.is_some_and(is_default_for)
+        subject == spec.name || was_default
     }
 
     /// Converts a stored message.
@@ -283,17 +298,14 @@ impl<'a> Mapping<'a> {
             }
             unpack(&mut record);
         }
-        let is_default = if self.is_former_default(message.subject, record.key) {
-            true
-        } else if self.is_keyed {
-            let suffix = message
-                .subject
-                .strip_prefix(&*self.subject)
-                .and_then(|rest| rest.strip_prefix('.'));
-            let key = record.key.get_or_insert(suffix.unwrap_or(message.subject).as_bytes());
-            message.subject == keyed_subject(&self.subject, key)
-        } else {
-            message.subject == self.subject
+        let is_default = self.is_former_default(message.subject, record.key) || {
+            record.key = record
+                .key
+                .or_else(|| self.key_of_subject(message.subject).map(str::as_bytes));
+            match record.key.filter(|_| self.is_keyed) {
+                Some(key) => message.subject == keyed_subject(&self.subject, key),
+                None => message.subject == self.subject,
+            }
         };
         if !is_default {
             record.headers.insert(0, (SUBJECT, Some(message.subject.as_bytes())));

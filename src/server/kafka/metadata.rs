@@ -177,14 +177,6 @@ impl Request<'_> {
             .with_partitions(partitions)
     }
 
-    /// Returns whether a shard has no quorum of reachable replicas.
-    pub fn is_offline(&self, stream: &StreamView, shard: usize, brokers: &Brokers) -> bool {
-        let (_, replicas) = self.service.replicas_of(stream, shard);
-        let is_unreachable = |node: &&u64| brokers.unreachable.contains(&broker_id(**node));
-        let unreachable = replicas.iter().filter(is_unreachable).count();
-        unreachable > 0 && unreachable * 2 >= replicas.len()
-    }
-
     /// Describes the partitions with all their replicas.
     pub fn describe_partitions(&self, stream: &StreamView, brokers: &Brokers) -> Vec<MetadataResponsePartition> {
         let partitions = (0..stream.shards.len()).map(|shard| {

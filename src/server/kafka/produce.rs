@@ -134,7 +134,7 @@ impl Request<'_> {
         if mainstem_protocol::wire::topics::is_retired(&stream.spec) {
             return Err(Error::new(
                 Code::PolicyViolation,
-                format!("stream {name:?} has a successor"),
+                format!("stream {name:?} has a successor, or is an unfinished one"),
             ));
         }
         if stream.shards.len() > 1 && !stream.spec.explicit_shards {

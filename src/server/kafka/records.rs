@@ -201,7 +201,7 @@ impl<'a> Batch<'a> {
     /// Verifies the checksum, and decompresses at most `bytes_max` bytes.
     pub fn body(&self, bytes_max: usize) -> Result<Cow<'a, [u8]>> {
         let (start, checked) = self.encoded.split_at(CHECKSUM_FROM);
-        if !start.ends_with(&crc32c::crc32c(checked).to_be_bytes()) {
+        if !start.ends_with(&crc_fast::crc32_iscsi(checked).to_be_bytes()) {
             return Err(RecordError::Checksum);
         }
         let (stored, mut body) = (&self.encoded[HEADER_BYTES..], Vec::new());
@@ -374,7 +374,10 @@ impl Encoder {
     pub fn finish(mut self, last_offset: i64) -> Vec<u8> {
         self.extend_to(last_offset, -1);
         self.close();
-        self.out.shrink_to_fit();
+        // Pages that are returned to the allocator can cost faults in the next read.
+        if self.out.len() < self.out.capacity() / 2 {
+            self.out.shrink_to_fit();
+        }
         self.out
     }
 
@@ -427,7 +430,7 @@ impl Encoder {
 
 /// Writes the checksum of a batch.
 pub fn seal(batch: &mut [u8]) {
-    let checksum = crc32c::crc32c(&batch[CHECKSUM_FROM..]);
+    let checksum = crc_fast::crc32_iscsi(&batch[CHECKSUM_FROM..]);
     batch[CHECKSUM_FROM - 4..CHECKSUM_FROM].copy_from_slice(&checksum.to_be_bytes());
 }
 
@@ -444,7 +447,11 @@ fn field_bytes(field: Option<&[u8]>) -> usize {
 }
 
 fn put_signed(out: &mut Vec<u8>, value: i64) {
-    let mut rest = zigzag(value);
+    put_unsigned(out, zigzag(value));
+}
+
+pub fn put_unsigned(out: &mut Vec<u8>, value: u64) {
+    let mut rest = value;
     while rest >= 0x80 {
         out.push(rest as u8 | 0x80);
         rest >>= 7;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::topics::IMPORTED_ENDS;
 
 use crate::error::{Code, Error, Result};
 use crate::model::limits::{MAX_AGE_MIN_US, MESSAGE_BYTES_MAX};
@@ -131,6 +132,9 @@ fn derive(spec: &v1::StreamSpec) -> BTreeMap<&'static str, String> {
     ])
 }
 
+/// Kafka's default retention. It applies to imported topics in place of the node's default.
+pub const KAFKA_RETENTION: Duration = Duration::from_secs(7 * 86_400);
+
 /// The properties of the node and the cluster on which the conversion depends.
 #[derive(Clone, Copy)]
 pub struct Context {
@@ -151,9 +155,15 @@ pub struct TopicConfig {
 impl TopicConfig {
     /// Returns the defaults for a stream with the replicas of `spec`.
     pub fn new(spec: &v1::StreamSpec, context: Context) -> Self {
+        // An import declares an inherited retention only if it differs from Kafka's default.
+        let default_retention = if spec.kafka_config.contains_key(IMPORTED_ENDS) {
+            KAFKA_RETENTION
+        } else {
+            context.default_retention
+        };
         Self {
             declared: BTreeMap::new(),
-            default_retention_ms: context.default_retention.as_millis().to_string(),
+            default_retention_ms: default_retention.as_millis().to_string(),
             default_min_replicas: quorum(spec).to_string(),
             feature_level: context.feature_level,
         }

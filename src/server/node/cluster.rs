@@ -29,7 +29,7 @@ use crate::control::membership::{
 use crate::control::{HintsKeeper, NodeIdentity};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::transport::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerMap, PeerServer, Peers};
-use crate::storage::{ClusterHints, FIRST_NODE, FoundingVote, HintsError, PeerHint, Rebuild, Store};
+use crate::storage::{ClusterHints, FIRST_NODE, FoundingVote, HintsError, PeerHint, Rebuild, RemovedNodes, Store};
 use crate::wire::internal::JoinNode;
 
 /// Maximum number of peer connections. Each peer uses two connections, and more while it reconnects.
@@ -270,8 +270,12 @@ impl ClusterNode {
         peer_config.dial = dial;
         peer_config.snapshot_bytes_per_second = config.raft.snapshot_rate.0;
         let (meta_replica, founder) = (hints.meta_replica, hints.founder);
-        let keeper = HintsKeeper::new(dir, hints);
         let map = Arc::new(PeerMap::default());
+        match RemovedNodes::load(&dir) {
+            Ok(RemovedNodes(nodes)) => map.set_removed(nodes),
+            Err(error) => tracing::warn!(%error, "cannot read the file removed-nodes; relying on the catalog"),
+        }
+        let keeper = HintsKeeper::new(dir, hints);
         keeper.seed(&map);
         map.set_replica(meta_replica, identity.node_id);
         let peers = Peers::with_memory(peer_config, map, keeper.clone())?;

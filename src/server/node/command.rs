@@ -18,6 +18,14 @@ use crate::base::Tasks;
 use crate::control::membership::{AdminKeyError, read_admin_key};
 use crate::storage::IDENTITY_FILE;
 
+/// The flags whose defaults differ in `mainstem dev`, with those defaults.
+pub(crate) const DEV_DEFAULTS: [(&str, &str); 4] = [
+    ("drain-timeout", "3s"),
+    ("scale", "1"),
+    ("upgrade-delay", "0s"),
+    ("kafka-auto-create", "true"),
+];
+
 /// Runs `mainstem server` until it is asked to stop.
 pub fn server(args: &ServerArgs) -> ExitCode {
     run_node(args, &[], None, |_, _| {}).into()
@@ -54,9 +62,6 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
     let presets: Vec<_> = [
         preset("node", "data_dir", &data_dir),
         preset("log", "level", "warn"),
-        preset("node", "drain_timeout", "3s"),
-        preset("cluster", "upgrade_delay", "0s"),
-        preset("kafka", "auto_create", "true"),
         args.kafka
             .then(|| preset("kafka", "listen", dev_cluster::KAFKA_ADDRESS))
             .flatten(),
@@ -68,6 +73,10 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
             .flatten(),
     ]
     .into_iter()
+    .chain(DEV_DEFAULTS.map(|(flag, text)| {
+        let setting = table::SETTINGS.iter().find(|setting| setting.flag == flag)?;
+        preset(setting.section, setting.field, text)
+    }))
     .flatten()
     .collect();
     let ephemeral = args.ephemeral;
@@ -166,6 +175,7 @@ fn run_node(
         Ok(effective) => effective,
         Err(error) => return usage(&error),
     };
+    effective.scale_defaults(super::config::Machine::detect());
     effective.warn_about_misspelt_variables(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()));
     if args.print_config {
         print_line(effective.print().trim_end());

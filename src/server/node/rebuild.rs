@@ -243,7 +243,8 @@ async fn quarantine(context: &Context, rebuild: Rebuild) -> Result<(), StartErro
         aside.map_err(|e| StartError::Failed(format!("cannot quarantine the damaged data: {e}; restart the node")))?;
     tracing::warn!(
         aside = %aside.display(),
-        "the previous data was quarantined; you can delete it when the cluster is healthy again"
+        "the previous data was quarantined; you can delete it when the cluster is healthy again, unless `cluster recover` \
+         removed this node: it may then have the only copy of messages, which `mainstem extract` exports"
     );
     context.alarms.clear(AlarmKind::Damaged);
     Ok(())

@@ -14,12 +14,12 @@ use super::run::Exit;
 use super::terminal::{print_error, print_line};
 use crate::machine::port::MetaKind;
 use crate::model::node_name::{self, Known};
-use crate::model::{GroupId, NodeId, ReplicaId, micros};
-use crate::raft::OfflineReplica;
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Term, micros};
+use crate::raft::{OfflineReplica, SoleVoter};
 use crate::storage::{ClusterHints, HintsError, OpenError, StorageError, Store, StoreOptions, last_time_us};
 use crate::wire::internal as pb;
 
-/// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
+/// Recover only the catalog from a stopped node; from cluster version 6, use `mainstem cluster recover`
 #[derive(Debug, Args)]
 pub struct RescueArgs {
     /// Data directory of a surviving node, which must be stopped
@@ -117,11 +117,10 @@ pub fn rescue(args: &RescueArgs) -> Exit {
         print_error(why);
         Exit::Failed
     };
-    let (replica, hints, gone) = match inspect(args) {
+    let ((term, leader, index), hints, gone) = match inspect(args) {
         Ok(found) => found,
         Err(why) => return failed(format!("{why}; nothing was changed")),
     };
-    let (term, leader, index) = replica.last_log_id();
     let found = format!(
         "Permanently lost: {gone}.\nThis node's copy of the catalog ends with entry {index} of term {}, leader \
          {leader}",
@@ -140,7 +139,7 @@ pub fn rescue(args: &RescueArgs) -> Exit {
         Err(e) => return failed(format!("cannot back up the log: {e}; nothing was changed")),
     };
     let kept = kept.display();
-    if let Err(why) = make_sole_voter(args, &replica, hints.meta_replica) {
+    if let Err(why) = make_sole_voter(args, hints.meta_replica) {
         return failed(format!(
             "{why}; the rescue may be incomplete, so run it again. A backup of the log is in {kept}"
         ));
@@ -154,7 +153,11 @@ pub fn rescue(args: &RescueArgs) -> Exit {
     Exit::Done
 }
 
-fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), RescueError> {
+/// The term, leader and index of a log's last entry.
+type LogEnd = (Term, u64, LogIndex);
+
+/// Returns no handle of the store, because that would keep the directory locked.
+fn inspect(args: &RescueArgs) -> Result<(LogEnd, ClusterHints, String), RescueError> {
     let dir = &args.data_dir;
     let hints = ClusterHints::load(dir)?;
     let hints = hints.ok_or_else(|| RescueError::NotAMember { dir: dir.clone() })?;
@@ -179,7 +182,7 @@ fn inspect(args: &RescueArgs) -> Result<(OfflineReplica, ClusterHints, String), 
     } else {
         nodes.list(gone.into_iter())
     };
-    Ok((left, hints, gone_names))
+    Ok((left.last_log_id(), hints, gone_names))
 }
 
 /// Checks that this process runs as the owner of the data. Opening a store creates files, which the node could not open
@@ -213,10 +216,20 @@ fn with_local_replica(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHin
     hints
 }
 
-fn make_sole_voter(args: &RescueArgs, offline: &OfflineReplica, replica: ReplicaId) -> Result<(), RescueError> {
+fn make_sole_voter(args: &RescueArgs, replica: ReplicaId) -> Result<(), RescueError> {
     let store = open(&args.data_dir)?;
-    let made =
-        rescue_command(&store, offline, replica).and_then(|note| Ok(offline.make_only_voter(&store, replica, note)?));
+    let offline = OfflineReplica::read(&store, GroupId::META)?.ok_or(RescueError::NoCatalog)?;
+    let made = rescue_command(&store, &offline, replica).and_then(|note| {
+        let voter = SoleVoter {
+            recovery: pb::GroupRecovery {
+                replica_id: replica.get(),
+                term: 0,
+            },
+            learners: offline.members(),
+            commands: Vec::from_iter(note),
+        };
+        Ok(offline.make_only_voter(&store, voter)?)
+    });
     store.close()?;
     made
 }
@@ -231,7 +244,7 @@ fn rescue_command(
     let record = store.state().meta_record(MetaKind::Cluster, b"");
     let record = record?.unwrap_or_default();
     let cluster = pb::ClusterRecord::decode(record).map_err(RescueError::ClusterRecord)?;
-    let feature_level = cluster.cluster_version.max(offline.version());
+    let feature_level = cluster.cluster_version.max(offline.version()?);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     // Use a time no earlier than the node's last run, because the machine's clock may be far behind after a restart.
     // The one-week grace period of removed streams starts at this time.

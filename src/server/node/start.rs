@@ -31,7 +31,7 @@ use crate::service::{NodeInfo, Service, ServiceLimits, StreamMetricsHandler};
 use crate::storage::{ClusterHints, Identity, OpenError, Store, StoreOptions};
 use mainstem_gateway::{Dial, Gateway};
 
-/// Size of the cache of recent batches, which serves readers at the end of a shard without disk reads.
+/// Size of the cache of recent batches at scale 1. It serves readers at the end of a shard without disk reads.
 const RECENT_BYTES: usize = 32 << 20;
 /// Maximum time that a stopping node spends on leadership transfers.
 pub(super) const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -224,7 +224,7 @@ impl RunningEngine {
                     std::future::pending::<()>().await;
                 });
                 let options = GroupsOptions {
-                    recent_bytes: RECENT_BYTES,
+                    recent_bytes: RECENT_BYTES * config.node.scale as usize,
                     timings: RaftTimings {
                         heartbeat: config.raft.heartbeat,
                         election_min: config.raft.election_min,
@@ -235,7 +235,7 @@ impl RunningEngine {
                 };
                 Groups::with_options(&store, options, view.clone())
             }
-            None => Groups::new(&store, RECENT_BYTES, view.clone()),
+            None => Groups::new(&store, RECENT_BYTES * config.node.scale as usize, view.clone()),
         };
         let sessions = context.tasks.child("sessions");
         work.spawn_vital(

@@ -10,6 +10,7 @@ pub(super) fn store_options(config: &Config) -> StoreOptions {
         log_write_buffer_bytes: storage.log_write_buffer.as_usize(),
         state_write_buffer_bytes: storage.state_write_buffer.as_usize(),
         block_cache_bytes: storage.block_cache.as_usize(),
+        background_jobs: StoreOptions::default().background_jobs * config.node.scale as u16,
         flush_interval: storage.flush_interval,
         flush_min_bytes: storage.flush_min.as_usize(),
         min_free_bytes: storage.min_free.0,

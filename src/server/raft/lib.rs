@@ -8,7 +8,6 @@
 mod bundle;
 mod codec;
 mod group;
-mod linger;
 mod log;
 mod registry;
 mod rescue;
@@ -35,7 +34,7 @@ pub use registry::disk_stall::reads::{DiskReadError, DiskReads};
 pub use registry::disk_stall::watch_disk_stall;
 pub use registry::watcher::GroupEvent;
 pub use registry::{Groups, GroupsOptions};
-pub use rescue::OfflineReplica;
+pub use rescue::{OfflineReplica, SoleVoter};
 pub use shard::deletion_log::DeletionLog;
 pub use shard::in_flight::InFlightGuard;
 pub use shard::subscriptions::{Subscription, Subscriptions};

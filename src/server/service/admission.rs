@@ -69,7 +69,8 @@ impl Admission {
 
     /// Like [`ensure_member`](Self::ensure_member), but also rejects the request if the node is shutting down.
     pub fn ensure_accepting(&self, context: &RequestContext, permission: Permission<'_>) -> Result<(), ServiceError> {
-        if *self.draining.borrow() {
+        // A removed node drains too, but is not stopping.
+        if *self.draining.borrow() && self.alarms.removed().is_none() {
             return Err(ServiceError::stopping());
         }
         self.ensure_member(context, permission)

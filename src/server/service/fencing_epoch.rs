@@ -1,4 +1,5 @@
-//! The epoch that keeps the fencing tokens of locks increasing when a restore or a forced promotion reuses revisions.
+//! The epoch that keeps the fencing tokens of locks increasing when a restore, a recreated bucket or a forced promotion reuses
+//! revisions.
 //!
 //! A client computes a token as `((epoch - 1) << 22) + revision`. The epoch is 1 until one of those events occurs, so
 //! until then the token equals that of a client that ignores the epoch.
@@ -8,34 +9,32 @@ use mainstem_protocol::feature::Feature;
 use crate::broker::publish::buckets::is_bucket;
 use crate::control::view::StreamView;
 use crate::model::StreamId;
+use crate::wire::fencing;
 
-/// A stream ID has the layout of a UUIDv7: 48 bits of milliseconds, and then 4 bits for the version.
-const TIME_SHIFT: u32 = 80;
-const VERSION_MASK: u128 = 0xf << 76;
-const RESTORED_VERSION: u128 = 8 << 76;
 /// The start of 2025. Tokens fit in 63 bits for 69 years from then.
 const TIME_ORIGIN_MS: u64 = 1_735_689_600_000;
 /// A forced promotion raises the writer epoch by at least 2, which leaves room for 2^31 lost revisions.
 const WRITER_EPOCH_STEP: u64 = 256;
 
-/// Marks a new ID as that of a restored stream. Mirrors share the ID, so every region derives the same epoch.
+/// Marks a new ID as that of a restored stream.
 pub(crate) fn mark_restored(id: StreamId, feature_level: u32) -> StreamId {
     if !Feature::FencingEpoch.is_active(feature_level) {
         return id;
     }
-    StreamId::new((id.get() & !VERSION_MASK) | RESTORED_VERSION)
+    fencing::mark(id)
 }
 
 /// Returns the epoch for the response to a unary publish.
 pub(crate) fn of(stream: &StreamView) -> u64 {
-    let (id, mut epoch) = (stream.id.get(), stream.epoch.get());
+    let mut epoch = stream.epoch.get();
     if !is_bucket(&stream.spec) {
         return epoch;
     }
-    if id & VERSION_MASK == RESTORED_VERSION {
-        // A counter in the backup would not do, because one backup can be restored more than once.
-        epoch += ((id >> TIME_SHIFT) as u64).saturating_sub(TIME_ORIGIN_MS);
-    }
+    // A counter in the backup would not do, because one backup can be restored more than once.
+    let created_ms = fencing::marked_time_ms(stream.id).unwrap_or(0);
+    epoch += created_ms
+        .max(stream.fenced_from_us / 1_000)
+        .saturating_sub(TIME_ORIGIN_MS);
     let writer = stream.copy.as_ref().and_then(|copy| copy.epoch).unwrap_or_default();
     epoch.saturating_add(writer.last_forced.saturating_mul(WRITER_EPOCH_STEP))
 }

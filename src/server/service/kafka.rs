@@ -92,6 +92,12 @@ impl Service {
         )
     }
 
+    /// Returns whether this node reaches no quorum of a shard's replicas.
+    pub fn is_offline(&self, stream: &StreamView, shard: usize) -> bool {
+        let place = stream.shards.get(shard);
+        place.is_some_and(|place| self.broker.is_without_quorum(place.group))
+    }
+
     /// Creates the stream of the groups if necessary, and finds its leader.
     pub async fn prepare_groups(&self) -> Result<(), ServiceError> {
         let view = self.broker.view();

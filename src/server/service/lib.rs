@@ -75,6 +75,7 @@ pub use self::admin::cluster::ClusterHandler;
 pub use self::admin::integrity::IntegrityHandler;
 pub use self::admin::mirrors::MirrorHandler;
 pub use self::admin::quarantine::QuarantineHandler;
+pub use self::admin::recovery::RecoveryHandler;
 pub use self::admin::remotes::LinkHandler;
 pub use self::admin::streams::StreamHandler;
 pub use self::admin::upgrade::UpgradeHandler;
@@ -98,13 +99,15 @@ pub use self::region_route::{RegionRoute, RouteTarget, Usage};
 pub use self::stream_metrics::{ConsumerSample, StreamMetricsHandler, StreamSample, StreamsSample};
 pub use self::topology::NodeInfo;
 pub use self::truncate::{VALUE_BYTES, truncate_message};
+pub use crate::broker::read::reader::Codecs;
 pub use crate::control::view::{RemoteStream, StreamView};
 
 /// The rules by which a shard is backed up and restored. They perform no I/O themselves, so tests can run them against the
 /// state machines.
 pub mod copying {
     pub use crate::admin::backup::export::{Export, ExportSource};
-    pub use crate::admin::backup::piece::{PieceError, Planner, Step};
+    pub use crate::admin::backup::piece::{PieceError, Planner, Step, encode_piece};
+    pub use crate::admin::backup::recovery::{Recovered, Recovery};
 }
 
 /// Time that a client has to send the first frame of a session.
@@ -135,6 +138,7 @@ pub struct Service {
     pub upgrades: Arc<UpgradeHandler>,
     pub integrity: Arc<IntegrityHandler>,
     pub quarantine: Arc<QuarantineHandler>,
+    pub recovery: Arc<RecoveryHandler>,
     pub overview: Arc<OverviewHandler>,
     pub stream_metrics: Arc<StreamMetricsHandler>,
     /// The node must run this and the next two components as background tasks.
@@ -211,6 +215,7 @@ impl Service {
             resolver: resolver.clone(),
             topology: topology.clone(),
         });
+        let tier = broker::tier::Tier::start(broker.clone(), control.clone());
         Arc::new(Self {
             kv: KeyValueHandler::new(publish.clone(), read.clone(), streams.clone()),
             publish,
@@ -265,12 +270,16 @@ impl Service {
             }),
             access: AccessHandler::new(operations.clone(), admission.clone(), namespace_quota.clone(), &denials),
             integrity: Arc::new(IntegrityHandler {
-                tier: broker::tier::Tier::start(broker.clone(), control.clone()),
+                tier: tier.clone(),
                 control: control.clone(),
                 admission: admission.clone(),
                 audit: audit.clone(),
             }),
             quarantine: Arc::new(QuarantineHandler {
+                control: control.clone(),
+                admission: admission.clone(),
+            }),
+            recovery: Arc::new(RecoveryHandler {
                 control: control.clone(),
                 admission: admission.clone(),
             }),
@@ -282,6 +291,7 @@ impl Service {
                 directory: directory.clone(),
                 namespace_quota: namespace_quota.clone(),
                 topology: topology.clone(),
+                tier,
                 proposed_tails: Default::default(),
             }),
             upgrades: Arc::new(UpgradeHandler {

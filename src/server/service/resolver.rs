@@ -149,6 +149,23 @@ impl StreamResolver {
         Err(ServiceError::new(reason::NOT_READY, message))
     }
 
+    /// Fails if the latest known writer is this cluster, in an epoch that a recovery has lost.
+    fn check_other_writer(&self, name: &str, writer: &str) -> Result<(), ServiceError> {
+        if self
+            .broker
+            .view()
+            .cluster()
+            .is_none_or(|own| own.cluster_name != writer)
+        {
+            return Ok(());
+        }
+        let message = format!(
+            "stream {name:?} has no writer, because a recovery has lost its failover to this cluster; run `mainstem \
+             mirror promote {name} --force` in the region that has more messages"
+        );
+        Err(ServiceError::new(reason::STREAM_IS_MIRROR, message))
+    }
+
     /// Rejects reads of a stream that another cluster has taken over in a region failover, because the local copy is
     /// outdated. The error names that cluster, and clients retry there. Only local state is consulted, so a read never
     /// waits for another cluster.
@@ -158,6 +175,7 @@ impl StreamResolver {
             return Ok(());
         };
         let name = &stream.spec.name;
+        self.check_other_writer(name, &writer)?;
         let message = format!(
             "cluster {writer:?} has taken over stream {name:?}, and the copy here is out of date until `mainstem mirror \
              rejoin {name}`"
@@ -233,6 +251,7 @@ impl StreamResolver {
     pub fn check_writes(&self, stream: &StreamView) -> Result<(), ServiceError> {
         let name = &stream.spec.name;
         if let Some(copy) = stream.written_elsewhere() {
+            self.check_other_writer(name, &copy.cluster)?;
             return check_role(name, copy.role(), &copy.cluster);
         }
         match self.operations.taken_over_by(stream) {

@@ -27,6 +27,12 @@ impl Service {
             alarms: self.admission.alarms.names().into_iter().map(str::to_owned).collect(),
             nodes: self.topology.nodes(),
             cluster_version: cluster.cluster_version.max(1),
+            catalog_problem: self
+                .streams
+                .control
+                .lost_quorum()
+                .map(|error| error.to_string())
+                .unwrap_or_default(),
         })
     }
 }

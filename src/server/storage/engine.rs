@@ -20,10 +20,10 @@
 //! | blob files | off | `batches`: at or above `min_blob_bytes` | batches are written once and never by compaction |
 //! | blob garbage collection | – | off | an unreadable blob would stop the database; `Reclaim` moves the live batches itself |
 //! | `max_open_files` | -1 | -1 | every table is opened, and its footer checked, at open |
-//! | `bytes_per_sync`, `wal_bytes_per_sync` | 0, 0 | 1 MiB | the log is synced anyway; flushes spread their writes |
+//! | `bytes_per_sync`, `strict_bytes_per_sync` (options string) | 1 MiB, on | 1 MiB, on | a flush or compaction waits for the disk after each MiB, so an fsync of the log never queues behind a whole file |
 //! | mmap reads and writes | off | off | fault injection can intercept all I/O |
 //! | `memtable_insert_with_hint_prefix_extractor` (options string) | by group | by kind and shard | successive keys with the same prefix are adjacent, so each insert can start from the previous position |
-//! | `max_background_jobs` | 2 | 2 | the smallest supported machine has two cores |
+//! | `max_background_jobs` | 2 | 2 or more | the smallest supported machine has two cores; `log/` is rarely flushed |
 //! | `keep_log_file_num`, `max_log_file_size` | 2, 4 MiB | 2, 4 MiB | RocksDB's own text logs stay small |
 
 use std::ffi::{CStr, CString};
@@ -50,7 +50,10 @@ pub const BATCHES: &str = "batches";
 
 fn base_options(string: &str) -> Result<Options, rocksdb::Error> {
     // The crate has no setters for these options, so RocksDB parses them from a string.
-    let mut o = Options::default().get_options_from_string(format!("{string};reuse_manifest_on_open=false"))?;
+    let mut o = Options::default().get_options_from_string(format!(
+        "{string};reuse_manifest_on_open=false;strict_bytes_per_sync=true"
+    ))?;
+    o.set_bytes_per_sync(1 << 20);
     o.set_paranoid_checks(true);
     o.set_max_open_files(-1);
     o.set_max_background_jobs(2);
@@ -148,7 +151,7 @@ fn open_state_once(
     db.create_if_missing(mode == OpenMode::Create);
     db.create_missing_column_families(mode == OpenMode::Create);
     db.set_atomic_flush(true);
-    db.set_bytes_per_sync(1 << 20);
+    db.set_max_background_jobs(opts.background_jobs.into());
 
     let family = format!("{string};memtable_insert_with_hint_prefix_extractor=fixed:9");
     let may_compact = dir.parent().is_none_or(crate::datadir::rebuild::may_compact);
@@ -196,6 +199,16 @@ fn open_state_once(
 pub fn peek_state(dir: &Path, cache: &Cache) -> Result<DB, rocksdb::Error> {
     let mut o = base_options("skip_stats_update_on_db_open=true")?;
     o.set_max_open_files(64);
+    o.set_block_based_table_factory(&table(cache));
+    open_with_retries(|| DB::open_for_read_only(&o, dir, false))
+}
+
+/// Opens `log/` read-only. Damage in its WAL costs only the affected records.
+pub fn peek_log(dir: &Path, cache: &Cache) -> Result<DB, rocksdb::Error> {
+    let mut o = base_options("skip_stats_update_on_db_open=true")?;
+    o.set_max_open_files(64);
+    o.set_paranoid_checks(false);
+    o.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
     o.set_block_based_table_factory(&table(cache));
     open_with_retries(|| DB::open_for_read_only(&o, dir, false))
 }

@@ -16,6 +16,8 @@ pub struct StoreOptions {
     pub state_write_buffer_bytes: usize,
     /// Size of the RocksDB block cache, which both databases share.
     pub block_cache_bytes: usize,
+    /// Maximum number of concurrent flushes and compactions of `state/`.
+    pub background_jobs: u16,
     /// Maximum time between flushes of `state/` while it has unflushed writes, so that an idle group's log can be
     /// purged. The interval is 60 times longer if less than `flush_min_bytes` has been written.
     pub flush_interval: Duration,
@@ -45,7 +47,7 @@ pub struct StoreOptions {
     /// Minimum bytes of deleted data in blob or payload files for which garbage collection runs.
     pub garbage_min_bytes: u64,
     /// A group commit uses a payload file, which costs a second fsync, only if its large entries add up to this size.
-    /// The threshold rises in proportion on a disk with slow fsyncs.
+    /// The threshold rises in proportion on a disk with slow fsyncs, unless the load is sustained.
     pub payload_min_bytes: usize,
 }
 
@@ -58,6 +60,7 @@ impl Default for StoreOptions {
             log_write_buffer_bytes: 128 * MIB,
             state_write_buffer_bytes: 16 * MIB,
             block_cache_bytes: 64 * MIB,
+            background_jobs: 2,
             flush_interval: Duration::from_secs(5),
             flush_min_bytes: MIB,
             min_free_bytes: 512 * MIB as u64,

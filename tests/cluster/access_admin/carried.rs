@@ -114,6 +114,7 @@ async fn one_key_works_through_failover_loss_and_rebuild() {
     run_application(&shop, "forced");
     let revoked = us_admin.paste(&format!("mainstem key revoke {} 2>&1", leaked.key_id()));
     assert!(revoked.contains("cluster eu and its other standbys"), "{revoked}");
+    run_application(&shop.with_key(&us_admin.run("key create eu/shop")), "new-key");
     us_admin.run("user edit eu/batch --disable");
     assert_fails(&leaked, "user whoami", "was revoked");
     assert_fails(&batch, "user whoami", "is disabled");

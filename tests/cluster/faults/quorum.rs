@@ -261,44 +261,28 @@ async fn node_that_has_just_joined_counts_as_live() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_replicas_than_live_nodes_is_rejected() {
+async fn stream_is_created_while_a_node_is_down() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     cluster.kill(2).await;
     let api = cluster[0].api().await;
-    let mut attempts = 0;
-    let mut spec = v1::StreamSpec {
-        name: "wanted".into(),
-        replicas: 3,
+    let spec = |name: &str, replicas, dedicated| v1::StreamSpec {
+        name: name.into(),
+        replicas,
+        dedicated,
         ..v1::StreamSpec::default()
     };
-    let mut last = None;
-    until("the request is rejected", async || {
-        match api.create(spec.clone()).await {
-            // Until the failure is detected, creation succeeds with two of three replicas.
-            Ok(_) => {
-                attempts += 1;
-                spec.name = format!("wanted-{attempts}");
-                false
-            }
-            Err(failure) => {
-                let refused = failure.reason == "NOT_ENOUGH_NODES";
-                last = Some(failure);
-                refused
-            }
-        }
+    until("the failure is detected", async || {
+        let rejected = api.create(spec("four", 4, false)).await;
+        rejected.is_err_and(|failure| failure.message.contains("of which 2 are live"))
     })
     .await;
-    let failure = last.expect("refused");
-    assert_eq!(failure.retry, "did_not_happen");
-    assert!(
-        failure.message.contains("3 replicas need 3 nodes") && failure.message.contains("of which 2 are live"),
-        "{failure:?}"
-    );
+    for (name, dedicated) in [("pooled", false), ("dedicated", true)] {
+        api.create(spec(name, 3, dedicated)).await.unwrap();
+        let output = cluster[0].cli_output(&format!("pub {name} first"));
+        assert!(output.contains("stored: shard 0"), "{output}");
+    }
     cluster[2].restart().await;
-    until("it works with all nodes", async || {
-        api.create(spec.clone()).await.is_ok()
-    })
-    .await;
+    cluster.wait().healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -115,12 +115,10 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
     let begun = Instant::now();
     create(&cluster[1], "after", 1).await;
     println!("admin calls work again after {:?}", begun.elapsed());
-    let failure = rejected_create(&cluster[2], spec("too-many", 3, 1)).await;
+    create(&cluster[2], "degraded", 3).await;
+    let failure = rejected_create(&cluster[2], spec("too-many", 5, 1)).await;
     assert_eq!(failure.reason, "NOT_ENOUGH_NODES", "{failure:?}");
-    assert!(
-        failure.message.contains("the cluster has 3, of which 2 are live"),
-        "{failure:?}"
-    );
+    assert!(failure.message.contains("the cluster has 3"), "{failure:?}");
     cluster[1].kill9().await;
     // An isolated leader needs a moment to detect the lost quorum. Until then, its proposals have an unknown outcome.
     until("the quorum is known to be lost", async || {

@@ -365,7 +365,7 @@ async fn removed_running_node_loses_leadership() {
         until("the stream accepts a publish", publishing).await;
     }
     until("the node learns of its removal", async || {
-        cluster[at].has_logged(&["was permanently removed from the cluster"])
+        cluster[at].has_logged(&["was permanently removed from"])
     })
     .await;
     let (code, _, said) = run(&removed, "pub s0 x --no-learn --retry-for 1s").await;

@@ -162,3 +162,27 @@ async fn idle_ordered_consumers_release_their_memory_and_resume() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publish_does_not_wait_for_the_previous_round() {
+    let mut cluster = Cluster::start(3, with_listener(Options::default())).await;
+    let creator = jetstream(&cluster[0]).await;
+    creator.create_stream(config("s", 3)).await.unwrap();
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    let nats = jetstream(&cluster[leader]).await;
+    nats.publish("s.x", "first".into()).await.unwrap().await.unwrap();
+    let followers = || (0..3).filter(|node| *node != leader).map(|node| &cluster[node]);
+    let proposals = async || cluster[leader].metric("mainstem_raft_proposals_total").await;
+    followers().for_each(Node::pause);
+    let mut acks = Vec::new();
+    for _ in 0..3 {
+        let before = proposals().await;
+        acks.push(nats.publish("s.x", "later".into()).await.unwrap());
+        until("the publish is proposed", async || proposals().await > before).await;
+    }
+    followers().for_each(Node::resume);
+    for (ack, sequence) in acks.into_iter().zip(2..) {
+        assert_eq!(ack.await.unwrap().sequence, sequence);
+    }
+}

@@ -83,14 +83,15 @@ class Site:
     def json(self, line: str) -> Any:
         return json.loads(self.cli(f"{line} --json"))
 
-    def s3(self, method: str, path: str) -> str:
+    def s3(self, method: str, path: str, extra_headers: dict[str, str] | None = None) -> str:
         # moto does not check signatures, but it treats a request without this header as anonymous.
         headers = {"Authorization": "AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request"}
-        request = urllib.request.Request(f"{self.endpoint}/{path}", method=method, headers={} if WEED else headers)
+        headers = ({} if WEED else headers) | (extra_headers or {})
+        request = urllib.request.Request(f"{self.endpoint}/{path}", method=method, headers=headers)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
-            body: bytes = response.read()
-        return body.decode()
+            content: bytes = response.read()
+        return content.decode()
 
     def keys(self, bucket: str) -> list[str]:
         return re.findall(r"<Key>(.*?)</Key>", self.s3("GET", f"{bucket}?list-type=2"))
@@ -113,8 +114,11 @@ def seaweedfs(home: Path, binary: str) -> Iterator[str]:
             return bool(Site(home, "", address).s3("GET", ""))
         return False
 
-    with server(home, "s3", binary, "server", *flags.split(), *(f"-{name}={port}" for name, port in ports.items())):
+    arguments = [*flags.split(), *(f"-{name}={port}" for name, port in ports.items())]
+    with server(home, "s3", binary, "server", *arguments):
         wait_until(is_ready)
+        # For its first 15 seconds, the server holds some requests for longer than a node waits.
+        time.sleep(15)
         yield address
 
 
@@ -449,3 +453,22 @@ def test_denied_tier_reads_raise_an_alarm(site: Site, tmp_path: Path) -> None:
             denies.clear()
             assert len(consumed.result().splitlines()) == 300
         wait_until(lambda: "tier_unavailable" not in node.cli("info"))
+
+
+def test_the_text_of_a_response_reaches_no_client_and_no_log(site: Site, tmp_path: Path) -> None:
+    denies = threading.Event()
+
+    def deny(request: http.server.BaseHTTPRequestHandler) -> int | None:
+        request.error_message_format = "<Error><Code>ExpiredToken</Code><Token-0>s3cr3t</Token-0></Error>"
+        return 400 if denies.is_set() else None
+
+    with proxy(site, deny) as endpoint, tiered(site, tmp_path, "secret", endpoint) as node:
+        denies.set()
+        outputs = [
+            node.cli("sub s --retry-for 0s", code=4),
+            node.cli("backup ls --from s3://secret", code=1, AWS_ENDPOINT_URL=endpoint),
+        ]
+        wait_until(lambda: "tier_unavailable" in node.cli("info"))
+        for output in [*outputs, (tmp_path / "node.log").read_text()]:
+            assert "status 400 (ExpiredToken)" in output
+            assert "s3cr3t" not in output

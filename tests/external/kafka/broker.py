@@ -79,6 +79,16 @@ class Broker:
             conf |= {"sasl.mechanism": mechanism, "sasl.username": USER, "sasl.password": PASSWORD}
         return conf
 
+    @contextlib.contextmanager
+    def peer(self, node_id):
+        """Runs another broker of this one's cluster."""
+        voters = f"1@{self.addresses['CONTROLLER']}"
+        own = {"node.id": node_id, "process.roles": "broker", "controller.quorum.voters": voters}
+        with contextlib.closing(Broker(self.folder.with_name(str(node_id)), self.settings | own)) as peer:
+            peer.settings |= {"listeners": f"PLAINTEXT://{peer.kafka}", "broker.heartbeat.interval.ms": 500}
+            peer.start()
+            yield peer
+
     def start(self):
         properties, log = self.folder / "server.properties", self.folder / "log"
         if not properties.exists():

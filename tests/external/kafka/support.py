@@ -80,9 +80,9 @@ def read(conf, topic, offset=0, partition=0):
     return messages
 
 
-def commit(conf, group, topic, offset, metadata=""):
+def commit(conf, group, topic, offset, metadata="", partition=0):
     with consumer(conf, group) as client:
-        client.commit(offsets=[TopicPartition(topic, 0, offset, metadata)], asynchronous=False)
+        client.commit(offsets=[TopicPartition(topic, partition, offset, metadata)], asynchronous=False)
 
 
 def committed(conf, group, topic, partition=0):

@@ -1,5 +1,6 @@
 """A record's key identifies it in every protocol and copy, and compaction never merges different keys."""
 
+import json
 import subprocess
 
 import pytest
@@ -92,3 +93,86 @@ def test_topic_of_an_earlier_release_is_restored_under_another_name(node, stream
 
     await_records(conf, stream, [(b"b c", b"old"), (b"", b"old"), (b"a", b"new")])
     assert f"{stream}.a" not in cli(node.address, "stream", "info", stream)
+
+
+def test_later_compaction_keeps_records_with_the_default_subject(node, stream):
+    conf = config(node)
+    cli(node.address, "stream", "create", stream, f"--subjects={stream}.>")
+    produce(conf, stream, [b"no key", b"no key"])
+    put(conf, stream, b"old", [b"a"])
+    put(conf, stream, b"new", [b"a"])
+    cli(node.address, "stream", "edit", stream, "--compact-after=1s", "--compact-by-key", "--yes")
+
+    until(lambda: b"old" not in [one.value() for one in read(conf, stream)])
+    assert [one.value() for one in read(conf, stream)] == [b"no key", b"no key", b"new"]
+
+
+def test_an_edit_cannot_change_what_a_subject_stands_for(node, stream):
+    cli(node.address, "stream", "create", stream, f"--subjects=p{stream}.>", "--compact-after=1s", "--compact-by-key")
+    cli(node.address, "stream", "edit", stream, f"--subjects=p{stream}.>,q{stream}.>", "--yes")
+    with pytest.raises(subprocess.CalledProcessError):
+        cli(node.address, "stream", "edit", stream, f"--subjects=q{stream}.>", "--yes")
+    cli(node.address, "stream", "create", f"{stream}-literal", f"--subjects=r{stream}.created")
+    with pytest.raises(subprocess.CalledProcessError):
+        cli(node.address, "stream", "edit", f"{stream}-literal", "--compact-after=1s", "--compact-by-key", "--yes")
+
+
+def test_a_fetched_key_is_the_one_that_compaction_compares(node, stream):
+    conf = config(node)
+    cli(node.address, "stream", "create", stream, f"--subjects={stream}.>")
+    produce(conf, stream, [b"no key", b"no key"])
+    cli(node.address, "stream", "edit", stream, "--compact-after=1s", "--compact-by-key", "--yes")
+    keys = [b"~x", b"k" * 300]
+    for key in keys:
+        cli(node.address, "pub", f"{stream}.{key.decode()}", "old")
+    assert [one.key() for one in read(conf, stream)] == [None, None, *keys]
+    put(conf, stream, b"new", keys)
+    await_records(conf, stream, [(None, b"no key")] * 2 + [(key, b"new") for key in keys])
+
+
+def test_a_value_with_the_header_of_a_marker_is_kept(node, stream):
+    conf = config(node)
+    create(conf, stream, 1, {**COMPACT, "delete.retention.ms": "100"})
+    cli(node.address, "pub", f"{stream}.a", "value", "-H", "KV-Operation:PUT")
+    put(conf, stream, None, [b"b"])
+    put(conf, stream, b"last", [b"c"])
+    await_records(conf, stream, [(b"a", b"value"), (b"c", b"last")])
+
+
+def test_a_sharded_copy_has_the_records_of_a_key_in_one_shard(node, stream):
+    conf, keys = config(node), [b"k%d" % number for number in range(6)]
+    create(conf, stream)
+    put(conf, stream, b"old", keys)
+    cli(node.address, "stream", "edit", stream, "--compact-after=1h", "--compact-by-key", "--yes")
+    put(conf, stream, b"new", keys)
+    cli(node.address, "stream", "create", f"{stream}-copy", f"--source={stream}", "--shards=3", "--compact-after=1s")
+    until(lambda: cli(node.address, "sub", f"{stream}-copy", "--raw").split() == ["new"] * 6)
+
+
+def test_a_subject_that_would_separate_or_merge_keys_is_rejected(node, stream):
+    def run(line):
+        return cli(node.address, *line.format(stream).split())
+
+    run("stream create {0}-sharded --shards 4 --compact-after 1s --compact-by-key")
+    run("pub {0}-sharded.a value --key a")
+    run("stream create {0} --compact-after 1s")
+    run("stream successor {0} {0}-v2")
+    for line in ("pub {0}-sharded.created value --key a", "pub {0}-v2 value --key a --subject {0}"):
+        with pytest.raises(subprocess.CalledProcessError):
+            run(line)
+
+
+def test_a_message_for_the_digest_of_a_key_needs_the_key(node, stream):
+    create(config(node), stream, 1, COMPACT)
+    put(config(node), stream, b"old", [b"a b"])
+    subject = json.loads(cli(node.address, "sub", stream, "--jsonl"))["subject"]
+    with pytest.raises(subprocess.CalledProcessError):
+        cli(node.address, "pub", subject, "new")
+    cli(node.address, "pub", subject, "new", "--key", "a b")
+    await_records(config(node), stream, [(b"a b", b"new")])
+
+
+def test_a_sharded_stream_cannot_compare_keys_later(node, stream):
+    cli(node.address, "stream", "create", stream, "--shards=4")
+    with pytest.raises(subprocess.CalledProcessError):
+        cli(node.address, "stream", "edit", stream, "--compact-after=1s", "--compact-by-key", "--yes")

@@ -168,21 +168,10 @@ ACCEPTED = [
         'error: absent -> "(INVALID_C|UNKNOWN_T)',
     ),
     Difference("A stream's name can exceed 249 characters.", r"names: \w+\(250\)", 'error: "INVALID_TOPIC" -> absent'),
-]
-
-# These are faults of Mainstem. Delete each entry with its fix: `pytest -rx` lists those that no longer occur.
-KNOWN_FAULTS = [
-    Difference("A produce response has no log start offset.", r".*: produce", r"start: \d+ -> -1$"),
-    Difference("A rejected commit creates its group.", r"unusual_commits: describe_group", 'state: "Dead" -> "Empty"'),
     Difference(
-        "A reader at the end of a partition receives the old log start offset after DeleteRecords.",
-        r"(waiting_reader|records-\d+): fetch",
-        r"start: \d+ -> \d+$",
-    ),
-    Difference(
-        "OffsetDelete accepts a partition that does not exist.",
-        r".*: delete_offset\(.*, 2\)",
-        'error: "UNKNOWN_TOPIC_OR_PARTITION" -> absent',
+        "Producers use the log start offset only to interpret UNKNOWN_PRODUCER_ID, which Mainstem avoids.",
+        r".*: produce",
+        r"start: \d+ -> -1$",
     ),
 ]
 
@@ -229,19 +218,19 @@ def expected(tmp_path_factory):
 
 
 def compare(address, name, expected):
-    """Returns the differences that neither table lists, and the entries that matched."""
+    """Returns the differences that the table does not list."""
     unlisted, matched = [], set()
     with Client(address, f"{name}-") as client:
         for step, (operation, result) in enumerate(zip(HISTORIES[name], expected(name), strict=True)):
             actual = run(client, operation)
             for change in differences(result, actual):
-                entries = {one for one in ACCEPTED + KNOWN_FAULTS if one.matches(f"{name}: {operation}", change)}
+                entries = {one for one in ACCEPTED if one.matches(f"{name}: {operation}", change)}
                 matched |= entries
                 if not entries:
                     unlisted.append(f"step {step}, {operation}: {change}")
             if any(one.diverges for one in matched) or "converged" in actual:
                 break
-    return unlisted, matched
+    return unlisted
 
 
 @pytest.fixture(scope="module")
@@ -254,16 +243,8 @@ def outcomes(expected, tmp_path_factory):
 def test_both_servers_respond_alike(outcomes, name):
     for step, operation in enumerate(HISTORIES[name]):
         print(step, operation)
-    unlisted, _ = outcomes[name].result()
-    if unlisted:
+    if unlisted := outcomes[name].result():
         pytest.fail("\n".join(["Kafka -> Mainstem", *unlisted]), pytrace=False)
-
-
-@pytest.mark.skipif(SEEDS != RECORDED_SEEDS, reason="other seeds may not reach every fault")
-def test_known_faults_still_occur(outcomes):
-    matched = set().union(*(future.result()[1] for future in outcomes.values()))
-    if fixed := [one.reason for one in KNOWN_FAULTS if one not in matched]:
-        pytest.xfail(f"delete these from KNOWN_FAULTS: {' '.join(fixed)}")
 
 
 @pytest.mark.skipif(not INSTALLATION or SEEDS != RECORDED_SEEDS, reason="needs KAFKA_REFERENCE and the recorded seeds")

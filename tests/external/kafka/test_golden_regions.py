@@ -41,9 +41,9 @@ def region(name, host="127.0.0.1"):
     return listener(Path(name), "--name", name, "--cluster-name", name, "--gateway-listen", f"{host}:0")
 
 
-def link(eu, us):
-    run(eu, f"gateway add us --url {us.gateway} --allow read,publish,mirror,take-over")
-    run(us, f"gateway add eu --url {eu.gateway} --allow read,publish,mirror,take-over")
+def link(one, other, names=("eu", "us")):
+    run(one, f"gateway add {names[1]} --url {other.gateway} --allow read,publish,mirror,take-over")
+    run(other, f"gateway add {names[0]} --url {one.gateway} --allow read,publish,mirror,take-over")
 
 
 def await_offload(node):

@@ -7,6 +7,7 @@ Transactions, TLS and SCRAM need the broker.
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import time
 import uuid
@@ -14,9 +15,9 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import Producer, TopicPartition
-from confluent_kafka.admin import ConfigResource
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
-from broker import PASSWORD, USER, broker  # noqa: F401
+from broker import PASSWORD, USER, broker, running  # noqa: F401
 from servers import cli, program, until
 from support import (
     TIMEOUT,
@@ -187,6 +188,12 @@ def test_a_key_stays_deleted_if_its_tombstone_expires_between_runs(node, source,
     assert keys(node) == {b"kept", b"roll"}
 
 
+def test_a_dropped_compaction_enables_no_retention(node, other, topic):
+    create(config(other), topic, 1, {"cleanup.policy": "compact", "retention.ms": "1000"})
+    succeed(node, other, topic, "--drop-setting=cleanup.policy")
+    assert settings(node, topic)["retention.ms"] == "-1"
+
+
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 def test_old_timestamps_delete_no_unread_record(node, other, topic, policy):
     create(config(other), topic, 1, {"cleanup.policy": policy})
@@ -338,3 +345,77 @@ def test_an_import_survives_a_kill_of_each_process(source, topic, tmp_path):
         for partition in range(2):
             copied = contents(node, topic, partition)
             assert len(copied) == 9_000 and copied == contents(source, topic, partition)
+
+
+def test_a_declaration_neither_copies_nor_removes_the_ends_of_an_import(node, other, topic, tmp_path):
+    create(config(other), topic, 1, {"segment.bytes": "10485760"})
+    produce(config(other), topic, ["x"])
+    succeed(node, other, topic)
+    name = topic.replace(".", "_")
+    declared = cli(node.address, "export")
+    assert "imported.ends" not in declared
+    (tmp_path / "streams.toml").write_text(declared.replace("10485760", "20971520"))
+    cli(node.address, "apply", str(tmp_path / "streams.toml"), "--yes")
+    info = cli(node.address, "stream", "info", name, "--json")
+    assert "20971520" in info
+    assert "imported.ends" in info
+
+
+@pytest.mark.parametrize("count", [5, 8])
+def test_a_resumed_import_detects_replaced_records(node, topic, tmp_path, count):
+    with listener(tmp_path) as source:
+        create(config(source), topic)
+        produce(config(source), topic, ["kept"] * 5)
+        source.stop()
+        shutil.copytree(tmp_path / "data", tmp_path / "earlier")
+        source.start()
+        produce(config(source), topic, ["lost"] * 5)
+        succeed(node, source, topic, "--no-finish")
+        # An unclean leader election has the same effect.
+        source.stop()
+        shutil.rmtree(tmp_path / "data")
+        (tmp_path / "earlier").rename(tmp_path / "data")
+        source.start()
+        produce(config(source), topic, ["new"] * count)
+        code, output = run(node, source, topic)
+    assert code != 0
+    assert "offset 5 differs" in output
+
+
+def test_a_resumed_import_detects_an_unclean_election_despite_equal_records(node, topic, tmp_path):
+    def leader():
+        return AdminClient(conf).list_topics(topic, TIMEOUT).topics[topic].partitions[0]
+
+    last = [{"value": "same", "timestamp": int(time.time() * 1000)}] * 20
+    settings = {"unclean.leader.election.enable": "true", "broker.session.timeout.ms": 3000}
+    with running(tmp_path / "1", settings) as first, first.peer(2) as lost, first.peer(3) as stale:
+        conf = config(first)
+        admin(conf, "create_topics", NewTopic(topic, 1, replica_assignment=[[2, 3]]))
+        stale.kill()
+        until(lambda: leader().isrs == [2])
+        produce(conf, topic, ["lost", *last])
+        succeed(node, first, topic, "--no-finish", "--replicas=1")
+        lost.kill()
+        stale.start()
+        until(lambda: leader().leader == 3)
+        produce(conf, topic, ["new", *last])
+        code, output = run(node, first, topic, "--replicas=1")
+    assert code != 0
+    assert "an unclean leader election has replaced" in output
+
+
+def test_an_inherited_retention_does_not_follow_the_node(other, topic, tmp_path):
+    create(config(other), topic, 1, COMPACTED)
+    with listener(tmp_path / "node", "--kafka-retention", "2s") as node:
+        succeed(node, other, topic)
+        settings = admin(config(node), "describe_configs", ConfigResource("topic", topic))
+        assert settings["retention.ms"].value == "604800000"
+
+
+def test_a_reader_of_imported_offsets_learns_that_later_records_were_deleted(node, other, topic):
+    create(config(other), topic)
+    produce(config(other), topic, ["imported"] * 3)
+    succeed(node, other, topic)
+    produce(config(node), topic, ["later"] * 2)
+    admin(config(node), "delete_records", TopicPartition(topic, 0, 4))
+    assert "AUTO_OFFSET_RESET" in error_of(read, config(node), topic, 1)

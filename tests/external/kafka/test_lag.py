@@ -51,16 +51,19 @@ def test_list_follows_commits_and_deletions(node, stream):
     assert stream not in listed(conf)
 
 
-@pytest.mark.parametrize("was_listed", [False, True])
-def test_offline_topic_does_not_hide_the_groups_of_others(nodes, was_listed):
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_offline_topic_does_not_hide_the_groups_of_others(nodes, is_restarted):
     conf = config(*nodes)
     create(conf, "orders")
     commit(conf, "billing", "orders", 0)
     admin(conf, "create_topics", NewTopic("scratch", 1, 1))
-    if was_listed:
-        assert listed(conf) == ["billing"]
+    assert listed(conf) == ["billing"]
     [broker] = AdminClient(conf).list_topics("scratch", TIMEOUT).topics["scratch"].partitions[0].replicas
     nodes.pop(broker - 1).kill()
+    # A restarted node knows neither the groups nor the address of the missing broker.
+    for node in nodes if is_restarted else []:
+        node.kill()
+        node.start()
 
     conf = config(*nodes)
     until(lambda: listed(conf) == ["billing"])

@@ -24,7 +24,7 @@ def tiered(tmp_path):
         for value in (b"first", b"second"):
             produce(config(node), "cold", [value * 100])
             until(lambda: " 0 B local" in cli(node.address, "stream", "info", "cold"))
-        yield node, sorted(path for path in tier.rglob("0000*") if path.is_file())
+        yield node, sorted(path for path in tier.rglob("0000*-*") if path.is_file())
 
 
 def assigned(stack, conf, *topics):

@@ -347,9 +347,9 @@ class Hosts:
 
         wait_until(settled, "a healthy cluster", interval=0.5)
 
-    def run(self, page: str, heading: str, part: slice = slice(None)) -> None:
-        """Runs the `hosts` blocks under a heading, or a part of them."""
-        found = [b for b in blocks(f"docs/operate/{page}.md") if (b.heading, b.marker) == (heading, "hosts")][part]
+    def run(self, page: str, heading: str) -> None:
+        """Runs the `hosts` blocks under a heading."""
+        found = [b for b in blocks(f"docs/operate/{page}.md") if (b.heading, b.marker) == (heading, "hosts")]
         assert found, f"{page}.md has no such block under {heading!r}"
         for block in found:
             self.not_run.discard(block.location)
@@ -414,15 +414,11 @@ def test_deployment_and_recovery(terminal: Terminal) -> None:
     hosts.run("recovery", "A disk is lost")
     assert terminal.shell(hosts.localise("mainstem sub orders --raw --consistency local -s n2:7411")) == messages
 
-    # The next procedure recreates only `orders`.
-    terminal.shell("mainstem stream rm restored --now --yes; mainstem stream rm events --now --yes")
     hosts.wait_until_healthy()
     hosts.lose_disk("n2")
     hosts.lose_disk("n3")
     hosts.run("recovery", "A quorum is unavailable")
-    hosts.run("recovery", "A stream has lost its quorum", slice(0, 1))
-    hosts.run("recovery", "The catalog has lost its quorum")
-    hosts.run("recovery", "A stream has lost its quorum", slice(1, None))
+    hosts.run("recovery", "A quorum is lost")
     hosts.run("recovery", "Shards are quarantined")
     assert terminal.shell("mainstem sub orders --raw") == messages
 
@@ -437,7 +433,9 @@ def command_help(path: tuple[str, ...]) -> tuple[set[str], set[str]]:
     flags = re.findall(r"^ {2,6}(?:(-\w), )?(--[\w-]+)", text, re.MULTILINE)
     aliases = re.findall(r"--[\w-]+", " ".join(re.findall(r"\[alias(?:es)?:[^]]*]", text)))
     # `mainstem dev` accepts the server's flags without listing them.
-    hidden = command_help(("server",))[1] if path == ("dev",) else set()
+    hidden = set(command_help(("server",))[1]) if path == ("dev",) else set()
+    if "explains the connection options" in text:
+        hidden |= command_help(())[1]
     return set(re.findall(r"^  ([a-z][\w-]*)", section, re.MULTILINE)), {*sum(flags, ()), *aliases, *hidden}
 
 

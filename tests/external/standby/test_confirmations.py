@@ -187,3 +187,31 @@ def test_reverting_edit_waits_although_the_standby_has_equal_settings(deployment
         feed.set()
         reverting.result()
     assert not us.spec("orders").limits.max_age_us
+
+
+def test_successor_does_not_finish_before_the_standby_has_the_copied_messages(deployment, wide_regions):
+    eu, us = wide_regions
+    create_stream(eu, us, "visits", dedicated=True)
+    for number in range(20):
+        eu.client.publish(f"visits.{number}", "x")
+    create_stream(eu, us, "next", shards=2, dedicated=True)
+    deployment.hold_shard(eu, us, "next", 1)
+    eu.run("stream edit next --source visits")
+
+    def is_copied():
+        return '"0": 21' in json.dumps(eu.call("GatewayService/ListMirrors", name="next")).replace('"21"', "21")
+
+    eventually(lambda: sum(shard.messages for shard in eu.client.stream("next").shards) == 20)
+    assert "NOT_SETTLED" in eu.run("stream edit next --durability mirrored", succeeds=False)
+    assert not holds_within(6, is_copied)
+    deployment.heal(eu, us)
+    eventually(is_copied)
+
+
+def test_creation_of_a_consumer_with_a_long_inactivity_timeout_waits_for_the_standby(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders")
+    eu.client.create_consumer("orders", "other")
+    eu.run("consumer create orders worker --from new --inactive 1h")
+    deployment.lose(eu)
+    assert "worker" in [one.name for one in us.client.consumers("orders")]

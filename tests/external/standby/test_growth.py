@@ -65,3 +65,17 @@ def test_mirror_with_too_few_nodes_adds_the_shards(deployment):
     eu.run("stream edit orders --shards 2")
     produce(eu, 1)
     eventually(lambda: counts(us) == [0, 1])
+
+
+def test_third_region_with_a_lost_shard_follows_the_settings_of_the_new_writer(deployment):
+    eu, us = kafka_regions(deployment)
+    ap = deployment.add("ap")
+    create_stream(eu, us, "orders", "quorum", explicit_shards=True, max_messages=10)
+    ap.client.create_mirror("orders", "eu")
+    deployment.cut(eu, us)
+    eu.run("stream edit orders --shards 2")
+    eventually(lambda: counts(ap) == [0, 0])
+    deployment.lose(eu)
+    us.fail_over(eu)
+    us.client.update_stream("orders", max_messages=1000)
+    eventually(lambda: ap.spec("orders").limits.max_messages == 1000)

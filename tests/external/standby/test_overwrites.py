@@ -201,3 +201,17 @@ def test_paused_standby_keeps_what_a_purge_has_not_selected(deployment, regions)
 
     eventually(lambda: us.client.stream("orders").shards[0].first_sequence > 1)
     assert us.payloads("orders") == ["b"]
+
+
+def test_paused_standby_keeps_displaced_messages_while_the_level_is_lowered(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "orders", max_messages=10)
+    for _ in range(10):
+        assert eu.client.publish("orders.a", "old").mirrored
+    us.kill()
+    us.nodes[0].arguments += ("--storage-min-free", "1TiB")
+    eu.run("region lower-durability --standby us --yes")
+    for _ in range(10):
+        eu.client.publish("orders.a", "new")
+    us.start()
+    assert not holds_within(3, lambda: us.client.stream("orders").messages == 0)

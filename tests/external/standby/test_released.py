@@ -6,7 +6,7 @@ import pytest
 
 from deployment import create_bucket, create_stream, eventually, holds_within
 from scenarios import JOBS, busy_stream, finish_jobs_in_the_old_region
-from servers import program
+from servers import cli, program
 
 RELEASED = os.environ.get("MAINSTEM_RELEASED")
 pytestmark = pytest.mark.skipif(not RELEASED, reason="set MAINSTEM_RELEASED to the binary of release 0.3.0")
@@ -98,3 +98,25 @@ def test_upgraded_standby_confirms_the_oldest_message_of_an_older_writer(deploym
     eu.run("cluster upgrade --finish")
     deployment.heal(eu, us)
     eventually(lambda: us.try_publish("orders", "last"), interval=1)
+
+
+def test_objects_of_the_release_are_restored_after_an_upgrade(deployment, own_server, tmp_path):
+    eu = deployment.add("eu", binary=RELEASED)
+    (tier := tmp_path / "tier").mkdir()
+    eu.run(f"cluster tier set {tier}")
+    eu.run("stream create events --local-bytes 0")
+    for payload in ("first", "second"):
+        eu.run(f"pub events {payload}")
+        eventually(lambda: " 0 B local" in eu.run("stream info events"))
+    eu.kill()
+    eu.binary = program()
+    eu.start()
+    eventually(
+        lambda: (
+            eu.run("cluster upgrade --finish", succeeds=None) and "events" in eu.run("cluster tier ls", succeeds=None)
+        )
+    )
+    eu.kill()
+
+    cli(own_server.address, "cluster", "tier", "restore", "events", "--from", tier, "--no-tier")
+    assert cli(own_server.address, "sub", "events", "--raw").split() == ["first", "second"]

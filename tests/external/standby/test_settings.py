@@ -167,3 +167,28 @@ def test_edit_fails_if_the_standby_cannot_adopt_a_subject(regions):
     us.client.delete_stream("refunds", grace=0)
     eu.run("stream edit orders --subject refunds")
     assert list(us.spec("orders").subjects) == ["refunds"]
+
+
+def test_tier_jobs_reject_the_stream_of_another_cluster(deployment, tmp_path):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    for region, stream in [(eu, "remote"), (us, "local")]:
+        region.run(f"cluster tier set {tmp_path}")
+        region.run(f"stream create {stream} --local-bytes 0")
+    for here, there in [(eu, us), (us, eu)]:
+        here.run(f"gateway add {there.name} --url {there.nodes[0].gateway} --allow read,publish --share names")
+    eventually(lambda: "shard" in us.run("stream info remote", succeeds=None))
+    assert "does not store the stream" in us.run("cluster tier erase remote", succeeds=False)
+
+
+def test_the_tier_keeps_two_mirrors_of_a_stream_apart(deployment, tmp_path):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    for region in (eu, us):
+        region.run(f"cluster tier set {tmp_path}")
+    eu.run("stream create events --local-bytes 0")
+    for expected in (["first"], ["first", "second"]):
+        eu.run(f"pub events {expected[-1]}")
+        us.run("mirror create events --from eu")
+        eventually(lambda expected=expected: us.payloads("events") == expected)
+        eventually(lambda: " 0 B local" in us.run("stream info events"))
+        us.run("stream rm events --now --yes")
+    assert "2 streams named" in us.run("cluster tier restore events --of-cluster us --as copy", succeeds=False)

@@ -113,3 +113,46 @@ fn revoked_credentials_do_not_return() {
     assert!(catalog.machine.access().any_certificate("host").is_some());
     assert_eq!(holder(&catalog, "shop01"), None);
 }
+
+#[test]
+fn a_local_key_lasts_as_long_as_its_carried_user() {
+    let mut catalog = linked_catalog();
+    let add = |id: &str| update("eu/shop", |shop| shop.add_credentials.push(key(id)));
+    catalog.apply_ok(carry(&catalog, vec![key("shop01")]));
+    catalog.apply_rejected(add("here01"));
+    catalog.upgrade(6);
+    catalog.apply_ok(add("here01"));
+    catalog.apply_ok(add("here02"));
+    catalog.apply_rejected(update("eu/shop", |shop| shop.add_credentials.push(certificate("host"))));
+    catalog.apply_ok(update("eu/shop", |shop| shop.remove_credentials = strings(&["here02"])));
+    let holders = ["shop01", "here01", "here02"].map(|id| holder(&catalog, id));
+    assert_eq!(holders, [Some("eu/shop"), Some("eu/shop"), None]);
+
+    let share = |users| {
+        Op::UpdateLink(pb::UpdateLink {
+            cluster: "eu".into(),
+            sharing: Some(pb::LinkSharing { names: false, users }),
+            ..pb::UpdateLink::default()
+        })
+    };
+    catalog.apply_ok(share(false));
+    assert_eq!(holder(&catalog, "here01"), None);
+    catalog.apply_rejected(add("here03"));
+    catalog.apply_ok(share(true));
+    catalog.apply_ok(Op::CarryUsers(pb::CarryUsers {
+        cluster: "eu".into(),
+        base_revision: catalog.machine.access().carried_revision("eu"),
+        deleted: strings(&["eu/shop"]),
+        ..pb::CarryUsers::default()
+    }));
+    catalog.apply_ok(carry(&catalog, Vec::new()));
+    assert_eq!(holder(&catalog, "here01"), None);
+
+    catalog.apply_ok(add("here04"));
+    let Op::CarryUsers(mut namesake) = carry(&catalog, Vec::new()) else {
+        unreachable!()
+    };
+    namesake.stored[0].created_us += 1;
+    catalog.apply_ok(Op::CarryUsers(namesake));
+    assert_eq!(holder(&catalog, "here04"), None);
+}

@@ -346,6 +346,7 @@ fn closed_shard_stays_closed_after_move() {
     };
     shard.group = GroupMachine::data(GroupId::new(9), []);
     shard.apply(ShardOp::AdoptShard(pb::AdoptShard {
+        update: None,
         shard_id: SHARD.get(),
         from_group: GROUP.get(),
         move_id: 1,

@@ -125,19 +125,32 @@ impl Backup {
 }
 
 fn upload(target: &mut Copy, stream: &StreamView, pieces: &[BackupPiece], until_us: Option<u64>) {
+    for step in plan(target, stream, pieces.iter().map(|piece| &piece.data), until_us) {
+        apply(target, step);
+    }
+}
+
+pub fn plan<'a>(
+    target: &Copy,
+    stream: &StreamView,
+    pieces: impl IntoIterator<Item = &'a Bytes>,
+    until_us: Option<u64>,
+) -> Vec<Step> {
     let at = target.positions();
     let mut planner = Planner::new(stream, 0, at.floor.get(), at.tail.get(), until_us);
-    pieces.iter().for_each(|piece| planner.add(&piece.data).unwrap());
-    for step in planner.steps {
-        match step {
-            Step::Consumers(changes) => target.import_consumers(changes),
-            Step::Entry(entry) => loop {
-                match target.mirror(&entry) {
-                    MirrorOutcome::Stored { more: true, .. } => {}
-                    MirrorOutcome::Stored { .. } => break,
-                    MirrorOutcome::Rejected(rejection) => panic!("the restore has an entry that {rejection}"),
-                }
-            },
-        }
+    pieces.into_iter().for_each(|piece| planner.add(piece).unwrap());
+    planner.steps
+}
+
+pub fn apply(target: &mut Copy, step: Step) {
+    match step {
+        Step::Consumers(changes) => target.import_consumers(changes),
+        Step::Entry(entry) => loop {
+            match target.mirror(&entry) {
+                MirrorOutcome::Stored { more: true, .. } => {}
+                MirrorOutcome::Stored { .. } => break,
+                MirrorOutcome::Rejected(rejection) => panic!("the restore has an entry that {rejection}"),
+            }
+        },
     }
 }

@@ -86,7 +86,11 @@ impl Model {
         let shard = promoted.machine.config().shard_index as usize;
         for status in promoted.statuses() {
             let consumer = status.consumer.id;
-            let delivered = promoted.fetch(consumer, 1_000, time_us + LATER_US);
+            let mut delivered = promoted.fetch(consumer, 1_000, time_us + LATER_US);
+            // A claim ends at the gap of a recovery.
+            for _ in promoted.machine.epochs().clone().gaps() {
+                delivered.extend(promoted.fetch(consumer, 1_000, time_us + LATER_US + 1));
+            }
             for sequence in contents.keys().filter(|sequence| !delivered.contains(sequence)) {
                 let is_done = self.may_skip(&status.consumer, shard, *sequence);
                 assert!(is_done, "a message is not delivered: {sequence} to consumer {consumer}");

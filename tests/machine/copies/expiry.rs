@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use mainstem::model::Sequence;
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
-use mainstem::model::instruction::KV_OPERATION;
+use mainstem::model::instruction::{KV_OPERATION, VIA};
 use mainstem::model::rollup::ROLLUP;
 use mainstem_core::wire::internal::v1 as pb;
 use mainstem_core::wire::v1::{Limits, RetentionPolicy};
@@ -19,7 +19,7 @@ const TTL_US: u64 = 1_000;
 
 /// Mirrors three values of a key and a last message with a TTL, but none of the deletions that they cause. Returns the
 /// number of the key's messages after a forced promotion and the expiry.
-fn values_after_expiry(last_header: (&str, &[u8]), replace_subject: Vec<u32>) -> u64 {
+fn values_after_expiry(last_headers: &[(&str, &[u8])], replace_subject: Vec<u32>) -> u64 {
     let config = |follows| pb::ShardConfig {
         max_per_subject: 2,
         allow_ttl: true,
@@ -62,7 +62,7 @@ fn values_after_expiry(last_header: (&str, &[u8]), replace_subject: Vec<u32>) ->
         replace_subject,
         ..Default::default()
     };
-    store("key", &[last_header], Some(instructions));
+    store("key", last_headers, Some(instructions));
     let promoted = pb::ShardConfig {
         epoch_mark: 7,
         awaits_consumers: true,
@@ -76,12 +76,17 @@ fn values_after_expiry(last_header: (&str, &[u8]), replace_subject: Vec<u32>) ->
 
 #[test]
 fn deleted_key_stays_deleted() {
-    assert_eq!(values_after_expiry((KV_OPERATION, b"DEL"), Vec::new()), 0);
+    assert_eq!(values_after_expiry(&[(KV_OPERATION, b"DEL")], Vec::new()), 0);
 }
 
 #[test]
 fn replaced_value_does_not_return() {
-    assert_eq!(values_after_expiry((ROLLUP, b"subject"), vec![0, 1]), 0);
+    assert_eq!(values_after_expiry(&[(ROLLUP, b"subject")], vec![0, 1]), 0);
+}
+
+#[test]
+fn ignored_rollup_of_a_source_deletes_nothing() {
+    assert_eq!(values_after_expiry(&[(ROLLUP, b"subject"), (VIA, b"1")], Vec::new()), 3);
 }
 
 #[test]

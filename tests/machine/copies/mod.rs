@@ -19,10 +19,12 @@ mod backup;
 mod checks;
 mod edits;
 mod expiry;
+mod import;
 mod link;
 mod model;
 mod schedules;
 mod shard;
+pub mod tier;
 mod workload;
 mod world;
 
@@ -34,7 +36,11 @@ use world::World;
 fn check_histories(kind: Kind) {
     let seed = std::env::var("SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
     let mut seeds = Vec::from_iter(seed.map_or(crate::support::seeds(50), |seed| seed..seed + 1));
-    seeds.retain(|seed| catch_unwind(AssertUnwindSafe(|| World::new(kind, *seed).run())).is_err());
+    let run = |seed: u64| match seed % 5 {
+        0 => World::new(kind, seed).run_with_recovery(),
+        _ => World::new(kind, seed).run(),
+    };
+    seeds.retain(|seed| catch_unwind(AssertUnwindSafe(|| run(*seed))).is_err());
     assert!(seeds.is_empty(), "these seeds failed: {seeds:?}");
 }
 
@@ -71,6 +77,11 @@ fn compacted_topics() {
 #[test]
 fn schedules_and_ttls() {
     check_histories(Kind::Timed);
+}
+
+#[test]
+fn growing_topics() {
+    check_histories(Kind::Growing);
 }
 
 #[test]

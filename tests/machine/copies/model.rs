@@ -31,7 +31,7 @@ pub enum Cause {
     Purge,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Message {
     pub content: Content,
     pub id: Option<String>,
@@ -44,7 +44,7 @@ pub struct Message {
     pub time_us: u64,
 }
 
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub struct Model {
     pub messages: BTreeMap<u64, Message>,
     /// The batches of the current producer, with the sequences of their messages.
@@ -154,6 +154,17 @@ impl Model {
             || consumer.starts.get(shard).is_some_and(|start| sequence < *start)
             || self.messages[&sequence].fate != Fate::Retained
             || self.deleted_earlier.contains(&sequence)
+    }
+
+    /// Adds the acks and deletions of a history that a recovery has rolled back. Mirrors may still reflect them.
+    pub fn add_lost(&mut self, lost: &Self) {
+        self.acks.extend(&lost.acks);
+        self.unmatched.extend(&lost.unmatched);
+        let deleted = lost
+            .messages
+            .iter()
+            .filter(|(_, message)| message.fate != Fate::Retained);
+        self.deleted_earlier.extend(deleted.map(|(sequence, _)| *sequence));
     }
 
     /// Continues the history from a promoted copy, which had a complete state below `complete_tail`.

@@ -73,6 +73,7 @@ impl Copy {
         let target = GroupId::new(from_group + 1);
         assert!(self.apply(|machine, _, sink| machine.apply_seal(sink, target, from_group)));
         let adopt = pb::AdoptShard {
+            update: None,
             shard_id: SHARD.get(),
             from_group,
             move_id: from_group,

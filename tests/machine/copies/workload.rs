@@ -25,6 +25,8 @@ pub enum Kind {
     Compacted,
     Timed,
     Counters,
+    /// A topic that starts with one shard.
+    Growing,
 }
 
 impl Kind {
@@ -36,6 +38,7 @@ impl Kind {
         };
         match self {
             Self::Stream | Self::Timed => {}
+            Self::Growing => spec.explicit_shards = true,
             Self::Bucket | Self::Counters => spec.max_per_subject = 1,
             Self::Rollups => spec.allow_rollup = true,
             Self::WorkQueue => spec.set_retention(RetentionPolicy::WorkQueue),
@@ -51,7 +54,7 @@ impl Kind {
         match self {
             Self::Bucket | Self::Compacted | Self::Counters => Cause::Overwrite,
             Self::Rollups => Cause::Rollup,
-            Self::Stream | Self::WorkQueue | Self::Interest | Self::Timed => Cause::Removal,
+            Self::Stream | Self::WorkQueue | Self::Interest | Self::Timed | Self::Growing => Cause::Removal,
         }
     }
 }
@@ -67,7 +70,14 @@ impl World {
             }
             1 | 2 => self.edit(),
             3..6 => self.writer().shards[shard].borrow_mut().expire(self.time_us),
-            6..11 if matches!(self.kind, Kind::Stream | Kind::WorkQueue | Kind::Interest) => self.consume(shard),
+            6..11
+                if matches!(
+                    self.kind,
+                    Kind::Stream | Kind::WorkQueue | Kind::Interest | Kind::Growing
+                ) =>
+            {
+                self.consume(shard)
+            }
             _ => self.publish(shard),
         }
         self.observe(shard, cause);
@@ -194,6 +204,10 @@ impl World {
     pub fn consume(&mut self, shard: usize) {
         let copy = self.writer().shards[shard].clone();
         let mut copy = copy.borrow_mut();
+        if self.kind == Kind::Growing && shard > 0 {
+            // An added shard receives the consumers when they are first used there.
+            copy.reconcile(&self.writer().shards[0].borrow().statuses());
+        }
         let Some(&consumer) = copy.consumer_ids().choose(&mut self.rng) else {
             drop(copy);
             return self.create_consumer();
@@ -208,9 +222,16 @@ impl World {
     }
 
     pub fn create_consumer(&mut self) {
+        let shards = &self.writer().shards[..self.shards_in(self.writer())];
+        let tails = shards.iter().map(|copy| copy.borrow().machine.tail().get());
         let record = pb::ConsumerRecord {
             id: self.time_us,
             revision: 1,
+            starts: if self.kind == Kind::Growing {
+                tails.collect()
+            } else {
+                Vec::new()
+            },
             spec: Some(ConsumerSpec {
                 name: format!("c{}", self.time_us),
                 ack_wait_us: Some(1_000_000),
@@ -218,7 +239,7 @@ impl World {
             }),
             ..Default::default()
         };
-        for copy in &self.writer().shards {
+        for copy in shards {
             copy.borrow_mut().set_consumer(record.clone());
         }
     }
@@ -230,6 +251,7 @@ impl World {
                 spec.limits.get_or_insert_default().max_age_us = self.rng.random_bool(0.5).then_some(MAX_AGE_US)
             }
             Kind::Bucket => spec.max_per_subject = self.rng.random_range(0..3),
+            Kind::Growing => (spec.shards, spec.hashed_shards) = (SHARDS as u32, 1),
             Kind::Rollups => spec.allow_rollup ^= true,
             Kind::Interest => return self.create_consumer(),
             Kind::Timed if self.rng.random_bool(0.5) => spec.allow_ttl = true,

@@ -29,6 +29,8 @@ const STANDBY: usize = 1;
 const THIRD: usize = 2;
 const STEPS_PER_EPOCH: usize = 45;
 const STEPS_PER_BACKUP: usize = 15;
+/// More than the messages that a recovery loses.
+const SKIPPED_MIN: u64 = 200;
 
 pub fn view_of(spec: StreamSpec) -> Arc<StreamView> {
     let record = pb::StreamRecord {
@@ -40,7 +42,7 @@ pub fn view_of(spec: StreamSpec) -> Arc<StreamView> {
     Arc::new(StreamView::compile(&record).unwrap())
 }
 
-fn mirror_config(stream: &StreamView, shard: usize) -> pb::ShardConfig {
+pub fn mirror_config(stream: &StreamView, shard: usize) -> pb::ShardConfig {
     pb::ShardConfig {
         follows: true,
         consumers_follow: true,
@@ -50,7 +52,7 @@ fn mirror_config(stream: &StreamView, shard: usize) -> pb::ShardConfig {
     }
 }
 
-fn writer_config(stream: &StreamView, shard: usize, epoch: u64) -> pb::ShardConfig {
+pub fn writer_config(stream: &StreamView, shard: usize, epoch: u64) -> pb::ShardConfig {
     pb::ShardConfig {
         follows: false,
         epoch_mark: epoch,
@@ -161,30 +163,59 @@ impl World {
         &self.regions[WRITER]
     }
 
+    /// Returns the number of shards that a region's catalog has. The others stay empty.
+    pub fn shards_in(&self, region: &Region) -> usize {
+        if self.kind == Kind::Growing {
+            region.stream.spec.shards as usize
+        } else {
+            SHARDS
+        }
+    }
+
     /// Fails over and back, and then lets all copies catch up.
     pub fn run(mut self) {
         self.configure_writer();
         for _ in 0..2 {
-            for step in 1..=STEPS_PER_EPOCH {
-                self.step();
-                if step.is_multiple_of(STEPS_PER_BACKUP) {
-                    self.check_backup(WRITER, 1);
-                    self.check_backup(STANDBY, 1);
-                }
-            }
+            self.run_steps(STEPS_PER_EPOCH);
             self.fail_over();
         }
         self.converge();
     }
 
+    /// Recovers the writer from replicas that lag by different amounts, and then lets all copies catch up.
+    pub fn run_with_recovery(mut self) {
+        self.configure_writer();
+        let survivors = [0, 1].map(|shard| {
+            self.run_steps(STEPS_PER_BACKUP);
+            let copy = self.writer().shards[shard].borrow().snapshot();
+            (copy, self.models[shard].clone())
+        });
+        self.run_steps(STEPS_PER_BACKUP);
+        self.recover(survivors);
+        self.run_steps(STEPS_PER_EPOCH);
+        self.converge();
+    }
+
+    fn run_steps(&mut self, count: usize) {
+        for step in 1..=count {
+            self.step();
+            if step.is_multiple_of(STEPS_PER_BACKUP) {
+                self.check_backup(WRITER, 1);
+                self.check_backup(STANDBY, 1);
+            }
+        }
+    }
+
     fn step(&mut self) {
         let shard = usize::from(self.rng.random_bool(0.8));
         let region = if self.rng.random_bool(0.75) { STANDBY } else { THIRD };
+        let at_writer = shard.min(self.shards_in(self.writer()) - 1);
+        let shard = at_writer.min(self.shards_in(&self.regions[region]) - 1);
         if self.has_rare_events && self.rng.random_bool(0.2) {
             return self.rare_event(region, shard);
         }
         match self.rng.random_range(0..40) {
-            0..13 => (0..self.rng.random_range(1..4)).for_each(|_| self.use_writer(shard)),
+            0..13 => (0..self.rng.random_range(1..4)).for_each(|_| self.use_writer(at_writer)),
             13..31 => {
                 let reads = self.rng.random_range(1..9);
                 self.link(region, shard).read(reads);
@@ -404,6 +435,37 @@ impl World {
             standby.shards[shard].replace(promoted);
         }
         self.regions.swap(WRITER, STANDBY);
+        self.begin_epoch();
+    }
+
+    /// Continues each shard of the writer from an earlier state.
+    fn recover(&mut self, survivors: [(Copy, Model); SHARDS]) {
+        trace!("recovery");
+        self.epoch += 1;
+        for (shard, (mut copy, mut model)) in survivors.into_iter().enumerate() {
+            let writer = &self.regions[WRITER];
+            copy.configure(pb::ShardConfig {
+                skipped_min: SKIPPED_MIN,
+                ..writer_config(&writer.stream, shard, self.epoch)
+            });
+            let first = if shard > 0 {
+                writer.shards[0].borrow().statuses()
+            } else {
+                copy.statuses()
+            };
+            copy.reconcile(&first);
+            copy.expire(0);
+            let lost_tail = writer.shards[shard].borrow().machine.tail();
+            assert!(copy.machine.tail() >= lost_tail, "a lost sequence is used again");
+            model.add_lost(&self.models[shard]);
+            model.fail_over(&copy, copy.machine.tail().get());
+            self.models[shard] = model;
+            writer.shards[shard].replace(copy);
+        }
+        self.begin_epoch();
+    }
+
+    fn begin_epoch(&mut self) {
         self.raise_revisions();
         self.confirmed = [0; SHARDS];
         self.interest = Default::default();

@@ -97,3 +97,28 @@ fn leaders_move_off_full_nodes() {
     assert!(two.len() >= 2 && two.iter().all(|(_, to)| to.get() == 3), "{two:?}");
     assert_eq!(moved(&full(&[1, 2, 3])), [], "no node is a better target");
 }
+
+#[test]
+fn each_node_leads_a_third_of_a_topic_also_after_a_split() {
+    for seed in 0..20 {
+        let mut world = World::with_pool(seed, mainstem_protocol::feature::Feature::NEWEST_VERSION, 4);
+        for (id, zone) in [(1, "a"), (2, "b"), (3, "c")] {
+            world.join(id, zone);
+        }
+        world.settle().unwrap();
+        world.create(3, 16, false);
+        for groups in [3, 4] {
+            world.settle().unwrap();
+            let (shape, reports) = (world.machine.shape(), world.reports());
+            let used = Vec::from_iter(shape.groups.values().filter(|group| group.shards > 0));
+            let mut led = [0; 3];
+            for group in &used {
+                let leader = group.replica(reports.groups[&group.id].leader).unwrap();
+                led[leader.node.get() as usize - 1] += group.shards;
+            }
+            led.sort_unstable();
+            assert_eq!((used.len(), led), (groups, [5, 5, 6]), "seed {seed}");
+            world.busy.extend(used.iter().map(|group| group.id));
+        }
+    }
+}

@@ -81,3 +81,30 @@ async fn restore_keeps_typed_settings() {
         (declared.jetstream, declared.republish)
     );
 }
+
+#[tokio::test]
+async fn declarations_keep_an_operators_edits() {
+    use mainstem::client::current::{BucketSettings, ConsumerConfig};
+
+    let node = Node::start(Options::plain()).await;
+    let client = Client::connect(&node.client_addr()).await.unwrap();
+    let settings = || BucketSettings::new().history(2);
+    client.ensure_bucket("b", settings()).await.unwrap();
+    client.set_bucket_history("b", 5).await.unwrap();
+    client.ensure_bucket("b", settings()).await.unwrap();
+    let stream = client.bucket_stream("b").await.unwrap().spec.unwrap();
+    assert_eq!(stream.max_per_subject, 5);
+
+    let worker = || ConsumerConfig::new("w");
+    client.ensure_consumer(&stream.name, worker().build()).await.unwrap();
+    let edited = client
+        .edit_consumer(&stream.name, worker().max_deliver(5))
+        .await
+        .unwrap();
+    let (found, existed) = client.ensure_consumer(&stream.name, worker().build()).await.unwrap();
+    assert_eq!((found.spec, existed), (edited.spec, true));
+    let mut other = worker().build();
+    other.set_ack(proto::AckPolicy::None);
+    let error = client.ensure_consumer(&stream.name, other).await.unwrap_err();
+    assert_eq!(error.reason, "CONSUMER_DIFFERS");
+}

@@ -353,6 +353,7 @@ mod tests {
 
     fn adopt(from: GroupId, move_id: u64, index: u64, tail: u64) -> Op {
         Op::AdoptShard(pb::AdoptShard {
+            update: None,
             shard_id: SHARD.get(),
             from_group: from.get(),
             move_id,
@@ -451,6 +452,7 @@ mod tests {
         let unsealed = || {
             let mut history = MoveHistory::sealed();
             let unseal = pb::UnsealShard {
+                update: None,
                 shard_id: SHARD.get(),
                 move_id: 1,
             };
@@ -479,6 +481,7 @@ mod tests {
             "the move was aborted"
         );
         let late = pb::UnsealShard {
+            update: None,
             shard_id: SHARD.get(),
             move_id: 1,
         };

@@ -10,6 +10,7 @@ mod containment;
 mod damage;
 mod faults;
 mod history;
+mod kafka;
 mod lifecycle;
 mod mirrored;
 mod names;
@@ -17,6 +18,7 @@ mod new_consumers;
 mod node;
 mod operator;
 mod protection;
+mod recovery;
 mod rescue;
 mod retention;
 mod sessions;
@@ -67,6 +69,8 @@ pub struct Scenario {
     rescue: bool,
     /// The link shares names and users. The seed decides this.
     shared: bool,
+    /// The nodes have a Kafka listener.
+    kafka: bool,
     /// Injects the faults of a scenario with one cluster.
     session_faults: fn(&mut World, &sessions::Clients) -> crate::invariants::Verdict,
     /// A planted bug: the damaged files have no parity.
@@ -77,6 +81,8 @@ pub struct Scenario {
     skips_standby: bool,
     /// A planted bug: with each unused segment, the sweep also deletes the next one.
     sweeps_too_far: bool,
+    /// A planted bug: a rewrite deletes the objects that it replaces before its own is stored.
+    deletes_before_rewrite: bool,
     phases: fn(&mut World) -> crate::invariants::Verdict,
 }
 
@@ -89,6 +95,7 @@ impl Scenario {
             "rescued_region" => ([3, 1], true, true),
             "replicated_planned" => ([1, 3], false, false),
             "replicated_mirrored" | "replicated_forced" => ([3, 3], true, false),
+            "lost_majority" => ([5, 0], false, false),
             "client_sessions"
             | "damaged_files"
             | "lost_parity"
@@ -96,8 +103,10 @@ impl Scenario {
             | "stalled_shutdown"
             | "damaged_log"
             | "damaged_log_without_parity"
+            | "kafka_clients"
             | "tiering"
             | "excessive_sweep"
+            | "early_deletion"
             | "lost_batch" => ([3, 0], false, false),
             _ => return None,
         };
@@ -107,19 +116,23 @@ impl Scenario {
             forced,
             rescue,
             shared: false,
+            kafka: name == "kafka_clients",
             session_faults: match name {
                 "damaged_files" | "lost_parity" => |world, _| world.damage_every_node(),
                 "damaged_log" | "damaged_log_without_parity" => World::damage_applied_entries,
                 "lost_batch" => World::lose_batch,
-                "tiering" | "excessive_sweep" => World::offload_with_faults,
+                "kafka_clients" => World::use_kafka_with_faults,
+                "tiering" | "excessive_sweep" | "early_deletion" => World::offload_with_faults,
                 _ => |world, _| world.inject_faults(world.scenario.chaos),
             },
             loses_parity: ["lost_parity", "damaged_log_without_parity"].contains(&name),
             forgets_producer: name == "forgotten_producer",
             skips_standby: name == "skipped_standby",
             sweeps_too_far: name == "excessive_sweep",
+            deletes_before_rewrite: name == "early_deletion",
             phases: match name {
                 "mirrored" | "replicated_mirrored" | "skipped_standby" => World::run_mirrored,
+                "lost_majority" => World::run_recovery,
                 "stalled_shutdown" => World::run_stalled_shutdown,
                 _ if nodes[1] == 0 => World::run_sessions,
                 _ => World::run,
@@ -227,6 +240,16 @@ fn ack_without_standby_is_caught() {
 }
 
 #[test]
+fn kafka_clients() {
+    crate::run_seeds("kafka_clients", &seeds(10));
+}
+
+#[test]
+fn lost_majority() {
+    crate::run_seeds("lost_majority", &seeds(10));
+}
+
+#[test]
 fn tiering() {
     crate::run_seeds("tiering", &seeds(10));
 }
@@ -235,4 +258,10 @@ fn tiering() {
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn deletion_of_a_needed_object_is_caught() {
     crate::assert_caught("excessive_sweep", Some(tiering::INTACT));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
+fn deletion_before_a_rewrite_is_caught() {
+    crate::assert_caught("early_deletion", Some(tiering::INTACT));
 }

@@ -25,6 +25,7 @@ pub const CLIENT_PORT: u16 = 2;
 pub const GATEWAY_PORT: u16 = 3;
 const MONITOR_PORT: u16 = 4;
 pub const NATS_PORT: u16 = 5;
+pub const KAFKA_PORT: u16 = 6;
 
 /// A node, running or not.
 pub struct Node {
@@ -63,7 +64,7 @@ pub struct Run {
 
 impl Node {
     /// Configures a node that joins the cluster of `founder`, or founds it.
-    pub fn new(no: NodeNo, region: Region, founder: NodeNo, dir: PathBuf) -> Self {
+    pub fn new(no: NodeNo, region: Region, founder: NodeNo, dir: PathBuf, has_kafka: bool) -> Self {
         let membership = if no == founder {
             "--bootstrap".to_owned()
         } else {
@@ -71,13 +72,16 @@ impl Node {
         };
         let [peer, client, gateway, monitor, nats] =
             [PEER_PORT, CLIENT_PORT, GATEWAY_PORT, MONITOR_PORT, NATS_PORT].map(|port| address(no, port));
-        let line = format!(
+        let mut line = format!(
             "server --name node-{no} --cluster-name {region} {membership} --data-dir {} --zone {} --listen {client} \
              --peer-listen {peer} --gateway-listen {gateway} --monitor-listen {monitor} --nats-listen {nats} \
              --raft-pool-groups 1 --replace-after 10m --upgrade-delay 0s --storage-log-write-buffer 16MiB",
             dir.display(),
             super::rescue::zone(no),
         );
+        if has_kafka {
+            line += &format!(" --kafka-listen {}", address(no, KAFKA_PORT));
+        }
         let matches = ServerArgs::augment_args(clap::Command::new("server")).get_matches_from(line.split(' '));
         let effective = Effective::load(&ServerArgs::from_arg_matches(&matches).unwrap(), &|_| None, &[]).unwrap();
         effective.check().unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http::Method;
 use mainstem::client::current::{Client, Message, Start, proto};
-use mainstem_core::wire::outline::Segment;
+use mainstem_core::wire::outline::SegmentName;
 use mainstem_harness::bucket::{Bucket, Fault, LOCATION};
 
 use super::api::{Api, CLIENT_HOST};
@@ -19,12 +19,15 @@ use super::world::World;
 use crate::env::host;
 use crate::env::net::MS;
 use crate::env::sockets::address;
-use crate::invariants::{Verdict, violation};
+use crate::invariants::{Verdict, Violation, violation};
 
 pub const INTACT: &str = "offloaded messages stay readable";
 const CLEAN: &str = "only the needed objects remain";
 const TRIMMED: &str = "trimmed";
 const REMOVED: &str = "removed";
+const SPARSE: &str = "sparse";
+const RESTORED: &str = "restored";
+const SPARSE_MESSAGES: u64 = 24;
 const RETAINED: u64 = 60;
 const LOCAL_BYTES: u64 = 600;
 
@@ -41,7 +44,8 @@ struct Tiering {
 }
 
 impl World {
-    /// Tiers the workload's stream, a stream with a message limit, and one that is removed during the faults.
+    /// Tiers the workload's stream, a stream with a message limit, one that is removed during the faults, and one whose
+    /// objects are rewritten and restored.
     pub fn offload_with_faults(&mut self, clients: &Clients) -> Verdict {
         let tiering = Tiering {
             api: self.api.clone(),
@@ -54,6 +58,7 @@ impl World {
         let tasks = [
             self.spawn_client(tiering.clone().publish()),
             self.spawn_client(tiering.clone().operate()),
+            self.spawn_client(tiering.clone().thin_and_restore()),
         ];
         self.inject_faults(self.scenario.chaos * 3 / 2)?;
         tiering.has_faults.store(false, Ordering::Relaxed);
@@ -67,7 +72,7 @@ impl World {
 /// Returns the shard ID and the sequences of a segment.
 fn segment(key: &str) -> Option<(u64, Range<u64>)> {
     let mut parts = key.rsplit('/');
-    let sequences = Segment::sequences(parts.next()?)?;
+    let sequences = SegmentName::parse(parts.next()?)?.sequences;
     Some((parts.next()?.parse().ok()?, sequences))
 }
 
@@ -87,10 +92,18 @@ fn payload(sequence: u64) -> String {
 impl Tiering {
     /// Chooses the delay and the fault of a request. Some requests outlast a leader and the delay of deletions.
     fn plan(&self, method: &Method, key: &str) -> (Duration, Option<Fault>) {
-        if let Some((shard, _)) = segment(key)
+        if let Some((shard, sequences)) = segment(key)
             && method != Method::GET
         {
             self.api.note(format!("the store receives {method} {key}"));
+            if method == Method::PUT && self.api.scenario.deletes_before_rewrite {
+                let is_replaced = |other: &str| {
+                    segment(other).is_some_and(|other| other.0 == shard && sequences.contains(&other.1.start))
+                };
+                self.bucket
+                    .objects()
+                    .retain(|other, _| other == key || !is_replaced(other));
+            }
             if method == Method::DELETE && self.api.scenario.sweeps_too_far {
                 let mut objects = self.bucket.objects();
                 let next = objects
@@ -118,15 +131,16 @@ impl Tiering {
             self.clients.client()?,
             tokio::net::TcpListener::bind(store_address()).await.unwrap(),
         );
+        let store = self.clone();
         tokio::spawn(
             self.bucket
                 .clone()
-                .serve(listener, move |method, key| self.plan(method, key)),
+                .serve(listener, move |method, key| store.plan(method, key)),
         );
         let tier = proto::SetTierRequest {
             location: Some(LOCATION.into()),
             delete_after_us: Some(1_000_000),
-            claim: false,
+            ..Default::default()
         };
         eventually(|| async { Ok(client.set_tier(tier.clone()).await.map(drop)?) }).await?;
         client
@@ -146,6 +160,25 @@ impl Tiering {
         client
             .publish(REMOVED, vec![Message::new(REMOVED, payload(0)); 20], None)
             .await?;
+        let all_offloaded = proto::StreamSpec {
+            local_bytes: Some(0),
+            ..tiered(SPARSE)
+        };
+        client.create_stream(all_offloaded).await?;
+        for sequence in 1..=SPARSE_MESSAGES {
+            client
+                .publish(SPARSE, vec![Message::new(SPARSE, payload(sequence))], None)
+                .await?;
+            self.api.pause(200).await;
+        }
+        eventually(|| async {
+            let shard = client.get_stream(SPARSE).await?.shards.remove(0);
+            let is_offloaded = shard.messages == SPARSE_MESSAGES && shard.bytes == shard.offloaded_bytes;
+            is_offloaded
+                .then_some(())
+                .ok_or_else(|| violation("offloading resumes", format!("{shard:?}")))
+        })
+        .await?;
         Ok(())
     }
 
@@ -191,6 +224,16 @@ impl Tiering {
         Ok(())
     }
 
+    /// Deletes two of three messages, and then restores the stream from the store while its objects are being rewritten.
+    async fn thin_and_restore(self) -> Verdict {
+        let client = self.clients.client()?;
+        for sequence in (1..=SPARSE_MESSAGES).filter(|sequence| !is_kept(*sequence)) {
+            eventually(|| async { Ok(client.delete_message(SPARSE, 0, sequence).await.map(drop)?) }).await?;
+            self.api.pause(1_000).await;
+        }
+        eventually(|| restore(&client)).await
+    }
+
     async fn check(&self) -> Verdict {
         let client = self.clients.client()?;
         let mut segments = BTreeMap::<u64, Vec<Range<u64>>>::new();
@@ -198,7 +241,19 @@ impl Tiering {
             segments.entry(shard).or_default().push(sequences);
         }
         verify(&client).await?;
-        for name in [STREAM, TRIMMED] {
+        for name in [SPARSE, RESTORED] {
+            let found = sequences(&client, name).await?;
+            if (1..=SPARSE_MESSAGES).any(|sequence| is_kept(sequence) && !found.contains(&sequence)) {
+                return Err(violation(INTACT, format!("{name} has {found:?}")));
+            }
+        }
+        for (key, (content, _)) in self.bucket.objects().iter() {
+            let name = key.rsplit('/').next().and_then(SegmentName::parse);
+            if name.is_some_and(|name| !name.matches(content)) {
+                return Err(violation(CLEAN, format!("{key} is damaged")));
+            }
+        }
+        for name in [STREAM, TRIMMED, SPARSE] {
             let shard = client.get_stream(name).await?.shards.remove(0);
             // A frame stays local if retention reaches it during its upload, and one frame can hold all of `TRIMMED`.
             let exceeds_limit = name == STREAM && shard.bytes - shard.offloaded_bytes > 2 * LOCAL_BYTES;
@@ -230,18 +285,7 @@ async fn verify(client: &Client) -> Verdict {
         }
         next = verified.next;
     }
-    let (mut reader, mut correct) = (
-        client
-            .reader(TRIMMED)
-            .from(Start::Beginning)
-            .stop_at_tail()
-            .open()
-            .await?,
-        0,
-    );
-    while let Some(message) = reader.next().await? {
-        correct += u64::from(message.payload == payload(message.sequence));
-    }
+    let correct = sequences(client, TRIMMED).await?.len() as u64;
     if correct != RETAINED {
         return Err(violation(
             INTACT,
@@ -249,4 +293,60 @@ async fn verify(client: &Client) -> Verdict {
         ));
     }
     Ok(())
+}
+
+fn is_kept(sequence: u64) -> bool {
+    sequence % 3 == 1
+}
+
+/// Returns the sequences of the messages that have the right payload.
+async fn sequences(client: &Client, stream: &str) -> Result<Vec<u64>, Violation> {
+    let mut reader = client
+        .reader(stream)
+        .from(Start::Beginning)
+        .stop_at_tail()
+        .open()
+        .await?;
+    let mut correct = Vec::new();
+    while let Some(message) = reader.next().await? {
+        correct.extend((message.payload == payload(message.sequence)).then_some(message.sequence));
+    }
+    Ok(correct)
+}
+
+/// Starts or continues the restore of [`SPARSE`].
+async fn restore(client: &Client) -> Verdict {
+    let listed = client.list_stored_shards(Default::default()).await?.shards;
+    let is_sparse = |shard: &proto::StoredShard| shard.spec.as_ref().is_some_and(|spec| spec.name == SPARSE);
+    let source = listed
+        .into_iter()
+        .find(is_sparse)
+        .ok_or_else(|| violation(INTACT, "no description".to_owned()))?;
+    let begin = proto::BeginRestoreRequest {
+        spec: Some(proto::StreamSpec {
+            local_bytes: None,
+            ..tiered(RESTORED)
+        }),
+        restore_key: RESTORED.into(),
+        keep_settings: true,
+    };
+    let begun = client.begin_restore(begin).await?;
+    let target = begun.stream.unwrap_or_default();
+    let mut request = proto::RestoreStoredShardRequest {
+        source: source.id,
+        name: RESTORED.into(),
+        stream_id: target.stream_id.clone(),
+        ..Default::default()
+    };
+    let mut is_done = begun.finished;
+    while !is_done {
+        let part = client.restore_stored_shard(request.clone()).await?;
+        is_done = part.done;
+        request.after = part.after;
+    }
+    let expected = proto::RestoredShard {
+        tail: SPARSE_MESSAGES + 1,
+        messages: None,
+    };
+    Ok(client.finish_restore(&target, vec![expected]).await.map(drop)?)
 }

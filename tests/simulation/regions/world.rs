@@ -43,7 +43,13 @@ impl World {
                 for distant in nodes.iter().filter(|node| node.region != region) {
                     net.set_latency(no, distant.no, LINK_LATENCY);
                 }
-                nodes.push(Node::new(no, region, founder, dir.join(format!("node-{no}"))));
+                nodes.push(Node::new(
+                    no,
+                    region,
+                    founder,
+                    dir.join(format!("node-{no}")),
+                    scenario.kafka,
+                ));
             }
         }
         let clients = new_runtime();

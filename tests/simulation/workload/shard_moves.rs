@@ -84,6 +84,7 @@ fn seal(shard: ShardId, moving: &Moving) -> Request {
 
 fn unseal(shard: ShardId, moving: &Moving) -> Request {
     Request::Propose(command(Op::UnsealShard(pb::UnsealShard {
+        update: None,
         shard_id: shard.get(),
         move_id: moving.id,
     })))
@@ -91,6 +92,7 @@ fn unseal(shard: ShardId, moving: &Moving) -> Request {
 
 fn adopt(shard: ShardId, moving: &Moving, seal: pb::Seal) -> Request {
     Request::Propose(command(Op::AdoptShard(pb::AdoptShard {
+        update: None,
         shard_id: shard.get(),
         from_group: moving.from.get(),
         move_id: moving.id,

@@ -110,6 +110,7 @@ class Server:
                     *listen,
                     *self.arguments,
                 ],
+                env={**os.environ, "MAINSTEM_SCALE": "1"},
                 stdout=log,
                 stderr=log,
             )

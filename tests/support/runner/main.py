@@ -34,7 +34,8 @@ BUILD_QUICK = [
     *(f"--package=mainstem-{crate}" for crate in suites.QUICK_CRATES),
     *(f"--test={program}" for program in suites.QUICK_PROGRAMS),
 ]
-PYTEST = ["pytest", "-q", "-rsfE", "--color=no", "-p", "no:cacheprovider"]
+# A node preallocates about 150 MiB, so the directories of passed tests would fill the disk.
+PYTEST = ["pytest", "-q", "-rsfE", "--color=no", "-p", "no:cacheprovider", "-o", "tmp_path_retention_policy=failed"]
 VENV = "src/python/venv.sh"
 
 

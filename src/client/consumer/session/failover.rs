@@ -23,6 +23,7 @@ impl Session {
         let (mut tried, mut redirects) = (0, 0);
         let mut retries = OpenRetries::new(is_reconnect);
         let mut has_warned = false;
+        let mut best = None;
         loop {
             let Err(error) = self.open_once(outbox).await else {
                 self.redirects.reset();
@@ -55,9 +56,11 @@ impl Session {
                     }
                 }
             }
+            let error = error.merge_earlier(best.take());
             if started.elapsed() >= self.retry_for.unwrap_or(DEFAULT_RETRY_LIMIT) {
                 return Err(error);
             }
+            best = Some(error);
             if is_redirect || tried >= self.connection.address_count() {
                 tokio::time::sleep(backoff.next_delay()).await;
             }

@@ -342,13 +342,4 @@ impl ConsumerState {
             record.created_before_epoch = mark;
         }
     }
-
-    /// Returns the origin's consumer that is not imported because it has the same name as this local consumer.
-    pub fn shadowed(&self) -> Option<&pb::ShadowedConsumer> {
-        self.shadowed.as_deref()
-    }
-
-    pub fn set_shadowed(&mut self, shadowed: Option<pb::ShadowedConsumer>) {
-        self.shadowed = shadowed.map(Box::new);
-    }
 }

@@ -12,9 +12,11 @@ mod checkpoint;
 mod claim;
 mod deferred;
 mod edit;
+mod hidden;
 mod keys;
 mod lost;
 mod offsets;
+mod oldest;
 mod reasons;
 mod runs;
 mod settle;
@@ -38,11 +40,13 @@ use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
 
 use checkpoint::ImportProgress;
 use deferred::Deferred;
+use oldest::LastErrors;
 use reasons::Reasons;
 use runs::{Run, RunState, Runs};
 
 pub use ack_times::AckTimes;
 pub use checkpoint::{BadCheckpoint, CheckpointPart};
+pub(crate) use hidden::hidden_from;
 pub use status::ConsumerStatus;
 pub(crate) use undo::set_own_positions;
 
@@ -165,6 +169,7 @@ pub struct ConsumerState {
     /// Cached list of the first dead letters.
     dead_letters: Arc<Vec<Claimed>>,
     reasons: Reasons,
+    last_errors: LastErrors,
     /// The parsed filters of the consumer's settings. Empty if all messages match.
     filters: Vec<Filter>,
     /// The highest feature level among the log entries applied to this consumer, or 0 if all were below 3. The value
@@ -204,6 +209,7 @@ impl ConsumerState {
             advanced: TimeUs::new(0),
             dead_letters: Arc::default(),
             reasons: Reasons::default(),
+            last_errors: LastErrors::default(),
             level: 0,
             new_first: false,
             deferred: Deferred::default(),
@@ -254,6 +260,7 @@ impl ConsumerState {
                 advanced: TimeUs::new(state.advanced_us),
                 dead_letters: Arc::default(),
                 reasons: Reasons::default(),
+                last_errors: LastErrors::default(),
                 level: state.level,
                 new_first: state.new_first,
                 deferred: Deferred::load(&state.deferred, state.retained_from),
@@ -340,6 +347,11 @@ impl ConsumerState {
         spec_of(&self.consumer)
     }
 
+    /// Returns the first sequence that the consumer has not examined.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
     pub fn has_filters(&self) -> bool {
         !self.filters.is_empty()
     }
@@ -373,6 +385,7 @@ impl ConsumerState {
             pending: self.runs.pending() + deferred,
             new_messages: self.runs.new_messages() + deferred,
             returned_unused: self.runs.returned_unused().take(RETURNED_UNUSED_MAX).collect(),
+            oldest_pending: self.oldest_pending(first_pending),
             dead: self.runs.dead(),
             redelivered: self.runs.redelivered(),
             pending_max: self.pending_max(),

@@ -1,7 +1,5 @@
 //! The committed offset of a Kafka group. Its clients read the shard themselves, so the consumer has no runs.
 
-use std::ops::Range;
-
 use super::{Consumed, ConsumerState};
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
@@ -31,24 +29,6 @@ impl ConsumerState {
             revision: self.consumer.revision,
             ..Consumed::default()
         }
-    }
-
-    /// Adopts the offset of the origin's group with the same ID if it is lower, so that the members of neither group skip a
-    /// message. The result is within `retained`, because clients would otherwise reset it. Returns whether it did.
-    pub fn merge_hidden_offset(&mut self, retained: Range<Sequence>) -> bool {
-        let Some(other) = self
-            .shadowed()
-            .map(|original| original.committed)
-            .filter(|next| *next > 0)
-        else {
-            return false;
-        };
-        let other = Sequence::new(other).max(retained.start).min(retained.end);
-        let is_lower = self.is_kafka_group() && self.committed.as_ref().is_none_or(|own| own.next > other.get());
-        if is_lower {
-            (self.next, self.committed) = (other.get(), Some(at(other)));
-        }
-        is_lower
     }
 }
 

@@ -67,6 +67,8 @@ impl ConsumerState {
         let spec = spec_of(&self.consumer);
         let level = self.level;
         let is_acknowledged = spec.ack() != AckPolicy::None;
+        let names_no_delivery = !is_exhausted && settled.attempt == 0;
+        let ends_delays = Feature::RetryNow.is_active(level) && names_no_delivery && settled.delay_us == 0;
         self.runs.change(range, |range, run| {
             let is_held = match run.state {
                 RunState::Held { session, .. } => {
@@ -80,6 +82,7 @@ impl ConsumerState {
                 RunState::Waiting { .. } | RunState::Dead => false,
             };
             let is_dead = run.state == RunState::Dead;
+            let is_delayed = matches!(run.state, RunState::Waiting { from } if from > time);
             let has_expired = run.unconfirmed && !matches!(run.state, RunState::Held { .. });
             let changed = match kind {
                 SettledKind::Done => {
@@ -129,9 +132,15 @@ impl ConsumerState {
                     let run = returned(run, time.plus_us(settled.delay_us), max_deliver);
                     if run.state == RunState::Dead && Feature::NakReasons.is_active(level) {
                         self.reasons.add(range, &settled.reason);
+                    } else {
+                        self.last_errors.add(range, &settled.reason);
                     }
                     Some(run)
                 }
+                SettledKind::Returned if ends_delays && is_delayed => Some(Run {
+                    state: RunState::Waiting { from: time },
+                    ..run
+                }),
                 SettledKind::Unused if is_held => Some(unseen_run(run)),
                 // The ack wait of the last allowed attempt expired before the message reached the application, because
                 // the client or its node was stalled. That attempt does not count.
@@ -177,6 +186,7 @@ impl ConsumerState {
             last_attempt = if is_held { Some(run.attempt) } else { last_attempt };
             changed
         });
+        self.last_errors.prune(&self.runs);
         if is_dead_letter_request {
             self.advise_dead(Some(&settled.reason), done);
         } else if settled.terminated {

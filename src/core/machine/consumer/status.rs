@@ -7,7 +7,7 @@ use super::Claimed;
 use super::reasons::DeadLetterReasons;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
-use crate::wire::v1::ConsumerSharing;
+use crate::wire::v1::{ConsumerSharing, PendingMessage};
 
 /// The status of a consumer in one shard.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -24,6 +24,8 @@ pub struct ConsumerStatus {
     /// Number of messages that were deleted before their delivery. Updated only when a command for this consumer is
     /// applied.
     pub skipped: u64,
+    /// The first few messages that were delivered and are not settled.
+    pub oldest_pending: Vec<PendingMessage>,
     pub dead: u64,
     /// Number of pending messages and dead letters that were delivered more than once.
     pub redelivered: u64,

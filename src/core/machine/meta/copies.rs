@@ -115,7 +115,8 @@ impl MetaMachine {
             spec.clone()
         };
         let mut cluster = self.cluster.edit()?;
-        self.nodes.check_enough(&mirror_spec, &set.unreachable_nodes, true)?;
+        self.nodes
+            .check_creatable(&self.cluster, &mirror_spec, &set.unreachable_nodes)?;
         let shards = self.placer().place_shards(
             sink,
             &mut cluster,

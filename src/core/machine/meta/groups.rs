@@ -58,6 +58,10 @@ impl GroupTable {
                 format_replicas(&expected)
             )));
         }
+        if group.recovery.take().is_some() {
+            // The recovery may have adopted shards in the entries before its membership.
+            group.log_floor = membership.index;
+        }
         group.formed = true;
         group.membership_index = membership.index;
         Ok(self.changed(sink, group))

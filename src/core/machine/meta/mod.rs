@@ -12,6 +12,7 @@ mod copies;
 mod dedicated;
 mod directory;
 mod durability;
+mod former_buckets;
 mod group_table;
 mod groups;
 mod listing;
@@ -23,6 +24,7 @@ mod nodes;
 mod outcome;
 mod place;
 mod quorum;
+mod recovery;
 mod region;
 mod region_failover;
 mod remotes;
@@ -76,6 +78,7 @@ pub use reuse::{activation_waits_for, is_updating, late_shards};
 pub use shard_settings::shards_behind;
 use stream_table::StreamTable;
 pub use subjects::SubjectIndex;
+pub use tier::tiered_revisions;
 
 /// The ID of the catalog replica on the first node. Later replicas get increasing IDs.
 pub const FIRST_META_REPLICA: u64 = 1;
@@ -347,6 +350,8 @@ impl MetaMachine {
             Op::SetCopy(set) => self.streams.set_copy(sink, &self.cluster, set),
             Op::SetAside(set) => self.set_aside(sink, time_us, set),
             Op::Rescued(rescued) => self.rescued(sink, time_us, rescued),
+            Op::RemoveLostNodes(lost) => self.remove_lost_nodes(sink, time_us, lost),
+            Op::RecoverGroups(recover) => self.recover_groups(sink, time_us, recover),
             Op::DropQuarantined(tombstone) => self
                 .cluster
                 .drop_quarantined(&mut self.groups, &self.streams, tombstone),

@@ -298,7 +298,7 @@ impl MetaMachine {
         {
             return Ok(Commit::Done(MetaOutcome::NodeChanged(node.clone())));
         }
-        let mut node = self.nodes.edit(remove.node_id)?;
+        let node = self.nodes.edit(remove.node_id)?;
         self.nodes.check_meta_replica_removal(
             &cluster,
             &node,
@@ -306,6 +306,20 @@ impl MetaMachine {
             remove.meta_voters.as_ref(),
         )?;
         self.quorum().check_replica_removal(&node, remove)?;
+        let node = self.retire_node(sink, &mut cluster, node, time_us);
+        self.placer()
+            .replace_lost_pool(sink, &mut cluster, &remove.unreachable_nodes, None);
+        Ok(Commit::Record(cluster, MetaOutcome::NodeChanged(node)))
+    }
+
+    /// Marks a node as removed. The caller must write the modified `cluster`.
+    pub(super) fn retire_node(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        cluster: &mut pb::ClusterRecord,
+        mut node: pb::NodeRecord,
+        time_us: u64,
+    ) -> Arc<pb::NodeRecord> {
         if let Some(meta) = &mut cluster.meta {
             meta.voters.retain(|id| *id != node.meta_replica_id);
             meta.learners.retain(|id| *id != node.meta_replica_id);
@@ -317,9 +331,7 @@ impl MetaMachine {
         node.meta_replica_id = 0;
         let node = self.nodes.put(sink, node);
         self.groups.forget_node(sink, node.node_id);
-        self.placer()
-            .replace_lost_pool(sink, &mut cluster, &remove.unreachable_nodes, None);
-        Ok(Commit::Record(cluster, MetaOutcome::NodeChanged(node)))
+        node
     }
 
     pub(super) fn set_cluster_version(&mut self, sink: &mut dyn ShardSink, set: &pb::SetClusterVersion) -> Applied {

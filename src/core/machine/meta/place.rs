@@ -131,6 +131,7 @@ impl Placer<'_> {
         }
         // Filled groups are uneven, so the least loaded one could get all shards of the stream.
         let (alternates, mut own) = (builder.fills_groups(), BTreeMap::<GroupId, u32>::new());
+        let width = builder.even_width(chosen.len());
         let mut placements = Vec::with_capacity(spec.shards as usize);
         for index in first..spec.shards {
             let group_id = if spec.dedicated {
@@ -146,6 +147,7 @@ impl Placer<'_> {
             } else {
                 chosen
                     .iter()
+                    .filter(|(id, _)| own.len() < width || own.contains_key(id))
                     .min_by_key(|(id, group)| (own.get(*id), group.shards))
                     .map(|(id, _)| *id)
                     .expect("the pool has a group")
@@ -174,6 +176,28 @@ impl Placer<'_> {
 }
 
 impl NodeTable {
+    /// Checks that new groups of a stream get all their replicas, and have a quorum.
+    pub fn check_creatable(
+        &self,
+        cluster: &ClusterState,
+        spec: &StreamSpec,
+        unreachable: &[u64],
+    ) -> Result<(), MetaRejection> {
+        let all_online = self.check_enough(spec, unreachable, true);
+        if !cluster.has(Feature::DegradedCreation) {
+            return all_online;
+        }
+        let quorum = StreamSpec {
+            replicas: spec.replicas / 2 + 1,
+            placement: spec.placement.clone(),
+            ..StreamSpec::default()
+        };
+        let degraded = self
+            .check_enough(spec, &[], true)
+            .and(self.check_enough(&quorum, unreachable, true));
+        degraded.or(all_online)
+    }
+
     /// Checks that there are enough live nodes for a stream's replicas.
     pub fn check_enough(
         &self,
@@ -233,7 +257,8 @@ impl GroupBuilder<'_> {
             .collect();
         let filled = if self.fills_groups() { FILLED_GROUP_SHARDS } else { 1 };
         let mut free = pool.values().filter(|group| group.shards < filled).count() as u32;
-        while pool.is_empty() || (size < target && free < self.spec.shards) {
+        let wanted = self.spec.shards.min(self.even_width(target) as u32);
+        while pool.is_empty() || (size < target && free < wanted) {
             let group = self.create_group(cluster, true);
             cluster.pool_groups.push(group.group_id);
             pool.insert(GroupId::new(group.group_id), group);
@@ -248,6 +273,16 @@ impl GroupBuilder<'_> {
         let (nodes, spec) = (self.placer.nodes.present(), self.spec);
         let eligible = nodes.filter(|node| NodeShape::of(node).allowed_by(spec.placement.as_ref()).is_ok());
         self.placer.cluster.has(Feature::GroupSplits) && spec.replicas > 1 && eligible.count() <= spec.replicas as usize
+    }
+
+    /// Returns how many of `groups` the stream may use, so that each of its nodes can lead the same number.
+    fn even_width(&self, groups: usize) -> usize {
+        let nodes = self.spec.replicas as usize;
+        if self.placer.cluster.has(Feature::EvenShards) && groups > nodes && self.fills_groups() {
+            groups - groups % nodes
+        } else {
+            groups
+        }
     }
 
     fn has_quorum(&self, group: &pb::GroupRecord) -> bool {
@@ -276,7 +311,20 @@ impl GroupBuilder<'_> {
             or_in_maintenance: true,
             ..Request::default()
         };
-        let chosen = place(nodes, &request).nodes;
+        let mut chosen = place(nodes, &request).nodes;
+        let has_quorum = chosen.len() as u32 > request.replicas / 2;
+        if has_quorum && chosen.len() < request.replicas as usize && self.placer.cluster.has(Feature::DegradedCreation)
+        {
+            // The remaining replicas go to offline nodes, and catch up when those return.
+            let mut all = nodes.clone();
+            all.values_mut().for_each(|node| node.live = true);
+            let rest = Request {
+                replicas: request.replicas - chosen.len() as u32,
+                holding: chosen.clone(),
+                ..request
+            };
+            chosen.extend(place(&all, &rest).nodes);
+        }
         for id in &chosen {
             if let Some(node) = nodes.get_mut(id) {
                 node.replicas += 1;

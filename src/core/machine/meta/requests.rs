@@ -259,6 +259,8 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::PinRemote(_)
         | Op::UpdateRegionPolicy(_)
         | Op::Rescued(_)
+        | Op::RemoveLostNodes(_)
+        | Op::RecoverGroups(_)
         | Op::DropQuarantined(_)
         | Op::SetAccessMode(_)
         | Op::CreateUser(_)

@@ -16,6 +16,7 @@ use super::stream_table::StreamTable;
 use super::{MetaMachine, is_live};
 use crate::machine::port::ShardSink;
 use crate::model::GroupId;
+use crate::model::limits::NODES_MAX;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::StreamState;
 
@@ -47,6 +48,12 @@ impl pb::ClusterRecord {
     /// Returns the highest node ID that may have been assigned by log entries that were lost in a rescue.
     pub fn skipped_node_ids(&self) -> u64 {
         self.skipped.len() as u64 * NODE_IDS_SKIPPED
+    }
+
+    /// Returns the IDs that the next nodes receive, unless a rescue skips them. `highest` is the highest listed ID.
+    pub fn next_node_ids(&self, highest: u64) -> Range<u64> {
+        let first = highest.max(self.skipped_node_ids()) + 1;
+        first..(first + NODES_MAX as u64).min(self.skipped_node_ids() + NODE_IDS_SKIPPED + 1)
     }
 
     /// Returns whether a replica's ID was assigned before the last rescue.

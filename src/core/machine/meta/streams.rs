@@ -65,6 +65,14 @@ impl MetaMachine {
             };
         }
         let id = StreamId::parse(&create.stream_id).ok_or_else(|| bad("its id is not 32 hex digits"))?;
+        let is_recreated = self.cluster.has(Feature::RecreatedBuckets)
+            && create.copy.is_none()
+            && cluster.had_bucket(&self.streams, spec);
+        let id = if is_recreated {
+            crate::wire::fencing::mark(id)
+        } else {
+            id
+        };
         if self.streams.get(id).is_some() {
             return Err(bad(
                 "this cluster already has the stream, either removed or under another name. List it with `mainstem \
@@ -85,7 +93,8 @@ impl MetaMachine {
         if spec.replicas == 0 {
             return Err(bad("it has no replicas"));
         }
-        self.nodes.check_enough(spec, &create.unreachable_nodes, true)?;
+        self.nodes
+            .check_creatable(&self.cluster, spec, &create.unreachable_nodes)?;
         let shards = self.placer().place_shards(
             sink,
             &mut cluster,
@@ -96,6 +105,9 @@ impl MetaMachine {
             },
         )?;
         let failover_id = self.streams.failover_of_new_stream(&mut cluster, create);
+        if self.cluster.has(Feature::RecreatedBuckets) {
+            self.streams.mark_replaced_buckets(sink, spec);
+        }
         let stream = self.streams.put(
             sink,
             pb::StreamRecord {
@@ -189,7 +201,8 @@ impl MetaMachine {
                 replicas,
                 ..new.clone()
             };
-            self.nodes.check_enough(&needed, &update.unreachable_nodes, true)?;
+            self.nodes
+                .check_creatable(&self.cluster, &needed, &update.unreachable_nodes)?;
             let cluster = cluster.insert(self.cluster.edit()?);
             let absent = Unavailable {
                 nodes: &update.unreachable_nodes,
@@ -267,6 +280,12 @@ impl MetaMachine {
                 shared_with: self.cluster.shared_with(stream.copy.as_ref()),
                 removed_us: None,
                 removed_until_us: 0,
+                was_replaced: false,
+                fenced_from_us: if stream.was_replaced {
+                    time_us
+                } else {
+                    stream.fenced_from_us
+                },
                 settings_revision: stream.settings_revision.wrapping_add(u64::from(awaits_standby)),
                 ..pb::StreamRecord::clone(&stream)
             },
@@ -304,6 +323,11 @@ impl MetaMachine {
             return Ok(Commit::Revision(MetaOutcome::StreamDoomed(stream)));
         }
         let stream = self.mover().end_lost_moves(sink, stream, &forget.left_shards)?;
+        let is_lost = |place: &pb::ShardPlacement| {
+            let group = self.groups.get(GroupId::new(place.group_id));
+            forget.left_shards.contains(&place.shard_id) || group.is_none_or(|group| self.nodes.has_lost(group))
+        };
+        let has_lost_shard = stream.shards.iter().any(is_lost);
         self.streams.delete(sink, &stream);
         self.groups.release_shards(sink, &stream.shards);
         for place in stream
@@ -320,7 +344,13 @@ impl MetaMachine {
         let Ok(mut cluster) = self.cluster.edit() else {
             return Ok(Commit::Done(MetaOutcome::StreamForgotten(stream)));
         };
-        cluster.add_tier_tombstones(&stream);
+        if self.cluster.has(Feature::RecreatedBuckets) {
+            cluster.remember_deleted_bucket(spec_of(&stream));
+        }
+        // The tier may have the last copy of a lost shard, whose recovery also needs the stream's other shards.
+        if !has_lost_shard || !self.cluster.has(Feature::TierRecovery) {
+            cluster.add_tier_tombstones(&stream);
+        }
         // The deleted shards may have been the last in shared groups that have permanently lost their quorum. Those
         // groups can now be replaced.
         self.placer()

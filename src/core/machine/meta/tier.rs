@@ -31,6 +31,11 @@ impl pb::ClusterRecord {
     }
 }
 
+/// Returns a number that changes when a stream that uses the tier is created or edited. `revisions` are those of such streams.
+pub fn tiered_revisions(revisions: impl Iterator<Item = u64>) -> u64 {
+    revisions.fold(0, |sum, revision| sum.wrapping_add(revision))
+}
+
 impl ClusterState {
     pub fn check_tiered(&self, spec: &StreamSpec) -> Result<(), MetaRejection> {
         if spec.is_tiered() && self.initialised()?.tier.is_none() {
@@ -44,12 +49,23 @@ impl ClusterState {
         self.require(Feature::Tiering)?;
         let bad = |why: String| Err(MetaRejection::BadSettings { why });
         let mut cluster = self.edit()?;
+        if let Some(expected) = update.unset_at_revisions {
+            self.require(Feature::TierRecovery)?;
+            let tiered = streams.iter().filter(|stream| stream.uses_tier());
+            if tiered_revisions(tiered.map(|stream| stream.revision)) != expected {
+                return bad("a tiered stream has changed; repeat the command".into());
+            }
+            cluster.tier = None;
+            return Ok(Commit::Cluster(cluster));
+        }
         let tier = cluster.tier.get_or_insert(pb::TierRecord {
             delete_after_us: DELETE_AFTER_DEFAULT_US,
             ..pb::TierRecord::default()
         });
         if let Some(location) = update.location.as_ref().filter(|location| **location != tier.location) {
-            if let Some(stream) = streams.iter().find(|stream| stream.uses_tier()) {
+            let finishes_move = *location == tier.next_location && update.move_id == tier.move_id;
+            let has_objects = !tier.location.is_empty() && !finishes_move;
+            if let Some(stream) = streams.iter().find(|stream| has_objects && stream.uses_tier()) {
                 let name = &spec_of(stream).name;
                 return bad(format!(
                     "the location cannot change, because stream {name:?} may have objects in {}",
@@ -57,8 +73,15 @@ impl ClusterState {
                 ));
             }
             // A location that no longer exists must not prevent the change, so its unused objects are left behind.
-            tier.deleted_shards.clear();
+            if *location != std::mem::take(&mut tier.next_location) {
+                tier.deleted_shards.clear();
+            }
             tier.location.clone_from(location);
+        }
+        if let Some(next) = &update.next_location {
+            self.require(Feature::TierRecovery)?;
+            tier.next_location.clone_from(next);
+            tier.move_id = update.move_id;
         }
         tier.delete_after_us = update.delete_after_us.unwrap_or(tier.delete_after_us);
         if tier.location.is_empty() {

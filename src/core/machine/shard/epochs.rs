@@ -1,7 +1,9 @@
 //! The writer epochs of a shard's messages, used to find where two copies of a shard diverge.
 //!
 //! A *writer epoch* is a period in which one cluster is the stream's writer. A new epoch begins when another cluster
-//! takes over as the writer. Two copies are therefore equal up to the end of the last epoch that they share.
+//! takes over as the writer, or when a shard is recovered. Two copies are therefore equal up to the end of the last epoch that they share.
+
+use std::ops::Range;
 
 use crate::model::Sequence;
 use crate::wire::internal::v1::EpochStart;
@@ -21,7 +23,11 @@ pub struct Epochs(
     Vec<EpochStart>,
 );
 
-const FIRST: EpochStart = EpochStart { mark: 0, start: 1 };
+const FIRST: EpochStart = EpochStart {
+    mark: 0,
+    start: 1,
+    skipped: 0,
+};
 
 impl Epochs {
     /// Creates the list from its stored form.
@@ -79,11 +85,41 @@ impl Epochs {
         self.0.push(EpochStart {
             mark,
             start: tail.get(),
+            skipped: 0,
         });
         let unneeded = self.0[1..].partition_point(|next| next.start < floor.get());
         let beyond = |count: usize| self.0.len().saturating_sub(count);
         let excess = beyond(EPOCHS_KEPT).min(unneeded).max(beyond(EPOCHS_MAX));
         self.0.drain(..excess);
+    }
+
+    /// Records that the first `count` sequences of the current epoch are unused.
+    pub(super) fn skip(&mut self, count: u64) {
+        if let Some(newest) = self.0.last_mut() {
+            newest.skipped = count;
+        }
+    }
+
+    /// Returns the sequences that recoveries have left unused, in ascending order.
+    pub fn gaps(&self) -> impl Iterator<Item = Range<u64>> {
+        let recovered = self.0.iter().filter(|epoch| epoch.skipped > 0);
+        recovered.map(|epoch| epoch.start..epoch.start + epoch.skipped)
+    }
+
+    /// Returns the first sequence from `next` on that is not in a [gap](Self::gaps).
+    pub fn after_gaps(&self, next: u64) -> u64 {
+        self.gaps()
+            .fold(next, |next, gap| if gap.contains(&next) { gap.end } else { next })
+    }
+
+    /// Returns how many of these sequences are in a [gap](Self::gaps).
+    pub(super) fn unused_in(&self, sequences: Range<u64>) -> u64 {
+        let overlap = |gap: Range<u64>| {
+            gap.end
+                .min(sequences.end)
+                .saturating_sub(gap.start.max(sequences.start))
+        };
+        self.gaps().map(overlap).sum()
     }
 
     /// Returns the writer epochs that start below the sequence `tail`.

@@ -13,6 +13,7 @@ mod consumers;
 mod dedup;
 mod epochs;
 mod expire;
+mod gap;
 mod ids;
 mod invariants;
 mod lookup;
@@ -327,9 +328,12 @@ impl ShardMachine {
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
         self.set_awaits_consumers(did_await || (is_forced && self.may_miss_consumers(level)));
-        if is_promoted && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
-            // The first shard may have imported a consumer that this cluster had removed as an earlier writer.
-            self.consumers.forget_removals();
+        let takes_over = is_promoted || (is_forced && !self.config.follows);
+        if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
+            if self.config.shard_index > 0 {
+                // The first shard may have imported a removed consumer, or have lost its removal in a recovery.
+                self.consumers.forget_removals();
+            }
             self.retention.suspend_limits();
         }
         self.switch_consumers(sink, level, did_follow, new_epoch);
@@ -353,6 +357,9 @@ impl ShardMachine {
             // there are no local consumers, keep all messages, because consumers in the previous writer cluster may
             // still need them.
             self.start_cleanup(view, sink)?;
+        }
+        if new_epoch.is_some() && self.config.skipped_min > 0 {
+            self.at_level(level, |shard| shard.skip_sequences(view, sink))?;
         }
         self.write(sink);
         Ok(UpdateOutcome::Applied)

@@ -8,6 +8,7 @@ use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::ShardMachine;
+use crate::machine::LoadError;
 use crate::machine::port::{ShardSink, ShardState, ShardView, ViewError};
 use crate::model::{GroupId, Sequence, ShardId};
 use crate::wire::internal::v1 as pb;
@@ -157,6 +158,33 @@ impl ShardMachine {
         Ok(Self::adopted(shard, group, adopt, found).inspect(|machine| machine.write_adopted(sink)))
     }
 
+    /// Returns the command with which `group` takes over a shard, if the shard is stored locally and frozen for a move to
+    /// that group.
+    pub fn adoption(view: &dyn ShardView, shard: ShardId, group: GroupId) -> Result<Option<pb::AdoptShard>, ViewError> {
+        let Some(state) = view.shard_state(shard)? else {
+            return Ok(None);
+        };
+        let machine = Self::load_state(shard, group, &state).map_err(|error| ViewError(error.to_string()))?;
+        let seal = machine.seal().filter(|seal| seal.to_group == group.get());
+        Ok(seal.map(|seal| pb::AdoptShard {
+            shard_id: shard.get(),
+            from_group: state.group.get(),
+            move_id: seal.move_id,
+            seal: Some(pb::Seal {
+                index: 0,
+                tail: machine.tail().get(),
+                digest: machine.digest(),
+            }),
+            update: None,
+        }))
+    }
+
+    fn load_state(shard: ShardId, group: GroupId, state: &ShardState) -> Result<Self, LoadError> {
+        let producers = state.producers.iter().map(|(id, record)| (*id, record.as_ref()));
+        let id_blocks = state.id_blocks.iter().map(|(at, block)| (*at, block.as_ref()));
+        Self::load(shard, group, &state.record, producers, id_blocks)?.with_consumers(&state.consumers)
+    }
+
     fn write_adopted(&self, sink: &mut dyn ShardSink) {
         sink.put_shard(self.store.shard(), self.group, &self.record().encode_to_vec());
     }
@@ -175,15 +203,7 @@ impl ShardMachine {
             .ok_or_else(|| bad("the entry contains no seal".into()))?;
         let state = found.filter(|state| state.group == from);
         let state = state.ok_or(AdoptFault::NotSealed { shard, from })?;
-        let mut machine = Self::load(
-            shard,
-            group,
-            &state.record,
-            state.producers.iter().map(|(id, record)| (*id, record.as_ref())),
-            state.id_blocks.iter().map(|(at, block)| (*at, block.as_ref())),
-        )
-        .and_then(|machine| machine.with_consumers(&state.consumers))
-        .map_err(|error| bad(error.to_string()))?;
+        let mut machine = Self::load_state(shard, group, &state).map_err(|error| bad(error.to_string()))?;
         let is_ours = |seal: &pb::ShardSeal| seal.to_group == group.get() && seal.move_id == adopt.move_id;
         if !machine.moves.seal.take().is_some_and(|seal| is_ours(&seal)) {
             return Err(AdoptFault::NotSealed { shard, from });

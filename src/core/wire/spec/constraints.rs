@@ -2,7 +2,9 @@
 
 use super::SpecError;
 use crate::model::Filter;
+use crate::model::subject::validate_subject;
 use crate::model::transform::Transform;
+use crate::wire::kafka::key_prefix;
 use crate::wire::options::Value;
 use crate::wire::raised_limits::check_total_length;
 use crate::wire::v1::partitioning::By;
@@ -177,6 +179,27 @@ pub fn permanent_setting_error(old: &StreamSpec, new: &StreamSpec) -> Option<Spe
         let why =
             "the subjects of an existing stream may not be keys, so enabling compaction also requires compact_by_key";
         return Some(SpecError::new("compact_after_us", why));
+    }
+    if new.compact_by_key && !old.compact_by_key && old.shards > 1 && !old.explicit_shards {
+        let why =
+            "it cannot be enabled with several shards, because the stored messages of a key can be in different ones";
+        return Some(SpecError::new("compact_by_key", why));
+    }
+    let is_one_key = |subject: &&String| subject.contains('.') && validate_subject(subject).is_ok();
+    if old.compact_after_us.is_none()
+        && new.compact_after_us.is_some()
+        && let Some(subject) = old.subjects.iter().find(is_one_key)
+    {
+        let why =
+            format!("it cannot be enabled, because all messages without a key on {subject:?} would replace each other");
+        return Some(SpecError::new("compact_after_us", why));
+    }
+    if old.compact_by_key && key_prefix(old) != key_prefix(new) {
+        let prefix = key_prefix(old);
+        let why = format!(
+            "the subjects `{prefix}.KEY` stand for keys, and would no longer do so; keep a filter that accepts them"
+        );
+        return Some(SpecError::new("subjects", why));
     }
     let retention_fields = [
         ("limits", old.limits != new.limits),

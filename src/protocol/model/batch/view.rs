@@ -196,6 +196,17 @@ impl BatchView {
         positions: impl IntoIterator<Item = u32>,
         bytes_max: usize,
     ) -> Result<Option<Bytes>, BatchError> {
+        self.erase_as(positions, bytes_max, Codec::None)
+    }
+
+    /// Like [`erase`](Self::erase), but compresses the copy. `bytes_max` limits its size before compression.
+    #[doc(hidden)]
+    pub fn erase_as(
+        &self,
+        positions: impl IntoIterator<Item = u32>,
+        bytes_max: usize,
+        codec: Codec,
+    ) -> Result<Option<Bytes>, BatchError> {
         let mut positions = positions.into_iter().peekable();
         let mut rest = BatchBuilder::new();
         for raw in self.raws() {
@@ -208,7 +219,7 @@ impl BatchView {
                 return Ok(None);
             }
         }
-        Ok(rest.build(Codec::None))
+        Ok(rest.build(codec))
     }
 
     /// Returns an uncompressed copy with replaced payloads, one per record. `None` keeps a record's payload.

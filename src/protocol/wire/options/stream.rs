@@ -197,6 +197,9 @@ pub const STREAM: &[Row] = &[
     option!(hashed_shards, |s| nonzero(s.hashed_shards, Plain)).mirror(Required(Feature::AddedShards))
         .since(Feature::AddedShards)
         .lines(&[line(InfoFeatures, 17, "original shards", "{}; only Kafka producers write to the others")]),
+    // Set by an edit of the subjects.
+    option!(key_prefix, |s| Value::Text(&s.key_prefix)).mirror(Confirmed).since(Feature::KeptKeyPrefix).editable()
+        .lines(&[line(InfoFeatures, 18, "key prefix", "{}")]),
 ];
 
 impl StreamSpec {

@@ -154,7 +154,7 @@ class GetServerInfoRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetServerInfoResponse(_message.Message):
-    __slots__ = ("version", "cluster", "cluster_id", "node_id", "node_name", "incarnation", "started_us", "time_us", "features", "limits", "alarms", "nodes", "cluster_version")
+    __slots__ = ("version", "cluster", "cluster_id", "node_id", "node_name", "incarnation", "started_us", "time_us", "features", "limits", "alarms", "nodes", "cluster_version", "catalog_problem")
     class LimitsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -175,6 +175,7 @@ class GetServerInfoResponse(_message.Message):
     ALARMS_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    CATALOG_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     version: str
     cluster: str
     cluster_id: str
@@ -188,7 +189,8 @@ class GetServerInfoResponse(_message.Message):
     alarms: _containers.RepeatedScalarFieldContainer[str]
     nodes: _containers.RepeatedCompositeFieldContainer[_types_pb2.ServerNode]
     cluster_version: int
-    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., node_name: _Optional[str] = ..., incarnation: _Optional[int] = ..., started_us: _Optional[int] = ..., time_us: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., limits: _Optional[_Mapping[str, int]] = ..., alarms: _Optional[_Iterable[str]] = ..., nodes: _Optional[_Iterable[_Union[_types_pb2.ServerNode, _Mapping]]] = ..., cluster_version: _Optional[int] = ...) -> None: ...
+    catalog_problem: str
+    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., node_name: _Optional[str] = ..., incarnation: _Optional[int] = ..., started_us: _Optional[int] = ..., time_us: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., limits: _Optional[_Mapping[str, int]] = ..., alarms: _Optional[_Iterable[str]] = ..., nodes: _Optional[_Iterable[_Union[_types_pb2.ServerNode, _Mapping]]] = ..., cluster_version: _Optional[int] = ..., catalog_problem: _Optional[str] = ...) -> None: ...
 
 class Specs(_message.Message):
     __slots__ = ("stream", "consumer", "grants")

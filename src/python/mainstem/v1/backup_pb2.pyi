@@ -375,14 +375,16 @@ class ImportKafkaRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., records: _Optional[_Union[KafkaRecords, _Mapping]] = ..., start_offset: _Optional[int] = ..., groups: _Optional[_Union[KafkaGroups, _Mapping]] = ..., dry_run: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ...) -> None: ...
 
 class KafkaRecords(_message.Message):
-    __slots__ = ("first_offset", "end_offset", "batches")
+    __slots__ = ("first_offset", "end_offset", "batches", "leader_epoch")
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     first_offset: int
     end_offset: int
     batches: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, first_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, first_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class KafkaGroups(_message.Message):
     __slots__ = ("groups",)
@@ -401,15 +403,17 @@ class KafkaGroupOffset(_message.Message):
     def __init__(self, group: _Optional[str] = ..., offset: _Optional[int] = ..., metadata: _Optional[str] = ...) -> None: ...
 
 class ImportKafkaResponse(_message.Message):
-    __slots__ = ("end_offset", "leader", "rejected", "problems", "bytes")
+    __slots__ = ("end_offset", "leader", "rejected", "problems", "bytes", "leader_epoch")
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     REJECTED_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     end_offset: int
     leader: _types_pb2.ShardLeader
     rejected: int
     problems: _containers.RepeatedScalarFieldContainer[str]
     bytes: int
-    def __init__(self, end_offset: _Optional[int] = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ..., rejected: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., bytes: _Optional[int] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, end_offset: _Optional[int] = ..., leader: _Optional[_Union[_types_pb2.ShardLeader, _Mapping]] = ..., rejected: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., bytes: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...

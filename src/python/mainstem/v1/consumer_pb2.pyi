@@ -126,7 +126,7 @@ class Consumer(_message.Message):
     def __init__(self, spec: _Optional[_Union[ConsumerSpec, _Mapping]] = ..., id: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ConsumerShard, _Mapping]]] = ..., reset_revision: _Optional[int] = ...) -> None: ...
 
 class ConsumerShard(_message.Message):
-    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times", "backlog", "backlog_is_upper_bound", "skipped", "undelivered", "first_undelivered", "redelivered")
+    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times", "backlog", "backlog_is_upper_bound", "skipped", "undelivered", "first_undelivered", "redelivered", "oldest_pending", "last_activity_us")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     ACK_FLOOR_FIELD_NUMBER: _ClassVar[int]
@@ -145,6 +145,8 @@ class ConsumerShard(_message.Message):
     UNDELIVERED_FIELD_NUMBER: _ClassVar[int]
     FIRST_UNDELIVERED_FIELD_NUMBER: _ClassVar[int]
     REDELIVERED_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_PENDING_FIELD_NUMBER: _ClassVar[int]
+    LAST_ACTIVITY_US_FIELD_NUMBER: _ClassVar[int]
     index: int
     next: int
     ack_floor: int
@@ -163,7 +165,25 @@ class ConsumerShard(_message.Message):
     undelivered: int
     first_undelivered: int
     redelivered: int
-    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ..., backlog: _Optional[int] = ..., backlog_is_upper_bound: bool = ..., skipped: _Optional[int] = ..., undelivered: _Optional[int] = ..., first_undelivered: _Optional[int] = ..., redelivered: _Optional[int] = ...) -> None: ...
+    oldest_pending: _containers.RepeatedCompositeFieldContainer[PendingMessage]
+    last_activity_us: int
+    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ..., backlog: _Optional[int] = ..., backlog_is_upper_bound: bool = ..., skipped: _Optional[int] = ..., undelivered: _Optional[int] = ..., first_undelivered: _Optional[int] = ..., redelivered: _Optional[int] = ..., oldest_pending: _Optional[_Iterable[_Union[PendingMessage, _Mapping]]] = ..., last_activity_us: _Optional[int] = ...) -> None: ...
+
+class PendingMessage(_message.Message):
+    __slots__ = ("sequence", "attempts", "since_us", "is_held", "due_us", "last_error")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_US_FIELD_NUMBER: _ClassVar[int]
+    IS_HELD_FIELD_NUMBER: _ClassVar[int]
+    DUE_US_FIELD_NUMBER: _ClassVar[int]
+    LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    attempts: int
+    since_us: int
+    is_held: bool
+    due_us: int
+    last_error: str
+    def __init__(self, sequence: _Optional[int] = ..., attempts: _Optional[int] = ..., since_us: _Optional[int] = ..., is_held: bool = ..., due_us: _Optional[int] = ..., last_error: _Optional[str] = ...) -> None: ...
 
 class CreateConsumerRequest(_message.Message):
     __slots__ = ("spec",)

@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmainstem/v1/integrity.proto\x12\x0bmainstem.v1\"\"\n\x11VerifyDataRequest\x12\r\n\x05start\x18\x01 \x01(\x08\"B\n\x12VerifyDataResponse\x12,\n\x05nodes\x18\x01 \x03(\x0b\x32\x1d.mainstem.v1.NodeVerification\"\xde\x01\n\x10NodeVerification\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0f\n\x07started\x18\x03 \x01(\x08\x12\x0f\n\x07running\x18\x04 \x01(\x08\x12\x16\n\x0everified_bytes\x18\x05 \x01(\x04\x12\x0f\n\x07percent\x18\x06 \x01(\r\x12\x18\n\x10repaired_batches\x18\x07 \x01(\x04\x12\x17\n\x0f\x64\x61maged_batches\x18\x08 \x01(\x04\x12*\n\x07\x64\x61maged\x18\t \x03(\x0b\x32\x19.mainstem.v1.DamagedBatch\"\x9f\x01\n\x0c\x44\x61magedBatch\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06stream\x18\x03 \x01(\t\x12\r\n\x05shard\x18\x04 \x01(\r\x12\x16\n\x0e\x66irst_sequence\x18\x05 \x01(\x04\x12\x15\n\rlast_sequence\x18\x06 \x01(\x04\x12\x0c\n\x04lost\x18\x07 \x01(\x08\x12\x0e\n\x06object\x18\x08 \x01(\t\"M\n\x11\x41\x63\x63\x65ptLossRequest\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x66irst_sequence\x18\x02 \x01(\x04\x12\x0e\n\x06object\x18\x03 \x01(\t\"\x14\n\x12\x41\x63\x63\x65ptLossResponse\"7\n\x11VerifyTierRequest\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\"\x97\x01\n\x12VerifyTierResponse\x12,\n\x04next\x18\x01 \x01(\x0b\x32\x1e.mainstem.v1.VerifyTierRequest\x12\x16\n\x0everified_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07percent\x18\x03 \x01(\r\x12*\n\x07\x64\x61maged\x18\x04 \x03(\x0b\x32\x19.mainstem.v1.DamagedBatch2\xff\x01\n\x10IntegrityService\x12M\n\nVerifyData\x12\x1e.mainstem.v1.VerifyDataRequest\x1a\x1f.mainstem.v1.VerifyDataResponse\x12M\n\nAcceptLoss\x12\x1e.mainstem.v1.AcceptLossRequest\x1a\x1f.mainstem.v1.AcceptLossResponse\x12M\n\nVerifyTier\x12\x1e.mainstem.v1.VerifyTierRequest\x1a\x1f.mainstem.v1.VerifyTierResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmainstem/v1/integrity.proto\x12\x0bmainstem.v1\"\"\n\x11VerifyDataRequest\x12\r\n\x05start\x18\x01 \x01(\x08\"B\n\x12VerifyDataResponse\x12,\n\x05nodes\x18\x01 \x03(\x0b\x32\x1d.mainstem.v1.NodeVerification\"\xde\x01\n\x10NodeVerification\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0f\n\x07started\x18\x03 \x01(\x08\x12\x0f\n\x07running\x18\x04 \x01(\x08\x12\x16\n\x0everified_bytes\x18\x05 \x01(\x04\x12\x0f\n\x07percent\x18\x06 \x01(\r\x12\x18\n\x10repaired_batches\x18\x07 \x01(\x04\x12\x17\n\x0f\x64\x61maged_batches\x18\x08 \x01(\x04\x12*\n\x07\x64\x61maged\x18\t \x03(\x0b\x32\x19.mainstem.v1.DamagedBatch\"\xb5\x01\n\x0c\x44\x61magedBatch\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06stream\x18\x03 \x01(\t\x12\r\n\x05shard\x18\x04 \x01(\r\x12\x16\n\x0e\x66irst_sequence\x18\x05 \x01(\x04\x12\x15\n\rlast_sequence\x18\x06 \x01(\x04\x12\x0c\n\x04lost\x18\x07 \x01(\x08\x12\x0e\n\x06object\x18\x08 \x01(\t\x12\x14\n\x0cobject_state\x18\t \x01(\t\"M\n\x11\x41\x63\x63\x65ptLossRequest\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x66irst_sequence\x18\x02 \x01(\x04\x12\x0e\n\x06object\x18\x03 \x01(\t\"\x14\n\x12\x41\x63\x63\x65ptLossResponse\"O\n\x11VerifyTierRequest\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x16\n\x0elists_problems\x18\x03 \x01(\x08\"\xa9\x01\n\x12VerifyTierResponse\x12,\n\x04next\x18\x01 \x01(\x0b\x32\x1e.mainstem.v1.VerifyTierRequest\x12\x16\n\x0everified_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07percent\x18\x03 \x01(\r\x12*\n\x07\x64\x61maged\x18\x04 \x03(\x0b\x32\x19.mainstem.v1.DamagedBatch\x12\x10\n\x08problems\x18\x05 \x03(\t2\xff\x01\n\x10IntegrityService\x12M\n\nVerifyData\x12\x1e.mainstem.v1.VerifyDataRequest\x1a\x1f.mainstem.v1.VerifyDataResponse\x12M\n\nAcceptLoss\x12\x1e.mainstem.v1.AcceptLossRequest\x1a\x1f.mainstem.v1.AcceptLossResponse\x12M\n\nVerifyTier\x12\x1e.mainstem.v1.VerifyTierRequest\x1a\x1f.mainstem.v1.VerifyTierResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -29,15 +29,15 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_NODEVERIFICATION']._serialized_start=149
   _globals['_NODEVERIFICATION']._serialized_end=371
   _globals['_DAMAGEDBATCH']._serialized_start=374
-  _globals['_DAMAGEDBATCH']._serialized_end=533
-  _globals['_ACCEPTLOSSREQUEST']._serialized_start=535
-  _globals['_ACCEPTLOSSREQUEST']._serialized_end=612
-  _globals['_ACCEPTLOSSRESPONSE']._serialized_start=614
-  _globals['_ACCEPTLOSSRESPONSE']._serialized_end=634
-  _globals['_VERIFYTIERREQUEST']._serialized_start=636
-  _globals['_VERIFYTIERREQUEST']._serialized_end=691
-  _globals['_VERIFYTIERRESPONSE']._serialized_start=694
-  _globals['_VERIFYTIERRESPONSE']._serialized_end=845
-  _globals['_INTEGRITYSERVICE']._serialized_start=848
-  _globals['_INTEGRITYSERVICE']._serialized_end=1103
+  _globals['_DAMAGEDBATCH']._serialized_end=555
+  _globals['_ACCEPTLOSSREQUEST']._serialized_start=557
+  _globals['_ACCEPTLOSSREQUEST']._serialized_end=634
+  _globals['_ACCEPTLOSSRESPONSE']._serialized_start=636
+  _globals['_ACCEPTLOSSRESPONSE']._serialized_end=656
+  _globals['_VERIFYTIERREQUEST']._serialized_start=658
+  _globals['_VERIFYTIERREQUEST']._serialized_end=737
+  _globals['_VERIFYTIERRESPONSE']._serialized_start=740
+  _globals['_VERIFYTIERRESPONSE']._serialized_end=909
+  _globals['_INTEGRITYSERVICE']._serialized_start=912
+  _globals['_INTEGRITYSERVICE']._serialized_end=1167
 # @@protoc_insertion_point(module_scope)

@@ -40,7 +40,7 @@ class NodeVerification(_message.Message):
     def __init__(self, node_name: _Optional[str] = ..., error: _Optional[str] = ..., started: bool = ..., running: bool = ..., verified_bytes: _Optional[int] = ..., percent: _Optional[int] = ..., repaired_batches: _Optional[int] = ..., damaged_batches: _Optional[int] = ..., damaged: _Optional[_Iterable[_Union[DamagedBatch, _Mapping]]] = ...) -> None: ...
 
 class DamagedBatch(_message.Message):
-    __slots__ = ("shard_id", "namespace", "stream", "shard", "first_sequence", "last_sequence", "lost", "object")
+    __slots__ = ("shard_id", "namespace", "stream", "shard", "first_sequence", "last_sequence", "lost", "object", "object_state")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +49,7 @@ class DamagedBatch(_message.Message):
     LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     OBJECT_FIELD_NUMBER: _ClassVar[int]
+    OBJECT_STATE_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     namespace: str
     stream: str
@@ -57,7 +58,8 @@ class DamagedBatch(_message.Message):
     last_sequence: int
     lost: bool
     object: str
-    def __init__(self, shard_id: _Optional[int] = ..., namespace: _Optional[str] = ..., stream: _Optional[str] = ..., shard: _Optional[int] = ..., first_sequence: _Optional[int] = ..., last_sequence: _Optional[int] = ..., lost: bool = ..., object: _Optional[str] = ...) -> None: ...
+    object_state: str
+    def __init__(self, shard_id: _Optional[int] = ..., namespace: _Optional[str] = ..., stream: _Optional[str] = ..., shard: _Optional[int] = ..., first_sequence: _Optional[int] = ..., last_sequence: _Optional[int] = ..., lost: bool = ..., object: _Optional[str] = ..., object_state: _Optional[str] = ...) -> None: ...
 
 class AcceptLossRequest(_message.Message):
     __slots__ = ("shard_id", "first_sequence", "object")
@@ -74,21 +76,25 @@ class AcceptLossResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class VerifyTierRequest(_message.Message):
-    __slots__ = ("shard_id", "sequence")
+    __slots__ = ("shard_id", "sequence", "lists_problems")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    LISTS_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     sequence: int
-    def __init__(self, shard_id: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
+    lists_problems: bool
+    def __init__(self, shard_id: _Optional[int] = ..., sequence: _Optional[int] = ..., lists_problems: bool = ...) -> None: ...
 
 class VerifyTierResponse(_message.Message):
-    __slots__ = ("next", "verified_bytes", "percent", "damaged")
+    __slots__ = ("next", "verified_bytes", "percent", "damaged", "problems")
     NEXT_FIELD_NUMBER: _ClassVar[int]
     VERIFIED_BYTES_FIELD_NUMBER: _ClassVar[int]
     PERCENT_FIELD_NUMBER: _ClassVar[int]
     DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     next: VerifyTierRequest
     verified_bytes: int
     percent: int
     damaged: _containers.RepeatedCompositeFieldContainer[DamagedBatch]
-    def __init__(self, next: _Optional[_Union[VerifyTierRequest, _Mapping]] = ..., verified_bytes: _Optional[int] = ..., percent: _Optional[int] = ..., damaged: _Optional[_Iterable[_Union[DamagedBatch, _Mapping]]] = ...) -> None: ...
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, next: _Optional[_Union[VerifyTierRequest, _Mapping]] = ..., verified_bytes: _Optional[int] = ..., percent: _Optional[int] = ..., damaged: _Optional[_Iterable[_Union[DamagedBatch, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amainstem/v1/settings.proto\x12\x0bmainstem.v1\"\xe1\x01\n\rSettingValues\x12\x1c\n\x0fmeta_voters_max\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x1d\n\x10replace_after_us\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1f\n\x12moves_per_node_max\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x1d\n\x10\x64\x65\x66\x61ult_replicas\x18\x04 \x01(\rH\x03\x88\x01\x01\x42\x12\n\x10_meta_voters_maxB\x13\n\x11_replace_after_usB\x15\n\x13_moves_per_node_maxB\x13\n\x11_default_replicas\"\x14\n\x12GetSettingsRequest\"q\n\x13GetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12,\n\x08\x64\x65\x66\x61ults\x18\x02 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\"V\n\x12SetSettingsRequest\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"C\n\x13SetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\"1\n\x04Tier\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x17\n\x0f\x64\x65lete_after_us\x18\x02 \x01(\x04\"\x10\n\x0eGetTierRequest\"2\n\x0fGetTierResponse\x12\x1f\n\x04tier\x18\x01 \x01(\x0b\x32\x11.mainstem.v1.Tier\"u\n\x0eSetTierRequest\x12\x15\n\x08location\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x1c\n\x0f\x64\x65lete_after_us\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\r\n\x05\x63laim\x18\x03 \x01(\x08\x42\x0b\n\t_locationB\x12\n\x10_delete_after_us\"2\n\x0fSetTierResponse\x12\x1f\n\x04tier\x18\x01 \x01(\x0b\x32\x11.mainstem.v1.Tier2\xc1\x02\n\x0fSettingsService\x12P\n\x0bGetSettings\x12\x1f.mainstem.v1.GetSettingsRequest\x1a .mainstem.v1.GetSettingsResponse\x12P\n\x0bSetSettings\x12\x1f.mainstem.v1.SetSettingsRequest\x1a .mainstem.v1.SetSettingsResponse\x12\x44\n\x07GetTier\x12\x1b.mainstem.v1.GetTierRequest\x1a\x1c.mainstem.v1.GetTierResponse\x12\x44\n\x07SetTier\x12\x1b.mainstem.v1.SetTierRequest\x1a\x1c.mainstem.v1.SetTierResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amainstem/v1/settings.proto\x12\x0bmainstem.v1\"\xe1\x01\n\rSettingValues\x12\x1c\n\x0fmeta_voters_max\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x1d\n\x10replace_after_us\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1f\n\x12moves_per_node_max\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x1d\n\x10\x64\x65\x66\x61ult_replicas\x18\x04 \x01(\rH\x03\x88\x01\x01\x42\x12\n\x10_meta_voters_maxB\x13\n\x11_replace_after_usB\x15\n\x13_moves_per_node_maxB\x13\n\x11_default_replicas\"\x14\n\x12GetSettingsRequest\"q\n\x13GetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12,\n\x08\x64\x65\x66\x61ults\x18\x02 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\"V\n\x12SetSettingsRequest\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"C\n\x13SetSettingsResponse\x12,\n\x08settings\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.SettingValues\"H\n\x04Tier\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x17\n\x0f\x64\x65lete_after_us\x18\x02 \x01(\x04\x12\x15\n\rnext_location\x18\x03 \x01(\t\"\x10\n\x0eGetTierRequest\"2\n\x0fGetTierResponse\x12\x1f\n\x04tier\x18\x01 \x01(\x0b\x32\x11.mainstem.v1.Tier\"\x8a\x01\n\x0eSetTierRequest\x12\x15\n\x08location\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x1c\n\x0f\x64\x65lete_after_us\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\r\n\x05\x63laim\x18\x03 \x01(\x08\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x04 \x01(\x08\x42\x0b\n\t_locationB\x12\n\x10_delete_after_us\"2\n\x0fSetTierResponse\x12\x1f\n\x04tier\x18\x01 \x01(\x0b\x32\x11.mainstem.v1.Tier2\xc1\x02\n\x0fSettingsService\x12P\n\x0bGetSettings\x12\x1f.mainstem.v1.GetSettingsRequest\x1a .mainstem.v1.GetSettingsResponse\x12P\n\x0bSetSettings\x12\x1f.mainstem.v1.SetSettingsRequest\x1a .mainstem.v1.SetSettingsResponse\x12\x44\n\x07GetTier\x12\x1b.mainstem.v1.GetTierRequest\x1a\x1c.mainstem.v1.GetTierResponse\x12\x44\n\x07SetTier\x12\x1b.mainstem.v1.SetTierRequest\x1a\x1c.mainstem.v1.SetTierResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,15 +33,15 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_SETSETTINGSRESPONSE']._serialized_start=496
   _globals['_SETSETTINGSRESPONSE']._serialized_end=563
   _globals['_TIER']._serialized_start=565
-  _globals['_TIER']._serialized_end=614
-  _globals['_GETTIERREQUEST']._serialized_start=616
-  _globals['_GETTIERREQUEST']._serialized_end=632
-  _globals['_GETTIERRESPONSE']._serialized_start=634
-  _globals['_GETTIERRESPONSE']._serialized_end=684
-  _globals['_SETTIERREQUEST']._serialized_start=686
-  _globals['_SETTIERREQUEST']._serialized_end=803
-  _globals['_SETTIERRESPONSE']._serialized_start=805
-  _globals['_SETTIERRESPONSE']._serialized_end=855
-  _globals['_SETTINGSSERVICE']._serialized_start=858
-  _globals['_SETTINGSSERVICE']._serialized_end=1179
+  _globals['_TIER']._serialized_end=637
+  _globals['_GETTIERREQUEST']._serialized_start=639
+  _globals['_GETTIERREQUEST']._serialized_end=655
+  _globals['_GETTIERRESPONSE']._serialized_start=657
+  _globals['_GETTIERRESPONSE']._serialized_end=707
+  _globals['_SETTIERREQUEST']._serialized_start=710
+  _globals['_SETTIERREQUEST']._serialized_end=848
+  _globals['_SETTIERRESPONSE']._serialized_start=850
+  _globals['_SETTIERRESPONSE']._serialized_end=900
+  _globals['_SETTINGSSERVICE']._serialized_start=903
+  _globals['_SETTINGSSERVICE']._serialized_end=1224
 # @@protoc_insertion_point(module_scope)

@@ -43,12 +43,14 @@ class SetSettingsResponse(_message.Message):
     def __init__(self, settings: _Optional[_Union[SettingValues, _Mapping]] = ...) -> None: ...
 
 class Tier(_message.Message):
-    __slots__ = ("location", "delete_after_us")
+    __slots__ = ("location", "delete_after_us", "next_location")
     LOCATION_FIELD_NUMBER: _ClassVar[int]
     DELETE_AFTER_US_FIELD_NUMBER: _ClassVar[int]
+    NEXT_LOCATION_FIELD_NUMBER: _ClassVar[int]
     location: str
     delete_after_us: int
-    def __init__(self, location: _Optional[str] = ..., delete_after_us: _Optional[int] = ...) -> None: ...
+    next_location: str
+    def __init__(self, location: _Optional[str] = ..., delete_after_us: _Optional[int] = ..., next_location: _Optional[str] = ...) -> None: ...
 
 class GetTierRequest(_message.Message):
     __slots__ = ()
@@ -61,14 +63,16 @@ class GetTierResponse(_message.Message):
     def __init__(self, tier: _Optional[_Union[Tier, _Mapping]] = ...) -> None: ...
 
 class SetTierRequest(_message.Message):
-    __slots__ = ("location", "delete_after_us", "claim")
+    __slots__ = ("location", "delete_after_us", "claim", "accept_loss")
     LOCATION_FIELD_NUMBER: _ClassVar[int]
     DELETE_AFTER_US_FIELD_NUMBER: _ClassVar[int]
     CLAIM_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
     location: str
     delete_after_us: int
     claim: bool
-    def __init__(self, location: _Optional[str] = ..., delete_after_us: _Optional[int] = ..., claim: bool = ...) -> None: ...
+    accept_loss: bool
+    def __init__(self, location: _Optional[str] = ..., delete_after_us: _Optional[int] = ..., claim: bool = ..., accept_loss: bool = ...) -> None: ...
 
 class SetTierResponse(_message.Message):
     __slots__ = ("tier",)

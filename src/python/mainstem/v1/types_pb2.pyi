@@ -107,7 +107,7 @@ class Limits(_message.Message):
     def __init__(self, max_age_us: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_messages: _Optional[int] = ..., max_message_bytes: _Optional[int] = ..., discard: _Optional[_Union[DiscardPolicy, str]] = ...) -> None: ...
 
 class StreamSpec(_message.Message):
-    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish", "standby", "compression", "local_age_us", "local_bytes", "explicit_shards", "compact_after_us", "tombstone_ttl_us", "kafka_topic", "kafka_config", "compact_by_key", "hashed_shards")
+    __slots__ = ("namespace", "name", "description", "subjects", "partitioning", "shards", "replicas", "limits", "duplicate_window_us", "duplicate_ids_max", "metadata", "durability", "dedicated", "placement", "sources", "retention", "max_per_subject", "sealed", "deny_delete", "deny_purge", "discard_new_per_subject", "first_sequence", "counters", "transform", "allow_ttl", "delete_marker_ttl_us", "allow_rollup", "allow_schedules", "jetstream", "republish", "standby", "compression", "local_age_us", "local_bytes", "explicit_shards", "compact_after_us", "tombstone_ttl_us", "kafka_topic", "kafka_config", "compact_by_key", "hashed_shards", "key_prefix")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +163,7 @@ class StreamSpec(_message.Message):
     KAFKA_CONFIG_FIELD_NUMBER: _ClassVar[int]
     COMPACT_BY_KEY_FIELD_NUMBER: _ClassVar[int]
     HASHED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    KEY_PREFIX_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     description: str
@@ -204,7 +205,8 @@ class StreamSpec(_message.Message):
     kafka_config: _containers.ScalarMap[str, str]
     compact_by_key: bool
     hashed_shards: int
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ..., standby: _Optional[str] = ..., compression: _Optional[_Union[Compression, str]] = ..., local_age_us: _Optional[int] = ..., local_bytes: _Optional[int] = ..., explicit_shards: bool = ..., compact_after_us: _Optional[int] = ..., tombstone_ttl_us: _Optional[int] = ..., kafka_topic: _Optional[str] = ..., kafka_config: _Optional[_Mapping[str, str]] = ..., compact_by_key: bool = ..., hashed_shards: _Optional[int] = ...) -> None: ...
+    key_prefix: str
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., description: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., partitioning: _Optional[_Union[Partitioning, _Mapping]] = ..., shards: _Optional[int] = ..., replicas: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., duplicate_window_us: _Optional[int] = ..., duplicate_ids_max: _Optional[int] = ..., metadata: _Optional[_Mapping[str, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., dedicated: bool = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., sources: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., retention: _Optional[_Union[RetentionPolicy, str]] = ..., max_per_subject: _Optional[int] = ..., sealed: bool = ..., deny_delete: bool = ..., deny_purge: bool = ..., discard_new_per_subject: bool = ..., first_sequence: _Optional[int] = ..., counters: bool = ..., transform: _Optional[_Union[SubjectTransform, _Mapping]] = ..., allow_ttl: bool = ..., delete_marker_ttl_us: _Optional[int] = ..., allow_rollup: bool = ..., allow_schedules: bool = ..., jetstream: _Optional[_Union[JetStreamSettings, _Mapping]] = ..., republish: _Optional[_Union[Republish, _Mapping]] = ..., standby: _Optional[str] = ..., compression: _Optional[_Union[Compression, str]] = ..., local_age_us: _Optional[int] = ..., local_bytes: _Optional[int] = ..., explicit_shards: bool = ..., compact_after_us: _Optional[int] = ..., tombstone_ttl_us: _Optional[int] = ..., kafka_topic: _Optional[str] = ..., kafka_config: _Optional[_Mapping[str, str]] = ..., compact_by_key: bool = ..., hashed_shards: _Optional[int] = ..., key_prefix: _Optional[str] = ...) -> None: ...
 
 class JetStreamSettings(_message.Message):
     __slots__ = ("mirror", "starts")
@@ -324,7 +326,7 @@ class SlotRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("index", "shard_id", "group_id", "leader_node", "term", "floor", "tail", "messages", "bytes", "first_time_us", "last_time_us", "replicas", "message_ids", "message_ids_max", "offloaded_bytes", "waiting_bytes")
+    __slots__ = ("index", "shard_id", "group_id", "leader_node", "term", "floor", "tail", "messages", "bytes", "first_time_us", "last_time_us", "replicas", "message_ids", "message_ids_max", "offloaded_bytes", "waiting_bytes", "stored_bytes")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
@@ -341,6 +343,7 @@ class Shard(_message.Message):
     MESSAGE_IDS_MAX_FIELD_NUMBER: _ClassVar[int]
     OFFLOADED_BYTES_FIELD_NUMBER: _ClassVar[int]
     WAITING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     index: int
     shard_id: int
     group_id: int
@@ -357,7 +360,8 @@ class Shard(_message.Message):
     message_ids_max: int
     offloaded_bytes: int
     waiting_bytes: int
-    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., group_id: _Optional[int] = ..., leader_node: _Optional[int] = ..., term: _Optional[int] = ..., floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., first_time_us: _Optional[int] = ..., last_time_us: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., message_ids: _Optional[int] = ..., message_ids_max: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., waiting_bytes: _Optional[int] = ...) -> None: ...
+    stored_bytes: int
+    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., group_id: _Optional[int] = ..., leader_node: _Optional[int] = ..., term: _Optional[int] = ..., floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., first_time_us: _Optional[int] = ..., last_time_us: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., message_ids: _Optional[int] = ..., message_ids_max: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., waiting_bytes: _Optional[int] = ..., stored_bytes: _Optional[int] = ...) -> None: ...
 
 class Replica(_message.Message):
     __slots__ = ("replica_id", "node_id", "leader", "state", "lag_entries", "lag_bytes", "lag_us", "node_name", "learner")

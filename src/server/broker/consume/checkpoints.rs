@@ -239,7 +239,7 @@ impl Consumers {
     }
 
     /// Reads the checkpoints of `ids` up to the size limit. Also returns how many of the IDs are covered. With
-    /// `as_originals`, a local consumer is replaced with the original that it hides, which has no known position.
+    /// `as_originals`, a local consumer is replaced with the original that it hides.
     async fn read_checkpoints(
         &self,
         shared: &ShardHandle,
@@ -256,11 +256,8 @@ impl Consumers {
             *total < EXPORT_BYTES
         }
         fn add_original(packed: &mut Packed, state: ConsumerState) -> bool {
-            let original = state.shadowed().and_then(|shadowed| shadowed.record.clone());
-            add(
-                packed,
-                original.map_or(state, |record| ConsumerState::new(record, Sequence::FIRST)),
-            )
+            let original = state.original(Sequence::FIRST..Sequence::new(u64::MAX));
+            add(packed, original.unwrap_or(state))
         }
         let add = if as_originals { add_original } else { add };
         let ((export, ..), count) = self.fold_stored(shared, ids, Packed::default(), add).await?;

@@ -49,7 +49,7 @@ use super::error::ReadError;
 use super::metrics::BrokerMetrics;
 use super::read::Replicas;
 use super::relay::{CallResult, encoded, malformed, rejected};
-use super::router::{READ_RETRY_DELAY, Reply, Router, Target};
+use super::router::{READ_RETRY_DELAY, Reply, Router, Target, leader_backoff};
 use crate::base::RetryClass;
 use crate::base::boxed;
 use crate::base::clock::Clock;
@@ -141,6 +141,7 @@ impl Consumers {
             What::Look(_) | What::Export(_) | What::Summary(_) => false,
         };
         let mut may_have_applied = false;
+        let mut backoff = leader_backoff();
         let failed = |error: ReadError, may_have_applied: bool| {
             if may_have_applied {
                 ReadError::Unknown(error.to_string())
@@ -162,7 +163,7 @@ impl Consumers {
                 // The timeout is needed because a leader without a quorum never responds.
                 match tokio::time::timeout(left, self.serve_consumer_request(call)).await {
                     Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
-                    Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
+                    Err(_) => Err(self.router.unserved(group, format!("{group} does not respond"))),
                 }
             } else {
                 let is_waiting = matches!(&request, What::Consume(consume) if consume.wait_us > 0);
@@ -187,14 +188,15 @@ impl Consumers {
                 continue;
             }
             // An attempt without time for its response could assign messages that the caller never receives.
-            let is_last = started.elapsed() + 2 * READ_RETRY_DELAY >= LEADER_TIMEOUT + wait;
+            let is_last = started.elapsed() + 2 * READ_RETRY_DELAY >= LEADER_TIMEOUT + wait
+                || self.router.is_hopeless(group, started);
             match response {
                 Ok(ConsumerResponse::Elsewhere(_)) if is_last => {
-                    let error = ReadError::Unreachable(format!("{group} has no leader"));
+                    let error = self.router.unserved(group, format!("{group} has no leader"));
                     return Err(failed(error, may_have_applied));
                 }
                 Err(error) if is_last => return Err(failed(error, may_have_applied)),
-                Ok(ConsumerResponse::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
+                Ok(ConsumerResponse::Elsewhere(_)) | Err(_) => tokio::time::sleep(backoff.next_delay()).await,
                 // An earlier attempt may have dropped or replayed some dead letters, which this response does not
                 // count.
                 Ok(ConsumerResponse::Consumed(consumed))

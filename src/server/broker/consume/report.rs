@@ -56,7 +56,7 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
     }
 }
 
-/// Builds the report of one consumer. The start positions are omitted when consumers are listed, because a page can
+/// Builds the report of one consumer. Details are omitted when consumers are listed, because a page can
 /// have a thousand consumers with a thousand shards each.
 fn consumer_report(
     shared: &ShardHandle,
@@ -65,8 +65,11 @@ fn consumer_report(
     is_list: bool,
 ) -> pb::ConsumerFigures {
     let mut consumer = status.consumer.clone();
+    let mut oldest_pending = status.oldest_pending.clone();
     if is_list {
         consumer.starts.clear();
+        oldest_pending.truncate(1);
+        oldest_pending.iter_mut().for_each(|message| message.last_error.clear());
     }
     let next = first_unclaimed(shared, status, at).get();
     let skipped = if status.filters().is_empty() && !at.has_schedules {
@@ -85,6 +88,8 @@ fn consumer_report(
             undelivered: status.new_messages,
             first_undelivered: status.returned_unused.first().map(|range| range.start),
             redelivered: status.redelivered,
+            oldest_pending,
+            last_activity_us: Some(if status.delivered > 0 { status.time.get() } else { 0 }),
             delivered: status.delivered,
             acknowledged: status.acknowledged,
             dead_letters: status.dead,

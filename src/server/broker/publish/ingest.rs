@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 pub use super::item::{Item, Outcome, ReplyTo};
 use super::queue::{NO_QUORUM_TIMEOUT, ShardQueue};
@@ -17,6 +18,8 @@ use crate::wire::internal as pb;
 
 /// Minimum interval between two checks of all queues.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(25);
+/// Interval at which a waiting batch checks a full queue.
+const FULL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of closed producers that wait for the next log entry. Further producers are not reported, and the
 /// shard treats them as still open.
 const CLOSED_MAX: usize = 4_096;
@@ -120,11 +123,22 @@ impl Ingest {
 
     /// Submits a batch. If the queue is full or the node is stopping, the batch is rejected immediately.
     pub fn submit(&self, item: Item) {
-        let mut queue = self.0.lock();
-        match queue.admit() {
-            Ok(()) => queue.push(item),
-            Err(error) => item.respond(&queue.rounds.metrics, Err(error)),
+        self.0.lock().submit(item);
+    }
+
+    /// Like [`submit`](Self::submit), but waits up to `timeout` while the queue is full.
+    pub async fn submit_within(&self, item: Item, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline {
+            {
+                let mut queue = self.0.lock();
+                if !queue.is_full() {
+                    return queue.submit(item);
+                }
+            }
+            tokio::time::sleep(FULL_POLL_INTERVAL).await;
         }
+        self.submit(item);
     }
 
     /// Submits batches to several shards, or none if a queue is full. Concurrent calls can each exceed a queue's limit by

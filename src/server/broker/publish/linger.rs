@@ -11,7 +11,7 @@ use tokio::time::Instant;
 const FULL_BYTES: usize = 32 << 10;
 /// Maximum time that batches wait for the previous round to complete. A round that takes longer is waiting for disk or
 /// network, so the next round starts in parallel.
-const LINGER_LIMIT: Duration = Duration::from_millis(10);
+const LINGER_LIMIT: Duration = Duration::from_millis(1);
 /// Number of consecutive single-batch rounds after which lingering stops.
 const LONE_ROUNDS: u8 = 4;
 

@@ -120,6 +120,8 @@ impl Publishes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::ItemOutcome;
+    use crate::model::batch::{BatchBuilder, Codec, RecordFields};
     use crate::testing::{SHARD, TestBroker};
     use crate::wire::internal as pb;
 
@@ -153,6 +155,42 @@ mod tests {
             publishes.producer_sequences(&stream, 1, 1, false),
         );
         assert!(matches!(query.await, Ok(Ok(_))));
+        test.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn batch_waits_for_room_in_a_full_queue() {
+        const BATCHES: usize = 1_100;
+        let test = TestBroker::start(0).await;
+        let stream = test.broker.stream("", "s").expect("exists");
+        let ingest = test.broker.publishes().ingest_of(SHARD, stream.shards[0].group);
+        let mut builder = BatchBuilder::new();
+        let fields = RecordFields {
+            subject: "s",
+            ..RecordFields::default()
+        };
+        builder.push(&fields).expect("it is valid");
+        let content = pb::PublishItem {
+            batch: builder.build(Codec::None).expect("it has a record"),
+            stream_revision: stream.revision.get(),
+            ..pb::PublishItem::default()
+        };
+        let (replies, mut outcomes) = tokio::sync::mpsc::channel(BATCHES);
+        let memory = test.broker.publish_memory().clone();
+        // The task occupies the only worker, so nothing leaves the queue until it is full.
+        let submitted = tokio::spawn(async move {
+            for _ in 0..BATCHES {
+                let permit = memory.try_acquire(content.batch.len()).expect("memory is free");
+                let reply = ingest::ReplyTo::new(0, std::time::Instant::now(), &replies);
+                let item = Item::new(content.clone(), permit, reply);
+                ingest.submit_within(item, Duration::from_secs(30)).await;
+            }
+        });
+        submitted.await.expect("it does not panic");
+        for _ in 0..BATCHES {
+            let (_, outcome) = outcomes.recv().await.expect("each batch has an outcome");
+            assert!(matches!(outcome, Ok(ItemOutcome::Stored(_))), "{outcome:?}");
+        }
         test.shutdown().await;
     }
 

@@ -86,7 +86,7 @@ struct InFlight {
 
 pub(super) struct ShardQueue {
     this: Weak<Mutex<Self>>,
-    shard: ShardId,
+    pub shard: ShardId,
     /// The group to use if the shard is not in this node's view of the catalog, for example right after startup.
     fallback_group: GroupId,
     pub rounds: Arc<Rounds>,
@@ -102,6 +102,8 @@ pub(super) struct ShardQueue {
     /// The length of `waiting` according to the metrics.
     reported_waiting: usize,
     pub was_used: bool,
+    /// Another shard of the group has recently had a round.
+    has_neighbours: bool,
     awaits_route: bool,
     /// Nothing is sent before this time.
     resume: Option<Instant>,
@@ -138,6 +140,7 @@ impl ShardQueue {
                 waiting: VecDeque::new(),
                 reported_waiting: 0,
                 was_used: false,
+                has_neighbours: false,
                 awaits_route: false,
                 resume: None,
                 target: None,
@@ -168,11 +171,23 @@ impl ShardQueue {
             && self.unknown_outcomes.is_expired()
     }
 
+    pub fn is_full(&self) -> bool {
+        self.waiting.len() >= WAITING_MAX
+    }
+
+    /// Queues a batch, or rejects it.
+    pub fn submit(&mut self, item: Item) {
+        match self.admit() {
+            Ok(()) => self.push(item),
+            Err(error) => item.respond(&self.rounds.metrics, Err(error)),
+        }
+    }
+
     pub fn admit(&self) -> Result<(), PublishError> {
         if self.rounds.tasks.is_cancelled() {
             return Err(PublishError::Stopping);
         }
-        if self.waiting.len() >= WAITING_MAX {
+        if self.is_full() {
             self.rounds.metrics.queue_overflows.increment(1);
             return Err(PublishError::Overloaded {
                 what: "batches waiting for the shard",

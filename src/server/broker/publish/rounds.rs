@@ -27,13 +27,15 @@ use crate::Replicas;
 use crate::base::clock::Clock;
 use crate::base::tasks::Tasks;
 use crate::metrics::BrokerMetrics;
-use crate::model::GroupId;
+use crate::model::{GroupId, ShardId};
 use crate::router::{DISK_POLL_INTERVAL, Route, Router};
 
 /// A loop exits after an interval without a round.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of times that the feeders use up the task's cooperative budget before a round starts.
 const FEED_PASSES_MAX: usize = 8;
+/// Time for which a shard counts as active after a round.
+const NEIGHBOUR_MEMORY: Duration = Duration::from_secs(2);
 
 type Queues = Vec<Weak<Mutex<ShardQueue>>>;
 type Feeds = FuturesUnordered<BoxFuture<'static, ()>>;
@@ -63,6 +65,24 @@ struct Ready {
 impl Ready {
     fn is_due(&self) -> bool {
         self.bytes >= self.wanted_bytes && !self.members.is_empty()
+    }
+}
+
+/// Detects that several shards of a group are in use.
+#[derive(Default)]
+struct Users {
+    latest: Option<ShardId>,
+    shared_until: Option<Instant>,
+}
+
+impl Users {
+    /// Records a shard's part in a round, and returns whether another shard has recently had one.
+    fn record(&mut self, shard: ShardId) -> bool {
+        let now = Instant::now();
+        if self.latest.replace(shard).is_some_and(|latest| latest != shard) {
+            self.shared_until = Some(now + NEIGHBOUR_MEMORY);
+        }
+        self.shared_until.is_some_and(|until| now < until)
     }
 }
 
@@ -143,6 +163,7 @@ impl Rounds {
 
     async fn run(self: Arc<Self>, group: GroupId, filled: Arc<Notify>) {
         let (mut linger, mut in_flight) = (Linger::default(), FuturesUnordered::new());
+        let mut users = Users::default();
         let (mut queues, mut feeds) = (Vec::new(), FuturesUnordered::new());
         let (mut idle_check, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE_CHECK_INTERVAL)), false);
         loop {
@@ -154,7 +175,7 @@ impl Rounds {
             if !queues.is_empty() && self.router.waits_for_disk(group) {
                 wake_at = Some(Instant::now() + DISK_POLL_INTERVAL);
             } else if !queues.is_empty() {
-                let mut sending = std::pin::pin!(self.send(group, std::mem::take(&mut queues)));
+                let mut sending = std::pin::pin!(self.send(group, std::mem::take(&mut queues), &mut users));
                 let (round, outcomes) = loop {
                     tokio::select! {
                         biased;
@@ -192,14 +213,19 @@ impl Rounds {
     }
 
     /// Starts a round. The returned future passes its outcomes to the queues.
-    async fn send(&self, group: GroupId, queues: Queues) -> (Round, BoxFuture<'static, ()>) {
+    async fn send(&self, group: GroupId, queues: Queues, users: &mut Users) -> (Round, BoxFuture<'static, ()>) {
         let route = self.router.route(group);
         if matches!(route, Route::Local(_)) {
             self.clock.settled().await;
         }
         let entries: Vec<_> = queues
             .iter()
-            .filter_map(|queue| queue.upgrade()?.lock().take_entry(group, &route))
+            .filter_map(|queue| {
+                let queue = queue.upgrade()?;
+                let mut queue = queue.lock();
+                let has_neighbours = users.record(queue.shard);
+                queue.take_entry(group, &route, has_neighbours)
+            })
             .collect();
         let items = || entries.iter().flat_map(|entry| &entry.items);
         let round = Round {
@@ -224,5 +250,19 @@ async fn poll_all(feeds: &mut Feeds) {
             return;
         }
         tokio::task::yield_now().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_has_neighbours_while_another_one_is_active() {
+        let (mut users, [busy, other]) = (Users::default(), [1, 2].map(ShardId::new));
+        assert!(!users.record(busy) && !users.record(busy));
+        assert!(users.record(other) && users.record(busy) && users.record(busy));
+        tokio::time::advance(NEIGHBOUR_MEMORY).await;
+        assert!(!users.record(busy));
     }
 }

@@ -16,6 +16,7 @@ use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::model::partition::Partitioning;
 use crate::model::schedule::{TARGET, value_of};
 use crate::model::subject::{SubjectError, validate_subject};
+use crate::wire::kafka::{FLAGS, is_digest_subject, key_prefix, keyed_subject};
 use crate::wire::{internal as pb, raised_limits, v1};
 
 /// Maximum number of subjects listed in an error message.
@@ -188,15 +189,38 @@ fn check_record(
             stream.spec.name
         )));
     }
-    // This is the default subject of most clients, so messages with different keys would replace each other.
-    let compares_subjects = stream.spec.compact_after_us.is_some() && !stream.spec.compact_by_key;
-    if compares_subjects && record.key.is_some() && record.subject == stream.spec.name {
+    if let Some(key) = record.key.filter(|_| stream.spec.compact_after_us.is_some()) {
+        check_compacted_key(&stream.spec, record.subject, key)?;
+    }
+    let is_keyless = || record.key.is_none() && record.headers.get(FLAGS).is_none();
+    if stream.spec.compact_by_key && is_keyless() && is_digest_subject(key_prefix(&stream.spec), record.subject) {
         return Err(PublishError::BadMessage(format!(
-            "stream {:?} is compacted by subject, so the subject must contain the key, as in {}.KEY",
-            stream.spec.name, stream.spec.name
+            "the subject {:?} has the digest of a key, so the message needs that key too",
+            record.subject
         )));
     }
     check_increment(stream, record)
+}
+
+/// Checks that compaction would compare a message with all others of its key, and with no further ones.
+fn check_compacted_key(spec: &v1::StreamSpec, subject: &str, key: &[u8]) -> Result<(), PublishError> {
+    let prefix = key_prefix(spec);
+    let why = if spec.compact_by_key {
+        let is_routed_by_subject = spec.shards > 1 && !spec.explicit_shards;
+        if !is_routed_by_subject || subject == keyed_subject(prefix, key) {
+            return Ok(());
+        }
+        "compacts each shard on its own, and the subject selects the shard"
+    } else if subject == spec.name || subject == prefix {
+        // Clients use the stream's name as the default subject, and a successor accepts that of its predecessor.
+        "is compacted by subject"
+    } else {
+        return Ok(());
+    };
+    let (name, expected) = (&spec.name, keyed_subject(prefix, key));
+    Err(PublishError::BadMessage(format!(
+        "stream {name:?} {why}, so the subject must contain the key, as in {expected}"
+    )))
 }
 
 /// Returns `true` if even an empty stream would reject the batch. That happens if the batch exceeds the limits of a

@@ -4,6 +4,7 @@
 //! it, or sliced to the requested records. A reader at the tail is woken by the next apply and does not poll.
 
 mod ahead;
+mod codecs;
 mod compacted;
 mod deletions;
 mod delivery;
@@ -29,6 +30,7 @@ use scan::Scan;
 use source::Source;
 use watch::Watch;
 
+pub use codecs::Codecs;
 pub use compacted::ALL_MARKERS;
 pub(crate) use deletions::Intact;
 pub use delivery::{Delivery, OwnedRecord};
@@ -161,6 +163,8 @@ pub struct ShardReader {
     /// Identifies the deletions that had happened when the read-ahead was fetched from another node. After further
     /// deletions, the batches are fetched again.
     ahead_as_of: DeletionVersion,
+    /// When the previous step fetched the shard's first retained batch from another node.
+    floor_fetched_at: Option<Instant>,
     fill_bytes: usize,
     /// Disables read-ahead.
     no_read_ahead: bool,
@@ -168,6 +172,8 @@ pub struct ShardReader {
     skip_scheduled: bool,
     /// The caller decodes the deliveries, so byte limits apply to the decompressed records instead of the stored batch.
     decoding: bool,
+    /// Batches with any other codec are delivered uncompressed.
+    codecs: Codecs,
     consistency: Consistency,
     watch: Option<Box<Watch>>,
     compacted: Option<compacted::Compacted>,
@@ -199,10 +205,12 @@ impl ShardReader {
             scan: Scan::default(),
             downloads: offloaded::Downloads::new(replicas.frames.clone()),
             ahead_as_of: DeletionVersion::default(),
+            floor_fetched_at: None,
             fill_bytes: FILL_BYTES,
             no_read_ahead: false,
             skip_scheduled: false,
             decoding: false,
+            codecs: Codecs::ALL,
             consistency: Consistency::Linearizable,
             watch: None,
             compacted: None,
@@ -231,12 +239,6 @@ impl ShardReader {
     #[cfg(any(test, feature = "test-util"))]
     pub fn scanning(mut self) -> Self {
         self.misses_before_index = usize::MAX;
-        self
-    }
-
-    /// Applies byte limits to the decompressed size of the messages.
-    pub fn decoding(mut self) -> Self {
-        self.decoding = true;
         self
     }
 
@@ -322,11 +324,14 @@ impl ShardReader {
         if let Some(mark) = self.unverified_epoch {
             return mark;
         }
-        let epochs = match &self.source {
+        self.epochs().below(next).newest()
+    }
+
+    fn epochs(&self) -> crate::machine::Epochs {
+        match &self.source {
             Source::Local { shared, .. } => shared.epochs().0,
             Source::Remote(remote) => remote.epochs(),
-        };
-        epochs.below(next).newest()
+        }
     }
 
     /// Returns this stream's position in each of its source streams, and an exclusive upper bound on the sequences of
@@ -370,12 +375,10 @@ impl ShardReader {
             return Err(ReadError::Removed);
         }
         self.check_history(at.tail).await?;
-        if self.next < at.floor {
-            if let Source::Remote(remote) = &self.source {
-                // A cursor at the first retained sequence needs the writer epochs, and only a fetch returns them.
-                remote.fetch(at.floor, 1).await?;
-            }
-            return Ok(self.truncated(at.floor));
+        let has_fresh_batch = self.take_fresh_batch();
+        if self.next < at.floor && !has_fresh_batch {
+            let floor = self.fill_from_floor(at.floor).await?;
+            return Ok(self.truncated(floor));
         }
         at.tail = at.tail.min(self.until);
         if self.next >= at.tail {
@@ -387,7 +390,7 @@ impl ShardReader {
                 Ok(Step::AtTail(at.tail))
             };
         }
-        if self.is_read_ahead_stale() {
+        if self.is_read_ahead_stale() && !has_fresh_batch {
             self.ahead.clear();
         }
         let started = Instant::now();
@@ -410,7 +413,7 @@ impl ShardReader {
                 Box::pin(self.expand_outline()).await?;
                 // Messages may have been deleted during the download.
                 let was_deleted = self.positions().last_deletion > at.last_deletion && self.is_read_ahead_stale();
-                if was_deleted || self.next < self.positions().floor {
+                if was_deleted || self.ahead.is_empty() || self.next < self.positions().floor {
                     return Ok(Step::Skipped);
                 }
             }
@@ -486,6 +489,10 @@ impl ShardReader {
         let from = std::mem::replace(&mut self.next, to);
         self.skipped_deleted = true;
         self.drop_passed();
+        // Retention has deleted nothing in the gap of a recovery.
+        if from < to && self.epochs().after_gaps(from.get()) >= to.get() {
+            return Step::Skipped;
+        }
         Step::Truncated { from, to }
     }
 

@@ -226,7 +226,9 @@ impl Replicas {
                 }
                 // The quorum may recover, or another leader may be elected. Wait as long as a remote read would.
                 Err(BarrierError::NoQuorum { .. })
-                    if !self.router.is_standalone() && started.elapsed() < READ_TIMEOUT =>
+                    if !self.router.is_standalone()
+                        && started.elapsed() < READ_TIMEOUT
+                        && !self.router.is_hopeless(group, started) =>
                 {
                     tokio::time::sleep(READ_RETRY_DELAY).await;
                 }

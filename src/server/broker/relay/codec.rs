@@ -214,6 +214,7 @@ fn reach_from_pb(reach: Option<pb::RelayReach>) -> Reachability {
         live: reach.live as usize,
         needed: reach.needed as usize,
         replicas: reach.replicas as usize,
+        unreachable: Vec::new(),
     }
 }
 
@@ -512,6 +513,7 @@ mod tests {
                     live: 1,
                     needed: 2,
                     replicas: 3,
+                    unreachable: Vec::new(),
                 },
             },
             PublishError::Unconfirmed {
@@ -520,6 +522,7 @@ mod tests {
                     live: 2,
                     needed: 3,
                     replicas: 5,
+                    unreachable: Vec::new(),
                 },
             },
             PublishError::Stopping,

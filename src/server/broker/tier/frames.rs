@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::store::Store;
-use super::{TierError, object_key};
+use super::TierError;
+use super::store::{Found, Store};
 use crate::base::blocking::run_blocking;
 use crate::base::tasks::Tasks;
 use crate::control::view::View;
 use crate::model::batch::erased_batch;
 use crate::model::{Sequence, ShardId, StoredBatch};
-use crate::wire::outline::{self, Batches};
+use crate::wire::outline::{self, Batches, cluster_folder, object_key};
 
 /// The decompressed size of the cached frames. Frames that no reader has used yet can take half of it.
 const CACHE_BYTES: usize = 64 << 20;
@@ -32,36 +32,64 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A frame is stalled once its download has taken this long.
 const STALL_TIME: Duration = Duration::from_secs(2);
 const DAMAGED_MAX: usize = 16;
+/// A move needs two stores, and a recovery another one.
+const STORES_MAX: usize = 4;
 
 type Download = Shared<BoxFuture<'static, Result<Batches, TierError>>>;
 
+/// Why a frame was last requested.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Demand {
+    Prefetch,
+    Read,
+}
+
+/// The state of a frame's latest download.
+enum Progress<'a> {
+    /// It has the error of the previous download, if there was one.
+    Loading(Option<&'a TierError>),
+    Loaded,
+    Failed(&'a TierError),
+}
+
 struct Cached {
-    id: (ShardId, Sequence),
+    shard: ShardId,
     record: StoredBatch,
     download: Download,
+    previous_error: Option<TierError>,
     bytes: usize,
-    /// The times of the first request, of the last download, and of the last request.
-    wanted: Instant,
-    started: Instant,
-    touched: Instant,
-    /// The error of the previous download.
-    error: Option<TierError>,
-    is_used: bool,
+    demand: Demand,
+    first_requested: Instant,
+    last_requested: Instant,
+    download_started: Instant,
 }
 
 impl Cached {
+    fn is(&self, shard: ShardId, base: Sequence) -> bool {
+        self.shard == shard && self.record.base == base
+    }
+
+    fn progress(&self) -> Progress<'_> {
+        match self.download.peek() {
+            None => Progress::Loading(self.previous_error.as_ref()),
+            Some(Ok(_)) => Progress::Loaded,
+            Some(Err(error)) => Progress::Failed(error),
+        }
+    }
+
     /// Returns the error of the last download that has ended, unless the store has reported the frame as lost.
     fn outage(&self) -> Option<&TierError> {
-        let error = self
-            .download
-            .peek()
-            .map_or(self.error.as_ref(), |result| result.as_ref().err());
+        let error = match self.progress() {
+            Progress::Loading(previous) => previous,
+            Progress::Loaded => None,
+            Progress::Failed(error) => Some(error),
+        };
         error.filter(|error| !matches!(error, TierError::Lost { .. }))
     }
 
     fn is_stalled(&self) -> bool {
-        let has_timed_out = self.outage() == Some(&TierError::TimedOut);
-        self.is_used && (has_timed_out || (self.download.peek().is_none() && self.started.elapsed() >= STALL_TIME))
+        let is_slow = matches!(self.progress(), Progress::Loading(_)) && self.download_started.elapsed() >= STALL_TIME;
+        self.demand == Demand::Read && (is_slow || self.outage() == Some(&TierError::TimedOut))
     }
 }
 
@@ -69,7 +97,8 @@ impl Cached {
 pub(crate) struct Frames {
     view: Arc<View>,
     tasks: Tasks,
-    store: Mutex<Option<Arc<Store>>>,
+    /// The least recently opened store is first.
+    stores: Mutex<Vec<Arc<Store>>>,
     /// The least recently used frame is first.
     cache: Mutex<VecDeque<Cached>>,
     downloading: Semaphore,
@@ -82,7 +111,7 @@ impl Frames {
         Arc::new(Self {
             view,
             tasks,
-            store: Mutex::default(),
+            stores: Mutex::default(),
             cache: Mutex::default(),
             downloading: Semaphore::new(DOWNLOAD_BYTES_MAX),
             damaged: Mutex::default(),
@@ -94,81 +123,96 @@ impl Frames {
         let tier = cluster
             .tier
             .ok_or_else(|| TierError::Unavailable("its location is not set".into()))?;
-        let mut known = self.store.lock();
-        if let Some(store) = known.as_ref().filter(|store| store.location == tier.location) {
+        // The location was valid when it was set, so only this node's environment can be wrong.
+        let opened = self.open(&tier.location, &cluster.cluster_id);
+        opened.map_err(|error| TierError::Unavailable(error.to_string()))
+    }
+
+    /// Returns the folder of any cluster in any location.
+    pub(super) fn open(&self, location: &str, cluster_id: &str) -> Result<Arc<Store>, TierError> {
+        let prefix = cluster_folder(cluster_id);
+        let mut stores = self.stores.lock();
+        if let Some(store) = stores
+            .iter()
+            .find(|store| store.location == location && store.prefix == prefix)
+        {
             return Ok(store.clone());
         }
-        // The location was valid when it was set, so only this node's environment can be wrong.
-        let opened = Store::open(&tier.location, &cluster.cluster_id)
-            .map_err(|error| TierError::Unavailable(error.to_string()))?;
-        Ok(known.insert(Arc::new(opened)).clone())
+        let opened = Arc::new(Store::open(location, cluster_id)?);
+        if stores.len() == STORES_MAX {
+            stores.remove(0);
+        }
+        stores.push(opened.clone());
+        Ok(opened)
     }
 
     /// Returns the batches of an outline. The download continues if the future is dropped.
     pub fn get(self: &Arc<Self>, shard: ShardId, record: &StoredBatch) -> Download {
-        self.request(shard, record, true)
+        self.request(shard, record, Demand::Read)
     }
 
     /// Starts a download for a later [`get`](Self::get). Returns `false` if the cache has no room for it.
     pub fn prefetch(self: &Arc<Self>, shard: ShardId, record: &StoredBatch) -> bool {
-        let unused: usize = self
-            .cache
-            .lock()
-            .iter()
-            .filter(|frame| !frame.is_used)
-            .map(|frame| frame.bytes)
-            .sum();
-        let has_room = unused + outline::expanded_bytes(record) <= CACHE_BYTES / 2;
+        let cache = self.cache.lock();
+        let unused = cache.iter().filter(|frame| frame.demand == Demand::Prefetch);
+        let unused_bytes: usize = unused.map(|frame| frame.bytes).sum();
+        drop(cache);
+        let has_room = unused_bytes + outline::expanded_bytes(record) <= CACHE_BYTES / 2;
         if has_room {
-            drop(self.request(shard, record, false));
+            drop(self.request(shard, record, Demand::Prefetch));
         }
         has_room
     }
 
-    fn request(self: &Arc<Self>, shard: ShardId, record: &StoredBatch, is_used: bool) -> Download {
-        let (id, mut cache) = ((shard, record.base), self.cache.lock());
-        let known = cache
-            .iter()
-            .position(|frame| frame.id == id)
-            .and_then(|at| cache.remove(at));
+    fn start_download(self: &Arc<Self>, shard: ShardId, record: &StoredBatch) -> Download {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let stopped = |_| Err(TierError::Unavailable("the node is stopping".into()));
+        let download = receiver
+            .map(move |result| result.unwrap_or_else(stopped))
+            .boxed()
+            .shared();
+        // The task owns the download, so that the cache does not keep `self` alive.
+        let this = self.clone();
+        let record = record.clone();
+        let completed = download.clone();
+        self.tasks.spawn_cancellable("tier download", async move {
+            let _ = sender.send(this.download(shard, &record).await);
+            let _ = completed.await;
+        });
+        download
+    }
+
+    fn request(self: &Arc<Self>, shard: ShardId, record: &StoredBatch, demand: Demand) -> Download {
+        let mut cache = self.cache.lock();
+        // Replicas can have different versions of a rewritten outline.
+        let is_same = |frame: &Cached| frame.is(shard, record.base) && frame.record.batch == record.batch;
+        let known = cache.iter().position(is_same).and_then(|at| cache.remove(at));
         let now = Instant::now();
-        let start = || {
-            // The task owns the download, so that the cache does not keep `self` alive.
-            let (this, record, (sender, receiver)) = (self.clone(), record.clone(), tokio::sync::oneshot::channel());
-            let stopped = |_| Err(TierError::Unavailable("the node is stopping".into()));
-            let download = receiver
-                .map(move |result| result.unwrap_or_else(stopped))
-                .boxed()
-                .shared();
-            let completed = download.clone();
-            self.tasks.spawn_cancellable("tier download", async move {
-                let _ = sender.send(this.download(shard, &record).await);
-                let _ = completed.await;
-            });
-            download
-        };
         let bytes = outline::expanded_bytes(record);
         let mut frame = known.unwrap_or_else(|| Cached {
-            id,
+            shard,
             record: record.clone(),
-            download: start(),
+            download: self.start_download(shard, record),
+            previous_error: None,
             bytes,
-            wanted: now,
-            started: now,
-            touched: now,
-            error: None,
-            is_used,
+            demand,
+            first_requested: now,
+            last_requested: now,
+            download_started: now,
         });
-        if let Some(Err(error)) = frame.download.peek().cloned()
-            && now - frame.started >= RETRY_INTERVAL
+        if let Progress::Failed(error) = frame.progress()
+            && now - frame.download_started >= RETRY_INTERVAL
         {
-            (frame.download, frame.started, frame.error) = (start(), now, Some(error));
+            frame.previous_error = Some(error.clone());
+            frame.download = self.start_download(shard, record);
+            frame.download_started = now;
         }
-        (frame.touched, frame.is_used) = (now, is_used);
+        frame.last_requested = now;
+        frame.demand = demand;
         let download = frame.download.clone();
         while bytes + cache.iter().map(|frame| frame.bytes).sum::<usize>() > CACHE_BYTES && !cache.is_empty() {
-            let oldest = cache.iter().position(|frame| frame.is_used).unwrap_or(0);
-            cache.remove(oldest);
+            let oldest = cache.iter().position(|frame| frame.demand == Demand::Read);
+            cache.remove(oldest.unwrap_or(0));
         }
         cache.push_back(frame);
         download
@@ -178,53 +222,55 @@ impl Frames {
     /// download has succeeded.
     pub fn is_stalled(&self, shard: ShardId, base: Sequence) -> bool {
         let cache = self.cache.lock();
-        let succeeded = cache
+        let loaded = cache
             .iter()
-            .filter(|frame| matches!(frame.download.peek(), Some(Ok(_))));
-        let last_success = succeeded.map(|frame| frame.started).max();
-        cache
-            .iter()
-            .any(|frame| frame.is_stalled() && (frame.id == (shard, base) || last_success < Some(frame.wanted)))
+            .filter(|frame| matches!(frame.progress(), Progress::Loaded));
+        let last_success = loaded.map(|frame| frame.download_started).max();
+        let mut stalled = cache.iter().filter(|frame| frame.is_stalled());
+        stalled.any(|frame| frame.is(shard, base) || last_success < Some(frame.first_requested))
     }
 
     /// Returns the first outline from `sequence` on whose download has recently failed.
     pub fn first_failed(&self, shard: ShardId, sequence: Sequence) -> Option<StoredBatch> {
         let cache = self.cache.lock();
-        let failed = cache.iter().filter(|frame| {
-            frame.id.0 == shard && frame.is_used && frame.record.end() > sequence && frame.outage().is_some()
-        });
-        failed.min_by_key(|frame| frame.id).map(|frame| frame.record.clone())
+        let ahead = cache
+            .iter()
+            .filter(|frame| frame.shard == shard && frame.record.end() > sequence);
+        let failed = ahead.filter(|frame| frame.demand == Demand::Read && frame.outage().is_some());
+        failed
+            .min_by_key(|frame| frame.record.base)
+            .map(|frame| frame.record.clone())
     }
 
     /// Returns the error for a reader that stops waiting for a frame. It names the cause of the last failure, if any.
     pub fn pending_error(&self, shard: ShardId, base: Sequence) -> TierError {
         let cache = self.cache.lock();
-        let frame = cache.iter().find(|frame| frame.id == (shard, base));
+        let frame = cache.iter().rfind(|frame| frame.is(shard, base));
         frame.and_then(Cached::outage).cloned().unwrap_or(TierError::Retrying)
     }
 
     /// Returns the error of a frame that readers keep requesting in vain.
     pub(super) fn failure(&self) -> Option<TierError> {
         let cache = self.cache.lock();
-        let mut retried = cache
-            .iter()
-            .filter(|frame| frame.is_used && frame.started - frame.wanted >= STALL_TIME);
+        let read = cache.iter().filter(|frame| frame.demand == Demand::Read);
+        let mut retried = read.filter(|frame| frame.download_started - frame.first_requested >= STALL_TIME);
         retried.find_map(Cached::outage).cloned()
     }
 
     pub(super) fn free_idle(&self) {
         self.cache.lock().retain_mut(|frame| {
             // A frame's age counts from the end of its first download.
-            if frame.download.peek().is_none() && frame.error.is_none() {
-                frame.touched = Instant::now();
+            if matches!(frame.progress(), Progress::Loading(None)) {
+                frame.last_requested = Instant::now();
             }
-            frame.touched.elapsed() < CACHE_AGE_MAX
+            frame.last_requested.elapsed() < CACHE_AGE_MAX
         });
     }
 
     /// Reads and verifies a frame, bypassing the cache.
     pub(super) async fn download(&self, shard: ShardId, record: &StoredBatch) -> Result<Batches, TierError> {
-        let (store, place) = (self.store()?, outline::parse(record)?);
+        let store = self.store()?;
+        let place = outline::parse(record)?;
         let key = object_key(shard, &place.object);
         let permit = self.downloading.acquire_many(outline::expanded_bytes(record) as u32);
         let _permit = timeout(DOWNLOAD_TIMEOUT, permit)
@@ -234,20 +280,24 @@ impl Frames {
         let silence = async { while timeout(DOWNLOAD_TIMEOUT, progress.notified()).await.is_ok() {} };
         let frame = tokio::select! {
             biased;
-            frame = store.read_with_progress(&key, place.offset..place.offset + place.length, &progress) => frame,
+            frame = store.read_range(&key, place.offset..place.offset + place.length, &progress) => frame,
             () = silence => return Err(TierError::TimedOut),
         };
-        let state = if let Some(frame) = frame? {
-            let owned = record.clone();
-            let decoded = run_blocking(move || outline::decode_frame(&owned, &frame)).await;
-            if let Ok(batches) = decoded.map_err(|error| TierError::Unavailable(error.to_string()))? {
-                self.damaged.lock().remove(&(shard, record.base));
-                return Ok(batches);
+        let state = match frame? {
+            Found::Content(frame) => {
+                let owned = record.clone();
+                let decoded = run_blocking(move || outline::decode_frame(&owned, &frame)).await;
+                if let Ok(batches) = decoded.map_err(|error| TierError::Unavailable(error.to_string()))? {
+                    self.damaged.lock().remove(&(shard, record.base));
+                    return Ok(batches);
+                }
+                "damaged"
             }
-            "damaged"
-        } else {
-            store.owners().await?;
-            "missing"
+            Found::Missing => {
+                store.owners().await?;
+                "missing"
+            }
+            Found::Archived => "archived",
         };
         let object = format!("{}/{key}", store.prefix);
         let error = TierError::Lost {
@@ -269,10 +319,14 @@ impl Frames {
         shard: ShardId,
         records: Vec<(StoredBatch, Vec<u32>)>,
     ) -> Result<Vec<(StoredBatch, Vec<u32>)>, TierError> {
-        let expansions = records.into_iter().map(|(record, holes)| async move {
+        let expansions = records.into_iter().map(|(record, mut holes)| async move {
             if !outline::is_outline(&record.batch) {
                 return Ok::<_, TierError>(vec![(record, holes)]);
             }
+            // The caller's floor can be older than the outline.
+            let erased = outline::parse(&record)?.erased_below.saturating_sub(record.base.get());
+            let erased = erased.min(record.stored_count()) as u32;
+            holes.splice(..holes.partition_point(|offset| *offset < erased), 0..erased);
             if (holes.len() as u64) < record.stored_count() {
                 return Ok(outline::split_holes(&self.get(shard, &record).await?, &holes));
             }

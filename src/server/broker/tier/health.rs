@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::owners::marker_of;
 use super::{Tier, TierError};
 use crate::base::alarms::AlarmKind;
 
@@ -20,6 +19,7 @@ const FIRST_UPDATE_DELAY: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Activity {
     Check,
+    Describe,
     Upload,
     Download,
     Sweep,
@@ -34,7 +34,8 @@ pub(super) struct Failures {
 
 impl Tier {
     pub(super) async fn run_checks(&self) {
-        let (alarms, mut due) = (&self.broker.publishes.alarms, Instant::now());
+        let alarms = &self.broker.publishes.alarms;
+        let mut due = Instant::now();
         loop {
             self.frames.free_idle();
             self.report(Activity::Download, self.frames.failure());
@@ -50,22 +51,17 @@ impl Tier {
         }
     }
 
-    /// Checks that the location is present, and writes this cluster's marker if it is missing.
-    pub(super) async fn check_owners(&self) -> Result<(), TierError> {
-        let (store, alarms) = (self.frames.store()?, &self.broker.publishes.alarms);
-        let (owners, marker) = (store.owners().await?, marker_of(&self.cluster()));
-        // A node that is behind would bring back the marker from before a rescue.
-        if owners.iter().all(|owner| owner.key != marker) && self.control.catch_up().await.is_ok() {
-            store.write_marker(&marker_of(&self.cluster())).await?;
+    /// Forgets the failures of a location that is no longer used.
+    pub(super) fn clear_alarms(&self) {
+        *self.failures.lock() = Failures::default();
+        self.frames.damaged.lock().clear();
+        for kind in [
+            AlarmKind::TierUnavailable,
+            AlarmKind::TierShared,
+            AlarmKind::TierDamaged,
+        ] {
+            self.broker.publishes.alarms.clear(kind);
         }
-        if owners.iter().all(|owner| owner.key == marker) {
-            alarms.clear(AlarmKind::TierShared);
-        } else {
-            let reason = "this cluster or a copy of it was rescued, so no object is deleted; if no other copy needs the \
-                          objects, run `mainstem cluster tier claim`";
-            alarms.raise(AlarmKind::TierShared, reason);
-        }
-        Ok(())
     }
 
     /// Keeps the alarm on until the known damage has been repaired, or its messages have been deleted.
@@ -89,7 +85,8 @@ impl Tier {
     }
 
     pub(super) fn report(&self, activity: Activity, error: Option<TierError>) {
-        let (alarms, groups, now) = (&self.broker.publishes.alarms, &self.broker.groups, Instant::now());
+        let alarms = &self.broker.publishes.alarms;
+        let now = Instant::now();
         let Failures { errors, outage } = &mut *self.failures.lock();
         errors.remove(&activity);
         errors.extend(error.map(|error| (activity, error)));
@@ -97,7 +94,8 @@ impl Tier {
             *outage = None;
             return alarms.clear(AlarmKind::TierUnavailable);
         };
-        let (bytes, space) = (groups.directory().bytes(), groups.state().space());
+        let bytes = self.broker.groups.directory().bytes();
+        let space = self.broker.groups.state().space();
         let (since, bytes_before, update_at) = outage.get_or_insert((now, bytes, now));
         if now >= *update_at {
             *update_at = now

@@ -1,33 +1,47 @@
-//! Tiered storage: offloads old batches to an object store, reads them back, and deletes unused objects.
+//! Tiered storage: offloads old batches to an object store, reads them back, and maintains the objects.
 //!
 //! See `docs/internals/tiering.md`.
 
+mod describe;
 mod frames;
 mod health;
+mod inventory;
+mod jobs;
 mod owners;
+mod plan;
+mod relocate;
+mod rewrite;
 mod setup;
 mod store;
+mod stored;
 mod sweep;
 mod upload;
 mod verify;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use prost::Message as _;
+use tokio::sync::{RwLock, Semaphore};
 
 pub(crate) use self::frames::Frames;
+pub use self::stored::StoredShard;
 use crate::Broker;
+use crate::base::blocking::run_blocking;
 use crate::base::reason::{self, Reason};
 use crate::control::Control;
 use crate::control::node_calls::Responder;
 use crate::control::view::StreamView;
 use crate::error::ReadError;
-use crate::machine::GroupOutcome;
+use crate::machine::{GroupOutcome, UpdateOutcome};
 use crate::model::{Revision, ShardId};
 use crate::raft::transport::PeerMethod;
 use crate::raft::{Applied, Group, ShardHandle};
+use crate::read::reader::{damaged, storage};
+use crate::storage::StateDb;
 use crate::wire::internal::{self as pb, tier_call::Op};
 use crate::wire::outline::FormatError;
 
@@ -77,8 +91,11 @@ impl From<FormatError> for TierError {
     }
 }
 
-fn object_key(shard: ShardId, name: &str) -> String {
-    format!("{}/{name}", shard.get())
+/// Reads a shard's record. Blocks on the disk.
+fn shard_record(state: &StateDb, shard: ShardId) -> Result<pb::ShardRecord, ReadError> {
+    let found = state.shard_record(shard).map_err(storage)?;
+    let (_, record) = found.ok_or(ReadError::ReplicaUnavailable)?;
+    pb::ShardRecord::decode(record).map_err(damaged)
 }
 
 /// The shards that may have objects, in ascending order, each with its stream and its index in that stream.
@@ -92,34 +109,76 @@ pub struct Tier {
     shards: Mutex<(Revision, Shards)>,
     /// One permit for each segment in memory.
     segments: Arc<Semaphore>,
+    /// Shared from the moment that an upload reads its settings until its command has ended.
+    uploads: RwLock<()>,
     failures: Mutex<health::Failures>,
+    described: Mutex<BTreeMap<ShardId, describe::Described>>,
+    jobs: Mutex<BTreeMap<ShardId, jobs::Job>>,
+    this: std::sync::Weak<Self>,
 }
 
 impl Tier {
     /// Starts the tasks, which sleep until the cluster has a tier.
     pub fn start(broker: Arc<Broker>, control: Arc<Control>) -> Arc<Self> {
-        let tier = Arc::new(Self {
+        let tier = Arc::new_cyclic(|this| Self {
             frames: broker.replicas.frames.clone(),
             broker,
             control,
             shards: Mutex::new((Revision::new(0), Shards::default())),
             segments: Arc::new(Semaphore::new(upload::SEGMENTS_MAX)),
+            uploads: RwLock::default(),
             failures: Mutex::default(),
+            described: Mutex::default(),
+            jobs: Mutex::default(),
+            this: this.clone(),
         });
         tier.control.node_calls().serve(&tier);
-        let (this, token) = (tier.clone(), tier.broker.tasks.token());
+        let this = tier.clone();
+        let token = tier.broker.tasks.token();
         tier.broker.tasks.spawn_vital("tier", async move {
             token.run_until_cancelled(Box::pin(this.run())).await;
         });
         tier
     }
 
+    /// Starts again whenever the location changes.
     async fn run(&self) {
         let mut changes = self.broker.view.watch();
-        while self.cluster().tier.is_none() {
-            let _ = changes.changed().await;
+        loop {
+            let location = self.settings().location;
+            let work = async {
+                if location.is_empty() {
+                    std::future::pending::<()>().await;
+                }
+                tokio::join!(
+                    self.run_uploads(),
+                    self.run_descriptions(),
+                    self.run_sweeps(),
+                    self.run_checks()
+                )
+            };
+            let changed = async {
+                while self.settings().location == location {
+                    let _ = changes.changed().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = changed => {}
+                _ = work => {}
+            }
+            self.described.lock().clear();
+            self.clear_alarms();
         }
-        tokio::join!(self.run_uploads(), self.run_sweeps(), self.run_checks());
+    }
+
+    fn settings(&self) -> pb::TierRecord {
+        self.cluster().tier.unwrap_or_default()
+    }
+
+    /// Returns whether all nodes understand descriptions and generations.
+    fn has_recovery(&self) -> bool {
+        Feature::TierRecovery.is_active(self.broker.view.feature_level())
     }
 
     fn cluster(&self) -> pb::ClusterRecord {
@@ -127,7 +186,8 @@ impl Tier {
     }
 
     fn shards(&self) -> Shards {
-        let (revision, mut known) = (*self.broker.view.watch().borrow(), self.shards.lock());
+        let revision = *self.broker.view.watch().borrow();
+        let mut known = self.shards.lock();
         if known.0 != revision {
             let mut shards = Vec::new();
             for stream in self.broker.view.all_streams().iter().filter(|stream| stream.uses_tier) {
@@ -149,6 +209,31 @@ impl Tier {
         let handle = self.broker.groups.directory().get(shard)?;
         let group = self.broker.groups.get(handle.group())?;
         (handle.target().is_none() && group.has_quorum(QUORUM_SILENCE_LIMIT)).then_some((handle, group))
+    }
+
+    /// Like [`led`](Self::led), after a read barrier.
+    async fn confirm_led(&self, shard: ShardId) -> Result<(Arc<ShardHandle>, Group), ReadError> {
+        let (handle, group) = self.led(shard).ok_or(ReadError::ReplicaUnavailable)?;
+        match tokio::time::timeout(APPLY_TIMEOUT, group.read_barrier()).await {
+            Ok(Ok(_)) if !handle.positions().removed => Ok((handle, group)),
+            Ok(_) | Err(_) => Err(ReadError::ReplicaUnavailable),
+        }
+    }
+
+    /// Runs a long read on a blocking thread. Scans and compression would otherwise look like a stalled disk.
+    async fn scan<T: Send + 'static>(
+        &self,
+        group: &Group,
+        read: impl FnOnce(&StateDb) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let state = self.broker.groups.state().clone();
+        let read = run_blocking(move || read(&state));
+        self.broker.groups.await_disk(group.id, read).await?.map_err(damaged)?
+    }
+
+    /// Proposes a command, and returns whether the shard has applied it.
+    async fn adopt(&self, group: &Group, op: pb::group_command::Op) -> Result<bool, ReadError> {
+        Ok(self.propose(group, op).await? == GroupOutcome::Updated(UpdateOutcome::Applied))
     }
 
     async fn propose(&self, group: &Group, op: pb::group_command::Op) -> Result<GroupOutcome, ReadError> {
@@ -183,14 +268,22 @@ impl Responder for Tier {
     type Response = pb::TierReply;
 
     async fn respond(&self, call: pb::TierCall) -> pb::TierReply {
+        let mut is_running = false;
         let result = match call.op {
+            Some(Op::FinishUploads(_)) => Box::pin(self.finish_uploads()).await,
+            Some(Op::Job(job)) => Box::pin(self.serve_job(job)).await.map(|is_done| is_running = !is_done),
             Some(Op::Probe(probe)) => Box::pin(self.serve_probe(probe)).await.map_err(Into::into),
             Some(Op::ConfirmLoss(frame)) => Box::pin(self.confirm_loss(frame)).await,
             Some(Op::Drop(frame)) => self.drop_frame(frame).await,
             None => Err(ReadError::BadRequest("the node does not support this call".into())),
         };
         pb::TierReply {
+            is_permanent: matches!(
+                result,
+                Err(ReadError::Tier(TierError::Invalid(_) | TierError::Lost { .. }))
+            ),
             error: result.err().map(|error| error.to_string()),
+            is_running,
         }
     }
 }

@@ -1,233 +1,413 @@
-//! Deletes the objects that are provably no longer needed.
+//! Compares a shard's objects with its outlines. It reports the missing objects, deletes those that are provably no longer
+//! needed, and rewrites the sparse and the small ones.
 //!
 //! A sweep first writes a mark beside an unused object. A later sweep deletes the object if it is still unused, and the mark
 //! is old enough by the store's clock. The delay therefore survives restarts and changes of leader.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use mainstem_objects::Entry;
 use mainstem_objects::directory::unfinished_key;
 use tokio::time::Instant;
 
 use super::health::Activity;
+use super::inventory::{Inventory, Object};
 use super::owners::marker_of;
-use super::store::Store;
-use super::{APPLY_TIMEOUT, Tier, TierError, object_key};
+use super::plan::{is_adoptable, rewrites};
+use super::rewrite::Rewritten;
+use super::store::{CONCURRENT_REQUESTS_MAX, Store};
+use super::{Tier, TierError};
+use crate::base::alarms::AlarmKind;
 use crate::control::Origin;
-use crate::machine::port::ShardView as _;
-use crate::model::{Sequence, ShardId};
+use crate::error::ReadError;
+use crate::model::ShardId;
+use crate::raft::Group;
+use crate::storage::StateDb;
 use crate::wire::internal as pb;
-use crate::wire::outline::{self, Segment};
+use crate::wire::outline::description::{description_key, seal, state_key};
+use crate::wire::outline::{SegmentName, object_key};
 
 const MARK_SUFFIX: &str = ".unused";
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 const RETRY_DELAY: Duration = Duration::from_secs(20);
-const CONCURRENT_REQUESTS_MAX: usize = 16;
+/// A shard starts no further rewrite after this time, so that the others get their turn.
+const TURN_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum number of deleted shards in one sweep, and thus in one log entry.
 const DELETED_SHARDS_MAX: usize = 1_024;
 
-/// Segments by name, which is also the order of their first sequences.
-type Segments = BTreeMap<String, Range<u64>>;
+/// When a sweep is due.
+#[derive(Clone, Copy)]
+struct Schedule {
+    last: Instant,
+    interval_max: Duration,
+}
 
-/// Returns the segments that no retained outline names, and that no command can adopt. Both conditions are permanent, so an
-/// older state of the shard yields only fewer segments. `object_at` returns the object in the outline of a sequence.
-fn unused(
-    segments: &Segments,
-    floor: u64,
-    offloaded: pb::Offloaded,
-    object_at: impl Fn(u64) -> Option<String>,
-) -> BTreeSet<String> {
-    let (mut found, mut covered, mut rest) = (BTreeSet::new(), 0, segments.iter().peekable());
-    while let Some((name, sequences)) = rest.next() {
-        // Only a segment that overlaps another one can have been superseded, which saves reading most outlines.
-        let overlaps = sequences.start < covered || rest.peek().is_some_and(|(_, next)| next.start < sequences.end);
-        covered = covered.max(sequences.end);
-        let is_superseded = || object_at(sequences.start.max(offloaded.first)).is_some_and(|adopted| adopted != *name);
-        if sequences.end <= floor.max(offloaded.first)
-            || (sequences.start < offloaded.end && overlaps && is_superseded())
-        {
-            found.insert(name.clone());
-        }
+impl Schedule {
+    fn after(interval_max: Duration) -> Self {
+        let last = Instant::now();
+        Self { last, interval_max }
     }
-    found
+
+    fn is_due(&self, delete_after: Duration) -> bool {
+        self.last.elapsed() >= self.interval_max.min(delete_after / 4)
+    }
+}
+
+/// The outcome of a shard's sweep.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Swept {
+    Done,
+    /// Objects were rewritten, or remain to be.
+    Changed,
+    /// Deleted messages may remain in the store, because an object is missing or damaged.
+    Blocked,
+}
+
+/// Which objects a sweep may change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// None, because another copy of the cluster may need them.
+    Shared,
+    /// None, because the tier is moving.
+    Moving,
+    /// Those that the tier's delay allows.
+    Usual,
+    /// All that were written before this generation, without a delay.
+    Erase { generation: u64 },
+}
+
+/// A shard's objects. Other names in its folder are ignored.
+#[derive(Default)]
+struct Listing {
+    /// The segments, and the times of their marks, by the segment's name.
+    segments: BTreeMap<String, (SegmentName, Entry)>,
+    marks: BTreeMap<String, i64>,
+    temporary: Vec<(SegmentName, Entry)>,
+}
+
+impl Listing {
+    fn of(entries: Vec<Entry>) -> Self {
+        let mut listing = Self::default();
+        for entry in entries {
+            let file = entry.key.split_once('/').unwrap_or_default().1;
+            let written = unfinished_key(file).unwrap_or(file);
+            let segment = written.strip_suffix(MARK_SUFFIX).unwrap_or(written);
+            match SegmentName::parse(segment) {
+                Some(name) if written != file => listing.temporary.push((name, entry)),
+                Some(name) if segment != file => listing.marks.extend([(name.to_string(), entry.modified_ms)]),
+                Some(name) => listing.segments.extend([(name.to_string(), (name, entry))]),
+                None => {}
+            }
+        }
+        listing
+    }
+
+    /// Returns the segments that may have the only copy of messages of the `missing` objects, which are in order.
+    fn overlapping(&self, missing: &[&Object]) -> Vec<&SegmentName> {
+        let overlaps = |name: &&SegmentName| {
+            let next = missing.partition_point(|object| object.adopted.end <= name.sequences.start);
+            missing
+                .get(next)
+                .is_some_and(|object| object.first_retained < name.sequences.end)
+        };
+        self.segments.values().map(|(name, _)| name).filter(overlaps).collect()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.segments.is_empty() && self.marks.is_empty() && self.temporary.is_empty()
+    }
+}
+
+/// Returns the failure of the store, if that is the cause. Anything else is retried silently.
+fn store_failure(error: ReadError) -> Option<TierError> {
+    if let ReadError::Tier(error) = error {
+        return Some(error);
+    }
+    tracing::debug!(%error, "cannot sweep a shard; will retry");
+    None
 }
 
 impl Tier {
     pub(super) async fn run_sweeps(&self) {
         // The first sweep is early, so that frequent restarts do not prevent all sweeps.
-        let (mut last, mut interval_max) = (Instant::now(), RETRY_DELAY);
+        let mut of_deleted = Schedule::after(RETRY_DELAY);
+        let mut of_shards = BTreeMap::<ShardId, Schedule>::new();
+        let mut basis = (String::new(), false);
         loop {
             tokio::time::sleep(INTERVAL_MIN).await;
-            let delay = Duration::from_micros(self.cluster().tier.unwrap_or_default().delete_after_us);
-            if last.elapsed() >= interval_max.min(delay / 4) && self.control.catch_up().await.is_ok() {
-                let error = Box::pin(self.sweep()).await.err();
-                (last, interval_max) = (Instant::now(), if error.is_some() { RETRY_DELAY } else { INTERVAL_MAX });
-                self.report(Activity::Sweep, error);
+            // The stored states are outdated after a move or a claim.
+            let is_shared = self.broker.publishes.alarms.is_on(AlarmKind::TierShared);
+            if std::mem::replace(&mut basis, (self.settings().location, is_shared)) != basis {
+                of_shards.clear();
             }
+            let shards = self.shards();
+            let led = shards
+                .iter()
+                .map(|(shard, ..)| *shard)
+                .filter(|shard| self.led(*shard).is_some());
+            let known = |shard| of_shards.get(&shard).copied().unwrap_or(Schedule::after(RETRY_DELAY));
+            of_shards = led.map(|shard| (shard, known(shard))).collect();
+            let delay = Duration::from_micros(self.settings().delete_after_us);
+            let is_due = of_shards
+                .values()
+                .chain([&of_deleted])
+                .any(|schedule| schedule.is_due(delay));
+            if !is_due || self.control.catch_up().await.is_err() {
+                continue;
+            }
+            let sweep = self.begin_sweep().await;
+            let mut failure = sweep.as_ref().err().cloned();
+            for (shard, schedule) in of_shards.iter_mut().filter(|(_, schedule)| schedule.is_due(delay)) {
+                let swept = match &sweep {
+                    Ok(sweep) => Box::pin(sweep.shard(*shard)).await.map_err(store_failure),
+                    Err(_) => Err(None),
+                };
+                *schedule = Schedule::after(match &swept {
+                    Ok(Swept::Done | Swept::Blocked) => INTERVAL_MAX,
+                    Ok(Swept::Changed) | Err(_) => RETRY_DELAY,
+                });
+                failure = failure.or(swept.err().flatten());
+            }
+            if of_deleted.is_due(delay) {
+                if let Ok(sweep) = &sweep {
+                    failure = failure.or(Box::pin(sweep.deleted_shards()).await.err());
+                }
+                of_deleted = Schedule::after(if failure.is_some() { RETRY_DELAY } else { INTERVAL_MAX });
+            }
+            self.report(Activity::Sweep, failure);
         }
     }
 
-    async fn sweep(&self) -> Result<(), TierError> {
-        let (store, cluster) = (self.frames.store()?, self.cluster());
-        let (marker, tier) = (marker_of(&cluster), cluster.tier.unwrap_or_default());
-        self.check_owners().await?;
+    pub(super) async fn begin_sweep(&self) -> Result<Sweep<'_>, TierError> {
+        let store = self.frames.store()?;
+        let settings = self.settings();
+        let is_sole = self.check_owners().await?;
         // This reads the store's clock.
+        let marker = self.own_marker().await?;
         store.write_marker(&marker).await?;
-        let Some(now_ms) = store.sole_owner_ms(&marker).await? else {
-            return Ok(());
+        let now_ms = store.owners().await?.written_ms(&marker).unwrap_or(0);
+        let scope = if !is_sole {
+            Scope::Shared
+        } else if !settings.next_location.is_empty() {
+            Scope::Moving
+        } else {
+            Scope::Usual
         };
-        let sweep = Sweep {
+        Ok(Sweep {
             tier: self,
-            store: &store,
-            marker,
-            deadline_ms: now_ms.saturating_sub_unsigned(tier.delete_after_us / 1_000),
-        };
-        let (mut result, mut update) = (Ok(()), pb::UpdateTier::default());
-        for (shard, ..) in self.shards().iter() {
-            if self.led(*shard).is_some() {
-                result = result.and(sweep.shard(*shard, false).await.map(drop));
-            }
-        }
-        for shard in tier.deleted_shards {
-            if self.control.leads_meta()
-                && update.swept_shards.len() < DELETED_SHARDS_MAX
-                && sweep.shard(ShardId::new(shard), true).await?
-            {
-                update.swept_shards.push(shard);
-            }
-        }
-        if !update.swept_shards.is_empty() {
-            // If this fails, the next sweep finds the shards empty again.
-            let _ = self
-                .control
-                .streams()
-                .change_cluster(pb::meta_command::Op::UpdateTier(update), Origin::default())
-                .await;
-        }
-        result
-    }
-
-    /// Returns `None` if this node cannot confirm that it leads the shard.
-    async fn find_unused(&self, shard: ShardId, segments: Segments) -> Option<BTreeSet<String>> {
-        let (handle, group) = self.led(shard)?;
-        tokio::time::timeout(APPLY_TIMEOUT, group.read_barrier())
-            .await
-            .ok()?
-            .ok()?;
-        let (at, state) = (handle.positions(), self.broker.groups.state().clone());
-        let object_at = move |sequence| {
-            let record = state.batch_at_or_before(shard, Sequence::new(sequence)).ok()??;
-            let object = outline::parse(&record).ok()?.object;
-            // After the loss of an outline, any of the candidates may be the only copy.
-            (sequence < record.end().get() && !object.is_empty()).then_some(object)
-        };
-        let find = move || unused(&segments, at.floor.get(), at.offloaded, object_at);
-        self.broker
-            .groups
-            .read_disk(group.id, find)
-            .await
-            .ok()
-            .filter(|_| !at.removed)
+            store,
+            scope,
+            deadline_ms: now_ms.saturating_sub_unsigned(settings.delete_after_us / 1_000),
+        })
     }
 }
 
-struct Sweep<'a> {
+pub(super) struct Sweep<'a> {
     tier: &'a Tier,
-    store: &'a Store,
-    marker: String,
-    /// Objects that were marked before this time are deleted.
+    store: Arc<Store>,
+    pub scope: Scope,
+    /// Objects that were marked before this time are deleted. Those that were written before it lose their deleted messages.
     deadline_ms: i64,
 }
 
 impl Sweep<'_> {
-    /// Sweeps a shard's objects, and ignores all other names. Returns whether the shard had no objects.
-    async fn shard(&self, shard: ShardId, is_deleted: bool) -> Result<bool, TierError> {
-        let (mut segments, mut marks, mut temporary) = (Segments::new(), BTreeMap::new(), BTreeMap::new());
-        for entry in self.store.list(&shard.get().to_string()).await? {
-            let name = entry.key.split_once('/').unwrap_or_default().1;
-            let written = unfinished_key(name).unwrap_or(name);
-            let segment = written.strip_suffix(MARK_SUFFIX).unwrap_or(written);
-            match Segment::sequences(segment) {
-                Some(_) if written != name => temporary.extend([(entry.key.clone(), entry.modified_ms)]),
-                Some(_) if segment != name => marks.extend([(segment.to_owned(), entry.modified_ms)]),
-                Some(sequences) => segments.extend([(name.to_owned(), sequences)]),
-                None => {}
+    /// Sweeps a shard that this node leads.
+    pub async fn shard(&self, shard: ShardId) -> Result<Swept, ReadError> {
+        let tier = self.tier;
+        let time_us = tier.broker.clock.now_us();
+        let (handle, group) = tier.confirm_led(shard).await?;
+        // Every object that this state names is in the later listing.
+        let at = handle.positions();
+        let listing = Listing::of(self.store.list(&shard.get().to_string()).await?);
+        let stored_bytes = listing.segments.values().map(|(_, entry)| entry.bytes).sum();
+        handle.set_stored_bytes(stored_bytes);
+        let read = move |state: &StateDb| {
+            let inventory = Inventory { state, shard, at };
+            // The state is read last, so that it explains why any other object is unused.
+            Ok((inventory.objects()?, inventory.swept_state()?))
+        };
+        let (objects, state) = tier.scan(&group, read).await?;
+        // A replica that was replaced during the scan may have looked empty.
+        if !tier.led(shard).is_some_and(|(now, _)| Arc::ptr_eq(&now, &handle)) {
+            return Err(ReadError::ReplicaUnavailable);
+        }
+        let is_missing = |object: &&Object| !listing.segments.contains_key(&object.name.to_string());
+        let missing = Vec::from_iter(objects.iter().filter(is_missing));
+        let substitutes = listing.overlapping(&missing);
+        for object in missing.iter().take(CONCURRENT_REQUESTS_MAX) {
+            tier.find_damage(shard, object.first_retained..object.first_retained + 1)
+                .await?;
+        }
+        if self.scope != Scope::Shared && tier.has_recovery() {
+            let stream = tier.broker.view.stream_of(shard);
+            let is_mirror = stream.is_some_and(|stream| stream.written_elsewhere().is_some());
+            let mut state = pb::SweptState {
+                // A mirror can lag by any time.
+                time_us: if is_mirror { 0 } else { time_us },
+                stored_bytes,
+                generation: at.offloaded.generation,
+                ..state
+            };
+            state.set_needed(
+                objects
+                    .iter()
+                    .map(|object| &object.name)
+                    .chain(substitutes.iter().copied()),
+            );
+            self.store.write_verified(&state_key(shard), seal(&state)).await?;
+            // The description is written again, in case it was lost or damaged.
+            tier.described.lock().remove(&shard);
+        }
+        if matches!(self.scope, Scope::Shared | Scope::Moving) {
+            return Ok(Swept::Done);
+        }
+        let mut needed = BTreeSet::from_iter(objects.iter().map(|object| object.name.to_string()));
+        let is_adoptable = |name: &SegmentName| is_adoptable(name, at.floor.get(), at.offloaded);
+        let has_substitutes = substitutes.iter().any(|name| !needed.contains(&name.to_string()));
+        needed.extend(substitutes.iter().map(ToString::to_string));
+        let is_unused = |name: &SegmentName| !needed.contains(&name.to_string()) && !is_adoptable(name);
+        let deleted_bytes = self.remove_unused(shard, &listing, is_unused).await?;
+        handle.set_stored_bytes(handle.stored_bytes().saturating_sub(deleted_bytes));
+        if !tier.has_recovery() {
+            return Ok(Swept::Done);
+        }
+        // Another copy of the cluster has written it. Each fence advances the generation by one.
+        let is_ahead =
+            |(name, _): &(SegmentName, Entry)| is_adoptable(name) && name.generation > at.offloaded.generation;
+        if matches!(self.scope, Scope::Erase { .. }) && listing.segments.values().any(is_ahead) {
+            tier.fence(&group, shard).await?;
+            return Ok(Swept::Changed);
+        }
+        let mut segments = listing.segments.values();
+        let has_abandoned = segments.any(|(name, entry)| is_adoptable(name) && entry.modified_ms < self.deadline_ms);
+        if has_abandoned && handle.waiting_bytes() == 0 {
+            tier.fence(&group, shard).await?;
+        }
+        Ok(match self.rewrite(&group, shard, &objects, &listing).await? {
+            Swept::Done if has_substitutes => Swept::Blocked,
+            swept @ (Swept::Done | Swept::Changed | Swept::Blocked) => swept,
+        })
+    }
+
+    async fn rewrite(
+        &self,
+        group: &Group,
+        shard: ShardId,
+        objects: &[Object],
+        listing: &Listing,
+    ) -> Result<Swept, ReadError> {
+        let is_overdue = |object: &Object| {
+            let found = listing.segments.get(&object.name.to_string());
+            found.is_some_and(|(_, entry)| entry.modified_ms < self.deadline_ms)
+        };
+        let planned = match self.scope {
+            Scope::Erase { generation } => {
+                let is_due = |object: &Object| object.name.generation < generation && object.has_deleted();
+                Vec::from_iter(
+                    (0..objects.len())
+                        .filter(|at| is_due(&objects[*at]))
+                        .map(|at| at..at + 1),
+                )
+            }
+            Scope::Shared | Scope::Moving | Scope::Usual => rewrites(objects, is_overdue),
+        };
+        let started = Instant::now();
+        let mut swept = Swept::Done;
+        let mut planned = std::collections::VecDeque::from(planned);
+        while let Some(run) = planned.pop_front() {
+            if started.elapsed() >= TURN_LIMIT {
+                return Ok(Swept::Changed);
+            }
+            match Box::pin(self.tier.rewrite(group, shard, &objects[run.clone()])).await? {
+                Rewritten::Adopted | Rewritten::Stale => swept = Swept::Changed,
+                // One lost object must not keep the deleted messages of its neighbours in the store.
+                Rewritten::Unreadable if run.len() > 1 => {
+                    planned.extend(run.filter(|at| objects[*at].has_deleted()).map(|at| at..at + 1));
+                }
+                Rewritten::Unreadable if swept == Swept::Done => swept = Swept::Blocked,
+                Rewritten::Unreadable => {}
             }
         }
-        if segments.is_empty() && marks.is_empty() && temporary.is_empty() {
-            return Ok(true);
+        Ok(swept)
+    }
+
+    /// Sweeps the shards that have tombstones, if this node leads the catalog.
+    async fn deleted_shards(&self) -> Result<(), TierError> {
+        let control = &self.tier.control;
+        let mut update = pb::UpdateTier::default();
+        let mut result = Ok(());
+        for shard in self.tier.settings().deleted_shards {
+            if self.scope != Scope::Usual || !control.leads_meta() || update.swept_shards.len() == DELETED_SHARDS_MAX {
+                break;
+            }
+            match self.deleted_shard(ShardId::new(shard)).await {
+                Ok(true) => update.swept_shards.push(shard),
+                Ok(false) => {}
+                Err(error) => result = Err(error),
+            }
         }
-        let found = if is_deleted {
-            Some(segments.into_keys().collect())
+        if !update.swept_shards.is_empty() {
+            // If this fails, the next sweep finds the shards empty again.
+            let op = pb::meta_command::Op::UpdateTier(update);
+            let _ = control.streams().change_cluster(op, Origin::default()).await;
+        }
+        result
+    }
+
+    /// Returns whether the shard has no objects left.
+    async fn deleted_shard(&self, shard: ShardId) -> Result<bool, TierError> {
+        let listing = Listing::of(self.store.list(&shard.get().to_string()).await?);
+        if listing.is_empty() {
+            self.store
+                .delete_all(&[state_key(shard), description_key(shard)])
+                .await?;
         } else {
-            self.tier.find_unused(shard, segments).await
-        };
-        let Some(found): Option<BTreeSet<String>> = found else {
-            return Ok(false);
-        };
+            self.remove_unused(shard, &listing, |_| true).await?;
+        }
+        Ok(listing.is_empty())
+    }
+
+    /// Marks or deletes the unused segments. Returns the size of the deleted ones.
+    async fn remove_unused(
+        &self,
+        shard: ShardId,
+        listing: &Listing,
+        is_unused: impl Fn(&SegmentName) -> bool,
+    ) -> Result<u64, TierError> {
+        let is_urgent = |name: &SegmentName| matches!(self.scope, Scope::Erase { .. }) && is_unused(name);
         let mark_of = |name: &str| object_key(shard, name) + MARK_SUFFIX;
-        temporary.retain(|_, written_ms| *written_ms < self.deadline_ms);
-        let (mut new_marks, mut garbage) = (Vec::new(), Vec::from_iter(temporary.into_keys()));
-        for name in found {
-            match marks.remove(&name) {
-                None => new_marks.push(mark_of(&name)),
-                Some(marked_ms) if marked_ms < self.deadline_ms => {
-                    garbage.extend([object_key(shard, &name), mark_of(&name)])
-                }
-                Some(_) => {}
+        let temporary = listing.temporary.iter();
+        let temporary = temporary.filter(|(name, entry)| entry.modified_ms < self.deadline_ms || is_urgent(name));
+        let mut garbage = Vec::from_iter(temporary.map(|(_, entry)| entry.key.clone()));
+        let mut new_marks = Vec::new();
+        let mut marks = listing.marks.clone();
+        let mut deleted_bytes = 0;
+        for (text, (name, entry)) in listing.segments.iter().filter(|(_, (name, _))| is_unused(name)) {
+            let marked_ms = marks.remove(text);
+            if is_urgent(name) || marked_ms.is_some_and(|marked_ms| marked_ms < self.deadline_ms) {
+                garbage.extend([entry.key.clone(), mark_of(text)]);
+                deleted_bytes += entry.bytes;
+            } else if marked_ms.is_none() {
+                new_marks.push(mark_of(text));
             }
         }
         // The remaining marks have no object, or are from before a rescue that made their objects needed again.
         garbage.extend(marks.keys().map(|name| mark_of(name)));
         for keys in new_marks.chunks(CONCURRENT_REQUESTS_MAX) {
-            try_join_all(Vec::from_iter(
-                keys.iter().map(|key| self.store.write(key, Bytes::new())),
-            ))
-            .await?;
+            let writes = keys.iter().map(|key| self.store.write(key, Bytes::new()));
+            try_join_all(Vec::from_iter(writes)).await?;
         }
         for keys in garbage.chunks(CONCURRENT_REQUESTS_MAX) {
-            if self.store.sole_owner_ms(&self.marker).await?.is_none() {
-                break;
+            if !self.store.owners().await?.are_only(&marker_of(&self.tier.cluster())) {
+                return Ok(0);
             }
-            try_join_all(Vec::from_iter(keys.iter().map(|key| self.store.delete(key)))).await?;
+            self.store.delete_all(keys).await?;
         }
-        Ok(false)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_trimmed_and_superseded_segments_are_unused() {
-        let segments = [
-            ("a trimmed", 1..10),
-            ("b adopted", 10..20),
-            ("c superseded", 10..25),
-            ("d adopted", 20..30),
-            ("e proposed", 30..40),
-            ("f proposed", 30..45),
-        ];
-        let segments = Segments::from(segments.map(|(name, sequences)| (name.to_owned(), sequences)));
-        let offloaded = pb::Offloaded {
-            first: 12,
-            end: 30,
-            bytes: 1,
-        };
-        let adopted = |sequence| Some(if sequence < 20 { "b adopted" } else { "d adopted" }.to_owned());
-        assert_eq!(
-            Vec::from_iter(unused(&segments, 15, offloaded, adopted)),
-            ["a trimmed", "c superseded"]
-        );
-        // An unreadable outline proves nothing.
-        assert_eq!(
-            Vec::from_iter(unused(&segments, 15, offloaded, |_| None)),
-            ["a trimmed"]
-        );
+        Ok(deleted_bytes)
     }
 }

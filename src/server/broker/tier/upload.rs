@@ -6,22 +6,19 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::health::Activity;
-use super::{Tier, TierError, object_key};
-use crate::base::blocking::run_blocking;
+use super::{Tier, TierError, shard_record};
 use crate::control::view::StreamView;
 use crate::error::ReadError;
-use crate::machine::{GroupOutcome, UpdateOutcome};
 use crate::model::{Sequence, ShardId, TimeUs};
 use crate::raft::{Group, ShardHandle};
 use crate::read::reader::{FILL_BYTES, damaged, storage};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
-use crate::wire::outline::{SEGMENT_BYTES, Segment, SegmentBuilder};
+use crate::wire::outline::{SEGMENT_BYTES, Segment, SegmentBuilder, object_key};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// An age limit is checked this many times per its duration.
@@ -85,28 +82,25 @@ struct Due {
     bytes: u64,
     /// Whether the messages should not wait for more.
     is_ready: bool,
+    /// Whether retention has trimmed all offloaded messages, so that the next segment need not continue the last one.
+    is_discontinuous: bool,
     losses: u64,
+    generation: u64,
 }
 
 impl Due {
     fn read(state: &StateDb, shard: ShardId, stream: &StreamView, now_us: u64) -> Result<Self, ReadError> {
-        let (_, record) = state
-            .shard_record(shard)
-            .map_err(storage)?
-            .ok_or(ReadError::ReplicaUnavailable)?;
-        let record = pb::ShardRecord::decode(record).map_err(damaged)?;
+        let record = shard_record(state, shard)?;
         let offloaded = record.offloaded.unwrap_or_default();
-        let (next, tail) = (
-            Sequence::new(record.floor.max(offloaded.end)),
-            Sequence::new(record.tail),
-        );
+        let next = Sequence::new(record.floor.max(offloaded.end));
+        let tail = Sequence::new(record.tail);
         let local = if next < tail {
             record.bytes.saturating_sub(offloaded.bytes)
         } else {
             0
         };
         let older_than = |age_us: Option<u64>| {
-            let Some(age_us) = age_us.filter(|_| next < tail) else {
+            let (Some(age_us), true) = (age_us, next < tail) else {
                 return Ok(next);
             };
             let first = state.first_batch_at_time(shard, TimeUs::new(now_us.saturating_sub(age_us)));
@@ -114,8 +108,10 @@ impl Due {
                 .map(|first| first.map_or(tail, |batch| batch.base).clamp(next, tail))
                 .map_err(storage)
         };
-        let (age_us, limit) = (stream.spec.local_age_us, stream.spec.local_bytes.unwrap_or(u64::MAX));
-        let (aged, excess) = (older_than(age_us)?, local.saturating_sub(limit));
+        let age_us = stream.spec.local_age_us;
+        let limit = stream.spec.local_bytes.unwrap_or(u64::MAX);
+        let aged = older_than(age_us)?;
+        let excess = local.saturating_sub(limit);
         let bytes = excess.max((local as f64 * aged.since(next) as f64 / tail.since(next).max(1) as f64) as u64);
         let is_overdue = aged > next && older_than(age_us.map(|us| us.saturating_add(us.min(LINGER_MAX_US))))? > next;
         let is_ready = bytes >= SEGMENT_BYTES as u64 || excess >= limit.max(1) || is_overdue;
@@ -127,13 +123,18 @@ impl Due {
             excess,
             bytes,
             is_ready,
+            is_discontinuous: record.floor > offloaded.end,
             losses,
+            generation: offloaded.upload_generation,
         })
     }
 
     /// Builds the next segment, and returns it with the rest of the due messages. Blocks on the disk.
     fn take_segment(mut self, state: &StateDb) -> Result<Option<(Segment, Self)>, ReadError> {
-        let (mut builder, mut batches) = (SegmentBuilder::default(), Vec::new().into_iter());
+        let mut builder = SegmentBuilder::new(self.generation);
+        let mut batches = Vec::new().into_iter();
+        let record = shard_record(state, self.shard)?;
+        let has_holes = record.messages < record.tail - record.floor;
         while !builder.is_full() && (self.next < self.aged || self.excess > 0) {
             if batches.as_slice().is_empty() {
                 batches = state
@@ -145,8 +146,16 @@ impl Due {
             let Some(batch) = batches.next().filter(|batch| batch.base <= self.next) else {
                 break;
             };
-            let is_partly_trimmed = batch.base < std::mem::replace(&mut self.next, batch.end());
-            self.excess = self.excess.saturating_sub(builder.push(batch).map_err(damaged)?);
+            let holes = if has_holes {
+                state.deleted_offsets(self.shard, batch.base).map_err(damaged)?
+            } else {
+                Some(Vec::new())
+            };
+            let Some(holes) = holes else { break };
+            let floor = std::mem::replace(&mut self.next, batch.end());
+            let is_partly_trimmed = batch.base < floor;
+            let bytes = builder.push(batch, holes, floor).map_err(damaged)?;
+            self.excess = self.excess.saturating_sub(bytes);
             if is_partly_trimmed {
                 // This frame will stay local.
                 builder.end_frame().map_err(damaged)?;
@@ -159,8 +168,10 @@ impl Due {
 impl Tier {
     /// Schedules each shard separately, so that a hung request delays no other shard.
     pub(super) async fn run_uploads(&self) {
-        let (mut turns, mut running) = (BTreeMap::<ShardId, Turn>::new(), FuturesUnordered::new());
-        let (mut queue, mut tick) = (VecDeque::new(), tokio::time::interval(CHECK_INTERVAL));
+        let mut turns = BTreeMap::<ShardId, Turn>::new();
+        let mut running = FuturesUnordered::new();
+        let mut queue = VecDeque::new();
+        let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -191,7 +202,8 @@ impl Tier {
 
     /// Returns whether a shard needs a turn, and updates its waiting bytes as far as that needs no disk read.
     fn is_due(&self, shard: ShardId, stream: &StreamView, turn: &mut Turn) -> bool {
-        let (led, spec) = (self.led(shard), &stream.spec);
+        let led = self.led(shard);
+        let spec = &stream.spec;
         let excess = |handle: &ShardHandle| {
             handle
                 .positions()
@@ -221,6 +233,7 @@ impl Tier {
 
     /// Gives a shard its turn. Returns whether it has made progress, and has more to offload.
     async fn offload(&self, shard: ShardId) -> Result<bool, ReadError> {
+        let _uploading = self.uploads.read().await;
         let Some(((shard, group), stream)) = self.led(shard).zip(self.broker.view.stream_of(shard)) else {
             return Ok(false);
         };
@@ -229,19 +242,24 @@ impl Tier {
             return Ok(false);
         }
         self.check_owners().await?;
+        // Without a current floor, a recovery would take the trimmed messages for lost.
+        let floor = if due.is_discontinuous { due.next.get() } else { 0 };
+        self.describe(due.shard, &stream, floor).await?;
+        // The turn ends early if other work is waiting for the current uploads.
+        let is_awaited = || self.uploads.try_read().is_err();
         let segments = stream::try_unfold(due, |due| self.build(&group, due).boxed());
         let uploads = segments
+            .take_while(move |_| std::future::ready(!is_awaited()))
             .take(TURN_SEGMENTS)
             .map_ok(|built| self.upload(due, built).boxed());
         // One segment is left for the other shards.
         let commands = uploads.try_buffered(SEGMENTS_MAX - 1).boxed();
         // The uploads continue while a command waits behind publishes. The commands are proposed in order.
-        let proposals =
-            commands.map_ok(|command| self.propose(&group, pb::group_command::Op::Offload(command)).boxed());
+        let proposals = commands.map_ok(|command| self.adopt(&group, pb::group_command::Op::Offload(command)).boxed());
         let mut outcomes = proposals.try_buffered(PROPOSALS_MAX).boxed();
-        while let Some(outcome) = outcomes.try_next().await? {
+        while let Some(is_adopted) = outcomes.try_next().await? {
             // The object of a rejected or unconfirmed command is left to the sweep.
-            if outcome != GroupOutcome::Updated(UpdateOutcome::Applied) {
+            if !is_adopted {
                 tracing::debug!(shard = %due.shard, "a segment was not adopted");
             }
         }
@@ -250,11 +268,9 @@ impl Tier {
     }
 
     async fn due(&self, shard: &ShardHandle, stream: Arc<StreamView>) -> Result<Due, ReadError> {
-        let (state, id, now_us) = (
-            self.broker.groups.state().clone(),
-            shard.shard,
-            self.broker.clock.now_us(),
-        );
+        let state = self.broker.groups.state().clone();
+        let id = shard.shard;
+        let now_us = self.broker.clock.now_us();
         let due = self
             .broker
             .groups
@@ -271,29 +287,40 @@ impl Tier {
             .acquire_owned()
             .await
             .map_err(|_| ReadError::Stopping)?;
-        let state = self.broker.groups.state().clone();
-        // Compression takes long enough to look like a stalled read, so it does not count as one.
-        let build = run_blocking(move || due.take_segment(&state));
-        let built = self
-            .broker
-            .groups
-            .await_disk(group.id, build)
-            .await?
-            .map_err(damaged)??;
+        let built = self.scan(group, move |state| due.take_segment(state)).await?;
         Ok(built.map(|(segment, rest)| ((segment, permit), rest)))
     }
 
     async fn upload(&self, due: Due, (segment, _permit): Built) -> Result<pb::Offload, ReadError> {
-        let store = self.frames.store()?;
-        store
-            .write_verified(&object_key(due.shard, &segment.name), segment.content)
-            .await?;
-        // If a directory was unmounted in the meantime, the object is on this node's own disk.
-        store.owners().await?;
+        self.store_segment(due.shard, &segment).await?;
         Ok(pb::Offload {
             shard_id: due.shard.get(),
             outlines: segment.outlines,
             losses: due.losses,
+            generation: due.generation,
+            adopts_head: self.has_recovery(),
         })
+    }
+
+    /// Writes a segment to the tier, and during a move also to its next location. The caller must hold `uploads`.
+    pub(super) async fn store_segment(&self, shard: ShardId, segment: &Segment) -> Result<(), TierError> {
+        let cluster = self.cluster();
+        let settings = cluster.tier.unwrap_or_default();
+        self.frames.store()?;
+        for location in [settings.location, settings.next_location] {
+            if !location.is_empty() {
+                let store = self.frames.open(&location, &cluster.cluster_id)?;
+                store
+                    .write_verified(&object_key(shard, &segment.name), segment.content.clone())
+                    .await?;
+                // If a directory was unmounted in the meantime, the object is on this node's own disk.
+                store.owners().await?;
+            }
+        }
+        // The size is unknown until the first sweep.
+        if let Some((handle, _)) = self.led(shard).filter(|(handle, _)| handle.stored_bytes() > 0) {
+            handle.set_stored_bytes(handle.stored_bytes() + segment.content.len() as u64);
+        }
+        Ok(())
     }
 }

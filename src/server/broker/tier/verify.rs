@@ -1,46 +1,63 @@
 //! Verifies offloaded messages, and deletes them if an operator accepts their loss.
 
+use std::ops::Range;
+
 use futures_util::future::join_all;
 
 use super::{Tier, TierError};
-use crate::Consistency;
 use crate::base::boxed;
 use crate::control::view::StreamView;
 use crate::error::ReadError;
 use crate::machine::GroupOutcome;
 use crate::model::{Sequence, ShardId, StoredBatch};
 use crate::wire::internal::{self as pb, tier_call::Op};
+use crate::wire::outline::description::{description_key, unseal};
 use crate::wire::{outline, v1};
+use crate::{Consistency, ShardAccess};
 
 /// The size of the messages that one request verifies concurrently. A slow link must carry it within a download's timeout.
 const PART_BYTES: usize = 2 << 20;
 
 /// Some consecutive outlines of a shard.
 #[derive(Default)]
-struct Part {
+pub(super) struct Part {
     /// The outlines that have retained messages.
-    outlines: Vec<StoredBatch>,
+    pub outlines: Vec<StoredBatch>,
     /// The sequence at which to continue, and the share of the offloaded sequences that precede it.
-    next: Option<(u64, f64)>,
+    pub next: Option<(u64, f64)>,
 }
 
 impl Tier {
-    async fn read_part(&self, stream: &StreamView, index: u32, from: u64) -> Result<Part, ReadError> {
-        let (replicas, mut part, mut bytes) = (&self.broker.replicas, Part::default(), 0);
+    /// Returns a replica of a shard, with the consistency that the stream's state allows.
+    pub(super) async fn ready(&self, stream: &StreamView, index: u32) -> Result<(ShardAccess, Consistency), ReadError> {
         // A removed stream can still be restored, but it rejects linearizable reads.
         let consistency = match stream.state {
-            _ if stream.doomed => return Ok(part),
             v1::StreamState::Active => Consistency::Linearizable,
             v1::StreamState::Creating | v1::StreamState::Removed | v1::StreamState::Unspecified => Consistency::Local,
         };
+        let replicas = &self.broker.replicas;
         let access = replicas.ready(&replicas.shard(stream, index)?, consistency).await?;
+        Ok((access, consistency))
+    }
+
+    pub(super) async fn read_part(&self, stream: &StreamView, index: u32, from: u64) -> Result<Part, ReadError> {
+        let mut part = Part::default();
+        if stream.doomed {
+            return Ok(part);
+        }
+        let (access, consistency) = self.ready(stream, index).await?;
         let range = access.positions().offloaded;
         let from = Sequence::new(from.max(range.first));
         if !range.contains(from) {
             return Ok(part);
         }
-        let mut reader = replicas.reader(&access, from, None).with_consistency(consistency);
+        let mut reader = self
+            .broker
+            .replicas
+            .reader(&access, from, None)
+            .with_consistency(consistency);
         let mut next = from.get();
+        let mut bytes = 0;
         for (record, holes) in reader.read_records(from).await?.0 {
             if !outline::is_outline(&record.batch) || bytes >= PART_BYTES {
                 break;
@@ -58,19 +75,53 @@ impl Tier {
         Ok(part)
     }
 
-    /// Returns the key of the object if the frame is missing or damaged.
-    async fn check(&self, shard: ShardId, record: &StoredBatch) -> Result<Option<String>, TierError> {
+    /// Returns a shard's first outline that has retained messages.
+    pub(super) async fn first_outline(
+        &self,
+        stream: &StreamView,
+        index: u32,
+    ) -> Result<Option<StoredBatch>, ReadError> {
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let part = Box::pin(self.read_part(stream, index, from)).await?;
+            if let Some(first) = part.outlines.into_iter().next() {
+                return Ok(Some(first));
+            }
+            next = part.next.map(|(sequence, _)| sequence);
+        }
+        Ok(None)
+    }
+
+    /// Returns the key and the state of the object if the frame is missing or damaged.
+    async fn check(&self, shard: ShardId, record: &StoredBatch) -> Result<Option<(String, &'static str)>, TierError> {
         match self.frames.download(shard, record).await {
             Ok(_) => Ok(None),
-            Err(TierError::Lost { object, .. }) => Ok(Some(object)),
+            Err(TierError::Lost { object, state, .. }) => Ok(Some((object, state))),
             Err(error) => Err(error),
         }
+    }
+
+    /// Downloads the frames with these sequences up to the first lost one, which raises the alarm.
+    pub(super) async fn find_damage(&self, shard: ShardId, mut sequences: Range<u64>) -> Result<(), ReadError> {
+        let found = self.shards().iter().find(|(id, ..)| *id == shard).cloned();
+        let (_, stream, index) = found.ok_or(ReadError::Removed)?;
+        while !sequences.is_empty() {
+            let part = Box::pin(self.read_part(&stream, index, sequences.start)).await?;
+            for record in part.outlines.iter().filter(|record| record.base.get() < sequences.end) {
+                if self.check(shard, record).await?.is_some() {
+                    return Ok(());
+                }
+            }
+            sequences.start = part.next.map_or(sequences.end, |(sequence, _)| sequence);
+        }
+        Ok(())
     }
 
     /// Verifies the next part of the cluster's offloaded messages.
     #[boxed]
     pub async fn verify(&self, request: v1::VerifyTierRequest) -> Result<v1::VerifyTierResponse, ReadError> {
-        let (shards, mut response) = (self.shards(), v1::VerifyTierResponse::default());
+        let shards = self.shards();
+        let mut response = v1::VerifyTierResponse::default();
         let done = shards.partition_point(|(shard, ..)| shard.get() < request.shard_id);
         let Some((shard, stream, index)) = shards.get(done) else {
             self.frames.store()?.owners().await?;
@@ -82,21 +133,46 @@ impl Tier {
         } else {
             0
         };
-        let part = Box::pin(self.read_part(stream, *index, from)).await?;
+        let name = format!("shard {index} of stream {:?}", stream.spec.name);
+        let part = match Box::pin(self.read_part(stream, *index, from)).await {
+            Err(error) if request.lists_problems => {
+                response.problems.push(format!("{name} cannot be verified: {error}"));
+                Part::default()
+            }
+            part => part?,
+        };
+        if request.lists_problems && from == 0 && !part.outlines.is_empty() && self.has_recovery() {
+            let description = self.frames.store()?.read(&description_key(*shard)).await?;
+            if description.is_none_or(|text| unseal::<pb::ShardDescription>(&text).is_err()) {
+                let problem = "has no intact description in the tier, which a restore needs; the next sweep writes it";
+                response.problems.push(format!("{name} {problem}"));
+            }
+        }
         let checks = Vec::from_iter(part.outlines.iter().map(|record| self.check(*shard, record)));
-        for (lost, record) in join_all(checks).await.into_iter().zip(&part.outlines) {
-            match lost? {
-                None => response.verified_bytes += outline::parse(record).map_err(TierError::from)?.message_bytes,
-                Some(object) => response.damaged.push(v1::DamagedBatch {
+        for (checked, record) in join_all(checks).await.into_iter().zip(&part.outlines) {
+            let last_sequence = record.end().get() - 1;
+            match checked {
+                Ok(None) => response.verified_bytes += outline::parse(record).map_err(TierError::from)?.message_bytes,
+                Ok(Some((object, state))) => response.damaged.push(v1::DamagedBatch {
                     shard_id: shard.get(),
                     namespace: stream.spec.namespace.clone(),
                     stream: stream.spec.name.clone(),
                     shard: *index,
                     first_sequence: record.base.get(),
-                    last_sequence: record.end().get() - 1,
+                    last_sequence,
                     lost: true,
                     object,
+                    object_state: state.to_owned(),
                 }),
+                Err(error) if request.lists_problems => {
+                    // An outage of the whole store ends the verification.
+                    self.frames.store()?.owners().await?;
+                    let first = record.base;
+                    response
+                        .problems
+                        .push(format!("{name}, sequences {first} to {last_sequence}: {error}"));
+                }
+                Err(error) => return Err(error.into()),
             }
         }
         let (sequence, share) = part.next.unwrap_or((0, 1.0));
@@ -104,6 +180,7 @@ impl Tier {
         response.next = Some(v1::VerifyTierRequest {
             shard_id: shard.get() + u64::from(part.next.is_none()),
             sequence,
+            ..request
         });
         Ok(response)
     }

@@ -288,31 +288,39 @@ impl Catalog {
         status.is_some_and(|status| status.leader.is_some() && status.last_applied == status.last_log)
     }
 
+    /// Returns how many voters the catalog has, and the names of those to which this node has no connection.
+    fn unreachable_voters(&self) -> Option<(usize, Vec<String>)> {
+        let links = self.local.peers.as_ref()?.links();
+        let voters = self.local.groups.get(GroupId::META)?.members().voters;
+        let is_down = |node: &pb::NodeRecord| links.iter().any(|link| link.node.get() == node.node_id && !link.up);
+        let nodes = self.local.view.nodes().into_iter();
+        let down = nodes.filter(|node| voters.contains(&ReplicaId::new(node.meta_replica_id)) && is_down(node));
+        let mut names = Vec::from_iter(down.map(|node| node.name));
+        names.sort_unstable();
+        Some((voters.len(), names))
+    }
+
+    /// Returns an error if this node's connections do not reach a quorum of the catalog.
+    pub fn lost_quorum(&self) -> Option<AdminError> {
+        let (voters, unreachable) = self.unreachable_voters()?;
+        let (reached, needed) = (voters - unreachable.len(), voters / 2 + 1);
+        (reached < needed && voters > 0).then(|| {
+            AdminError::NoQuorum(format!(
+                "this node reaches {reached} of its {voters} voters, {needed} are needed (unreachable: {})",
+                unreachable.join(", ")
+            ))
+        })
+    }
+
     /// Builds the error for a request that found no leader in time.
     fn no_quorum_error(&self, error: AdminError) -> AdminError {
-        let (Some(peers), Some(meta)) = (&self.local.peers, self.local.groups.get(GroupId::META)) else {
-            return error;
-        };
-        let voters = meta.members().voters;
-        let up: Vec<NodeId> = peers
-            .links()
-            .into_iter()
-            .filter(|link| link.up)
-            .map(|link| link.node)
-            .collect();
-        let reached = self
-            .local
-            .view
-            .nodes()
-            .into_iter()
-            .filter(|node| voters.contains(&ReplicaId::new(node.meta_replica_id)))
-            .filter(|node| node.node_id == self.local.facts.node.get() || up.contains(&NodeId::new(node.node_id)))
-            .count();
-        AdminError::NoQuorum(format!(
-            "this node reaches {reached} of its {} voters, {} are needed ({error})",
-            voters.len(),
-            voters.len() / 2 + 1
-        ))
+        self.lost_quorum().unwrap_or_else(|| {
+            if matches!(error, AdminError::NoQuorum(_)) || self.local.peers.is_none() {
+                error
+            } else {
+                AdminError::NoQuorum(error.to_string())
+            }
+        })
     }
 
     /// Proposes a command to the local catalog replica, which must be the leader.

@@ -23,6 +23,7 @@ use crate::machine::GroupOutcome;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence, ShardId};
 use crate::raft::transport::PeerMethod;
 use crate::raft::{Applied, Group, ProposeError};
+use crate::reconcile::update_of;
 use crate::view::MovingShard;
 use crate::wire::internal as pb;
 use pb::MoveStep;
@@ -273,6 +274,7 @@ impl ShardMover {
         let unseal = pb::UnsealShard {
             shard_id: on.shard.get(),
             move_id: on.moving.move_id,
+            update: self.recovery_update(on),
         };
         let (_, applied) = group
             .execute(self.local.view.feature_level(), GroupOp::UnsealShard(unseal))
@@ -287,6 +289,13 @@ impl ShardMover {
             }
         }
         Ok(())
+    }
+
+    /// Returns the update that a shard could not apply if it was sealed during its recovery.
+    fn recovery_update(&self, on: &MovingShard) -> Option<pb::UpdateShard> {
+        let stream = self.local.view.stream_of(on.shard)?;
+        let place = stream.all_shards().find(|place| place.shard == on.shard)?;
+        (place.recovery_mark != 0).then(|| update_of(&stream, place))
     }
 
     async fn finish_move_abort(&self, on: &MovingShard, why: &str) {
@@ -384,6 +393,7 @@ impl ShardMover {
             from_group: on.moving.from_group,
             move_id: on.moving.move_id,
             seal: on.moving.seal,
+            update: self.recovery_update(on),
         };
         let (index, applied) = group
             .execute(self.local.view.feature_level(), GroupOp::AdoptShard(adopt))

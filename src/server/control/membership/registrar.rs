@@ -149,13 +149,8 @@ impl<'a> Registrar<'a> {
                 }));
             }
             let highest = nodes.iter().map(|node| node.node_id).max().unwrap_or(0);
-            let highest = highest.max(
-                self.local
-                    .view
-                    .cluster()
-                    .map_or(0, |cluster| cluster.skipped_node_ids()),
-            );
-            join.node_id = own.map_or(highest + 1, |node| node.node_id);
+            let next_ids = self.local.view.cluster().unwrap_or_default().next_node_ids(highest);
+            join.node_id = own.map_or(next_ids.start, |node| node.node_id);
             let op = pb::meta_command::Op::JoinNode(join.clone());
             let outcome = self.catalog.propose_meta(String::new(), op).await?;
             if let MetaOutcome::NodeRegistered { node, .. } = outcome {

@@ -1,8 +1,9 @@
 //! Plans leadership transfers.
 //!
 //! Leadership moves off drained nodes and nodes with a full disk immediately. Otherwise leaders are balanced, so that
-//! the number of groups led by each node differs by at most one, as far as replica placement allows. A group is left
-//! out of balancing while one of its voters is offline or catching up.
+//! the number of groups led by each node differs by at most one, as far as replica placement allows. Within that
+//! rule, the shards of pooled groups are spread too. A group is left out of balancing while one of its voters is offline
+//! or catching up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -166,20 +167,68 @@ impl Planner<'_> {
             let Some(path) = self.leader_path(&edges, &moved) else {
                 break;
             };
-            for (group, from, to) in path {
-                moved.insert(group);
-                let Some(shape) = view.groups.get(&group) else { continue };
-                let node_of = |id| shape.replica(id).map_or(NodeId::new(0), |replica| replica.node);
-                let why = format!(
-                    "{} leads more groups than {}",
-                    self.name(node_of(from)),
-                    self.name(node_of(to))
-                );
-                self.move_leader(shape, from, to);
-                self.busy.insert(group);
-                self.act(Step::TransferLeader { group, from, to }, why);
+            for transfer in path {
+                moved.insert(transfer.0);
+                self.transfer(transfer, |from, to| format!("{from} leads more groups than {to}"));
             }
         }
+        if moved.is_empty() {
+            for transfer in self.shard_exchange(&edges).unwrap_or_default() {
+                self.transfer(transfer, |from, to| {
+                    format!("{from} and {to} lead uneven numbers of shards")
+                });
+            }
+        }
+    }
+
+    /// Plans a transfer. `why` receives the names of the two nodes.
+    fn transfer(&mut self, (group, from, to): Transfer, why: fn(&str, &str) -> String) {
+        let view = self.view;
+        let Some(shape) = view.groups.get(&group) else { return };
+        let name_of = |id| self.name(shape.replica(id).map_or(NodeId::new(0), |replica| replica.node));
+        let why = why(&name_of(from), &name_of(to));
+        self.move_leader(shape, from, to);
+        self.busy.insert(group);
+        self.act(Step::TransferLeader { group, from, to }, why);
+    }
+
+    /// Finds a transfer or a swap that relieves a node which leads over 1.5 times as many pooled shards as another. It
+    /// keeps the leader counts as even as they are, and reduces the sum of squares of the shard counts.
+    fn shard_exchange(&self, edges: &Edges) -> Option<Vec<Transfer>> {
+        let is_counted = |group: &&GroupShape| group.pooled && group.wanted > 1 && group.shards > 0;
+        let mut led = BTreeMap::<NodeId, u32>::new();
+        for group in self.view.groups.values().filter(is_counted) {
+            if let Some((_, node)) = self.leader_of(group) {
+                *led.entry(node).or_default() += group.shards;
+            }
+        }
+        let leaders = |id| self.nodes.get(&id).map_or(0, |node| node.leaders);
+        let ways = |from, to| {
+            let ways = edges
+                .get(&from)
+                .and_then(|targets| targets.get(&to))
+                .into_iter()
+                .flatten();
+            ways.filter_map(|way| Some((*way, self.view.groups.get(&way.0).filter(is_counted)?.shards)))
+        };
+        for (&from, &more) in &led {
+            for &to in edges.get(&from).into_iter().flat_map(BTreeMap::keys) {
+                let fewer = led.get(&to).copied().unwrap_or(0);
+                if more <= fewer + fewer / 2 {
+                    continue;
+                }
+                let evens_out = |shards| (1..more - fewer).contains(&shards);
+                for (way, shards) in ways(from, to) {
+                    if leaders(from) > leaders(to) && evens_out(shards) {
+                        return Some(vec![way]);
+                    }
+                    if let Some((back, _)) = ways(to, from).find(|(_, back)| evens_out(shards.saturating_sub(*back))) {
+                        return Some(vec![way, back]);
+                    }
+                }
+            }
+        }
+        None
     }
 
     /// Uses breadth-first search to find a chain of leadership transfers from a node to another node that leads at

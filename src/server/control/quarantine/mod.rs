@@ -4,6 +4,7 @@
 //! each node's reconciler then deletes its copy.
 
 mod local;
+pub mod offloaded;
 pub mod read;
 
 use std::collections::BTreeSet;
@@ -12,7 +13,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message as _;
+use tokio::runtime::Handle;
 
+use self::offloaded::Offloaded;
 use self::read::{PageError, read_page};
 use super::local::LocalNode;
 use super::reconcile::create::first_sequence;
@@ -77,7 +80,8 @@ impl LocalNode {
     /// Responds to a call from this or another node.
     pub(super) async fn handle_quarantine_call(self: &Arc<Self>, call: &pb::QuarantineCall) -> pb::QuarantineReply {
         let (local, read) = (self.clone(), call.read);
-        let reply = run_blocking(move || local.quarantine_reply(read)).await;
+        let runtime = Handle::current();
+        let reply = run_blocking(move || local.quarantine_reply(read, runtime)).await;
         let error = match reply {
             Ok(Ok(reply)) => return reply,
             Ok(Err(error)) => error.to_string(),
@@ -89,7 +93,11 @@ impl LocalNode {
         }
     }
 
-    fn quarantine_reply(&self, read: Option<v1::ReadQuarantinedRequest>) -> Result<pb::QuarantineReply, PageError> {
+    fn quarantine_reply(
+        &self,
+        read: Option<v1::ReadQuarantinedRequest>,
+        runtime: Handle,
+    ) -> Result<pb::QuarantineReply, PageError> {
         let shards = self.quarantined_shards()?;
         let mut reply = pb::QuarantineReply::default();
         let Some(read) = read else {
@@ -97,7 +105,8 @@ impl LocalNode {
             return Ok(reply);
         };
         if let Some(copy) = shards.iter().find(|copy| copy.shard_id == read.shard_id) {
-            reply.page = Some(read_page(self.groups.state(), copy, read.from_sequence)?);
+            let offloaded = Offloaded::new(self.view.cluster(), runtime);
+            reply.page = Some(read_page(self.groups.state(), &offloaded, copy, read.from_sequence)?);
         }
         Ok(reply)
     }

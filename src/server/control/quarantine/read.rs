@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::model::batch::{BatchView, RecordView};
-use crate::model::{Sequence, ShardId, TimeUs};
+use super::offloaded::Offloaded;
+use crate::model::batch::{BatchError, BatchView, RecordView};
+use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
 use crate::storage::{StateDb, StorageError};
-use crate::wire::v1;
+use crate::wire::{outline, v1};
 
 /// A page ends with the message that reaches this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -24,6 +25,7 @@ pub enum PageError {
 /// Reads a page of the retained messages from sequence `from`. Deleted messages are left out.
 pub fn read_page(
     state: &StateDb,
+    offloaded: &Offloaded,
     copy: &v1::QuarantinedShard,
     from: u64,
 ) -> Result<v1::ReadQuarantinedResponse, PageError> {
@@ -40,41 +42,48 @@ pub fn read_page(
         let Some(deleted) = deleted.filter(|deleted| (deleted.len() as u64) < batch.stored_count()) else {
             continue;
         };
-        if let Ok(outline) = crate::wire::outline::parse(&batch) {
-            return Err(unreadable(&format_args!(
-                "it is offloaded to object {}",
-                outline.object
-            )));
-        }
-        let view = BatchView::trusted(batch.batch.clone()).map_err(|error| unreadable(&error))?;
-        let mut stored = 0u32;
-        for record in view.records() {
-            let record = record.map_err(|error| unreadable(&error))?;
-            // A record that was rejected as a duplicate has no sequence.
-            if batch.rejected.binary_search(&record.position).is_ok() {
-                continue;
+        let parts = if outline::is_outline(&batch.batch) {
+            offloaded
+                .expand(shard, &batch, &deleted)
+                .map_err(|why| unreadable(&why))?
+        } else {
+            vec![(batch.clone(), deleted)]
+        };
+        for (part, deleted) in parts {
+            let messages = messages_of(&part, &deleted, copy.index).map_err(|error| unreadable(&error))?;
+            for message in messages.into_iter().filter(|message| message.sequence >= from.get()) {
+                if bytes >= PAGE_BYTES {
+                    page.next_sequence = Some(message.sequence);
+                    return Ok(page);
+                }
+                bytes += message.encoded_len();
+                page.messages.push(message);
             }
-            let offset = stored;
-            stored += 1;
-            let sequence = batch.base.plus(u64::from(offset));
-            if sequence < from || deleted.binary_search(&offset).is_ok() {
-                continue;
-            }
-            if bytes >= PAGE_BYTES {
-                page.next_sequence = Some(sequence.get());
-                return Ok(page);
-            }
-            let message = v1::StoredMessage {
-                message: Some(message_of(&record)),
-                shard: copy.index,
-                sequence: sequence.get(),
-                append_time_us: batch.append_time.get(),
-            };
-            bytes += message.encoded_len();
-            page.messages.push(message);
         }
     }
     Ok(page)
+}
+
+/// Returns the messages of a batch of the shard with this index, except for those at the offsets `deleted`.
+pub fn messages_of(batch: &StoredBatch, deleted: &[u32], index: u32) -> Result<Vec<v1::StoredMessage>, BatchError> {
+    let view = BatchView::trusted(batch.batch.clone())?;
+    let mut messages = Vec::new();
+    for record in view.records() {
+        let record = record?;
+        // A record that was rejected as a duplicate has no sequence.
+        let Some(sequence) = batch.sequence_of(record.position) else {
+            continue;
+        };
+        if deleted.binary_search(&(sequence.since(batch.base) as u32)).is_err() {
+            messages.push(v1::StoredMessage {
+                message: Some(message_of(&record)),
+                shard: index,
+                sequence: sequence.get(),
+                append_time_us: batch.append_time.get(),
+            });
+        }
+    }
+    Ok(messages)
 }
 
 fn message_of(record: &RecordView<'_>) -> v1::Message {

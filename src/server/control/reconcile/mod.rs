@@ -10,6 +10,7 @@
 pub(crate) mod create;
 mod dropped;
 mod queue;
+mod settings;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,14 +22,13 @@ use tokio_util::sync::CancellationToken;
 use self::create::{CreationChecks, create};
 use self::dropped::delete_dropped_shards;
 use self::queue::{StepOutcome, StepQueue};
+pub(crate) use self::settings::{config_of, update_of};
 use super::Control;
 use super::catalog::QUORUM_TIMEOUT;
 use super::local::LocalNode;
 use super::view::{ShardPlace, StreamView};
-use crate::machine::meta::{accepts_publishes, epoch_mark};
-use crate::model::{GroupId, LogIndex, ReplicaId, Revision, ShardId, StreamId};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Revision, ShardId, StreamId};
 use crate::raft::{Group, ProposeError, ShardHandle};
-use crate::wire::spec::shard_config;
 use crate::wire::{internal as pb, v1};
 
 /// Maximum interval between runs of the reconciler. It must also run without a catalog change, to retry failed steps
@@ -125,6 +125,7 @@ async fn round(
     if control.local.peers.is_some() {
         resolve_sealed_shards(control, (!all).then_some(&*streams)).await;
     }
+    control.local.rescue_chosen_replicas().await;
     control.start_groups().await?;
     delete_orphaned_shards(control).await;
     if control.local.peers.is_some() {
@@ -189,24 +190,6 @@ fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
 /// that may free a name or subjects for other streams.
 fn is_awaited(stream: &StreamView, place: &ShardPlace) -> bool {
     place.updated < stream.awaited
-}
-
-fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
-    let publish_revision = stream.publish_revision.get();
-    pb::ShardConfig {
-        closed: stream.state == v1::StreamState::Removed && publish_revision > 0,
-        publish_revision,
-        follows: !accepts_publishes(stream.copy.as_ref()),
-        epoch_mark: epoch_mark(stream.copy.as_ref()),
-        mirrored: stream.awaits_standby(),
-        awaits_consumers: stream
-            .copy
-            .as_ref()
-            .and_then(|copy| copy.epoch)
-            .is_some_and(|epoch| !epoch.granted),
-        consumers_follow: stream.copy.as_ref().is_some_and(|copy| copy.consumers_follow),
-        ..shard_config(&stream.spec, &stream.id.to_string(), stream.epoch.get(), place.index)
-    }
 }
 
 fn local_revision(control: &Control, shard: ShardId) -> Option<Revision> {
@@ -276,18 +259,8 @@ async fn update_shards(
         else {
             continue;
         };
-        control
-            .local
-            .propose_shard(
-                &group,
-                pb::group_command::Op::UpdateShard(pb::UpdateShard {
-                    shard_id: place.shard.get(),
-                    config: Some(config_of(stream, place)),
-                    revision: stream.revision.get(),
-                    rescued_revision: stream.rescued_revision,
-                }),
-            )
-            .await?;
+        let update = pb::group_command::Op::UpdateShard(update_of(stream, place));
+        control.local.propose_shard(&group, update).await?;
     }
     Ok(())
 }
@@ -418,6 +391,10 @@ async fn delete_removed_replicas(control: &Control) -> Progress {
             && !control.catalog.liveness.has_majority_without(group, owner).await
         {
             tracing::debug!(%group, %owner, "keeping a removed replica until a majority of the others has caught up");
+            continue;
+        }
+        if may_be_last_copy(&control.local, group) {
+            tracing::debug!(%group, "keeping a removed replica until another one is online");
             continue;
         }
         // The other replicas may be damaged too, without having noticed yet.
@@ -590,6 +567,24 @@ fn has_tombstone(control: &Control, group: GroupId, owner: ReplicaId) -> bool {
         None => local.view.cluster().is_some_and(|it| it.has_deleted_group(group)),
     };
     is_recorded && !local.is_forgotten_replica(group, owner)
+}
+
+/// Returns true if the group has shards, but none of the nodes with its replicas is connected.
+fn may_be_last_copy(local: &LocalNode, group: GroupId) -> bool {
+    let (Some(record), Some(peers)) = (local.view.group_record(group), &local.peers) else {
+        return false;
+    };
+    let links = peers.links();
+    let is_connected = |node| node == local.facts.node || links.iter().any(|link| link.node == node && link.up);
+    if record
+        .replicas
+        .iter()
+        .any(|replica| is_connected(NodeId::new(replica.node_id)))
+    {
+        return false;
+    }
+    let has_shard = |stream: &Arc<StreamView>| !stream.doomed && stream.shards.iter().any(|place| place.group == group);
+    local.view.all_streams().iter().any(has_shard)
 }
 
 pub(super) fn is_member(local: &LocalNode, group: GroupId, replica: ReplicaId) -> bool {

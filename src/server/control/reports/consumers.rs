@@ -41,6 +41,7 @@ impl ReportBudget {
                     _ => status.ack_floor,
                 },
                 paused_until_us: status.consumer.spec.as_ref().and_then(|spec| spec.paused_until_us),
+                oldest_pending: status.oldest_pending.first().cloned(),
             };
             self.used_bytes += position.encoded_len();
             positions.push(position);

@@ -123,6 +123,7 @@ impl Reporter {
                     message_ids: Some(at.ids),
                     offloaded_bytes: at.offloaded.bytes,
                     waiting_bytes: shard.waiting_bytes(),
+                    stored_bytes: shard.stored_bytes(),
                     revision: at.revision.get(),
                     consumers_omitted: consumers.is_none(),
                     consumers: consumers.unwrap_or_default(),

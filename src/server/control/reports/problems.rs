@@ -51,7 +51,8 @@ pub(crate) fn problems(
         } else {
             (
                 format!("node {name} is not responding: {reason}"),
-                "check its log and restart it; if it is permanently lost, run `mainstem node remove`",
+                "check its log and restart it; if it is permanently lost, run `mainstem node remove`, or `mainstem cluster \
+                 recover` if a quorum is lost with it",
             )
         };
         add(ProblemKind::NodeSilent, Some(*node), None, text, next);
@@ -141,11 +142,10 @@ fn quorum_advice(gathered: &NodeReports, group: &v1::GroupReport) -> &'static st
     let voters = group.replicas.iter().filter(|r| r.voter);
     let left = voters.filter(|r| is_known(NodeId::new(r.node_id))).count();
     if left < group.quorum_need as usize {
-        "most of its replicas were on nodes that have been removed: export the surviving messages with `mainstem \
-             sub STREAM --consistency local`, then remove the stream and create it again (the cluster recreates its \
-             audit stream automatically); see docs/operate/recovery.md"
+        "most of its replicas were on nodes that have been removed: run `mainstem cluster recover`; if none is left, remove \
+         the stream, and restore it from a backup or with `mainstem cluster tier restore`; see docs/operate/recovery.md"
     } else if has_unresponsive_node(gathered, group) {
-        "restart the nodes that host its other replicas"
+        "restart the nodes that host its other replicas; if they are permanently lost, see `mainstem cluster recover`"
     } else {
         RESPONSIVE_NODES_ADVICE
     }

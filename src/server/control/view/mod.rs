@@ -472,10 +472,12 @@ impl MetaObserver for View {
                                 } else if !known.removal.is_cancelled() {
                                     stream.removal = known.removal.clone();
                                 }
-                                if known.shards.len() == stream.shards.len() {
-                                    stream.growth = known.growth.clone();
+                                if known.shards.len() == stream.shards.len()
+                                    && known.recoveries() == stream.recoveries()
+                                {
+                                    stream.reshaping = known.reshaping.clone();
                                 } else {
-                                    known.growth.cancel();
+                                    known.reshaping.cancel();
                                 }
                                 if !known.takeover.is_cancelled() {
                                     stream.takeover = known.takeover.clone();

@@ -23,6 +23,8 @@ pub struct ShardPlace {
     pub group: GroupId,
     /// The latest revision of the stream's settings that the shard is known to have applied.
     pub updated: Revision,
+    /// The token of the writer epoch that the shard's last recovery began, or 0.
+    pub recovery_mark: u64,
 }
 
 impl ShardPlace {
@@ -32,6 +34,7 @@ impl ShardPlace {
             shard: ShardId::new(place.shard_id),
             group: GroupId::new(place.group_id),
             updated: Revision::new(place.updated_revision),
+            recovery_mark: place.recovery_mark,
         }
     }
 }
@@ -56,6 +59,8 @@ pub struct StreamView {
     /// deleted.
     pub doomed: bool,
     pub created: TimeUs,
+    /// When the bucket was undeleted after another one had used its name, or 0.
+    pub fenced_from_us: u64,
     pub spec: v1::StreamSpec,
     /// Set if sources and transforms follow JetStream's rules.
     pub jetstream: Option<v1::JetStreamSettings>,
@@ -68,8 +73,8 @@ pub struct StreamView {
     pub shards: Vec<ShardPlace>,
     /// The further shards that an update has added. They are hidden from clients until they exist.
     pub pending_shards: Vec<ShardPlace>,
-    /// This cluster's role for the stream, such as writer or mirror, and the latest writer epoch. `None` if no other
-    /// cluster has ever written the stream.
+    /// This cluster's role for the stream, such as writer or mirror, and the latest writer epoch. `None` in the
+    /// stream's first epoch, unless it is a copy.
     pub copy: Option<pb::StreamCopy>,
     /// The stream revision at which the `copy` field last changed. A shard enforces the new role, such as writer or
     /// mirror, once it has applied this revision.
@@ -92,8 +97,8 @@ pub struct StreamView {
     pub removal: CancellationToken,
     /// Cancelled when the stream fails over to another cluster, so that this cluster no longer accepts publishes to it.
     pub takeover: CancellationToken,
-    /// Cancelled when `shards` gains a shard, which an open session would miss.
-    pub growth: CancellationToken,
+    /// Cancelled when a shard is added or recovered, which an open session would miss.
+    pub reshaping: CancellationToken,
 }
 
 /// The reason why a stream's catalog record cannot be parsed.
@@ -152,6 +157,7 @@ impl StreamView {
             grace_us: record.removed_until_us.saturating_sub(record.removed_us.unwrap_or(0)),
             doomed: record.doomed,
             created: TimeUs::new(record.created_us),
+            fenced_from_us: record.fenced_from_us,
             partitioning: spec
                 .partitioning
                 .as_ref()
@@ -183,13 +189,19 @@ impl StreamView {
             uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),
-            growth: CancellationToken::new(),
+            reshaping: CancellationToken::new(),
         })
     }
 
     /// Returns the stream's shards, including the pending ones.
     pub fn all_shards(&self) -> impl Iterator<Item = &ShardPlace> {
         self.shards.iter().chain(&self.pending_shards)
+    }
+
+    /// Returns a number that changes with each recovery of a shard, and is 0 before the first.
+    pub fn recoveries(&self) -> u64 {
+        let marks = self.shards.iter().map(|place| place.recovery_mark);
+        marks.fold(0, u64::wrapping_add)
     }
 
     /// Returns `true` if the stream has a source whose sequences and timestamps it keeps.
@@ -245,7 +257,7 @@ impl StreamView {
         (self.rescued_revision != 0).then(|| {
             format!(
                 "the mirror is paused after a rescue: if it had been detached or promoted, repeat that (promote with \
-                 force); otherwise resume it with `mainstem stream edit {name} --replicas {replicas}`"
+                 force); otherwise resume it with `mainstem stream edit {name} --replicas {replicas} --no-wait`"
             )
         })
     }

@@ -101,6 +101,11 @@ impl Call {
         Ok(self.query.clone())
     }
 
+    /// Returns the query before the names of its parameters have been checked.
+    pub fn unchecked_query(&self) -> &Query {
+        &self.query
+    }
+
     /// Rejects all query parameters other than `names`. An ignored typo could widen a read or acknowledge a failed job.
     pub fn accept_only(&self, names: &[&str]) -> Result<(), ApiError> {
         match self.query.names().find(|name| !names.contains(name)) {

@@ -12,7 +12,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::json::{MessageJson, cursor_text, parse_cursor};
 use super::query::parse_micros;
-use super::{ApiError, Call, events, webhook};
+use super::{ApiError, Call, Query, events, webhook};
 use crate::base::reason;
 use crate::model::cursor::Cursor;
 use crate::model::micros;
@@ -22,16 +22,38 @@ use crate::wire::v1::start_position::At;
 const START_POSITIONS: &str =
     "beginning, new, last, last-N, a sequence, a time (2026-01-31T12:00:00Z) or a duration ago (10m)";
 
-pub(super) async fn publish(call: Call, body: Body) -> Result<Response, ApiError> {
-    let query = call.query(&["stream", "partition_key", "header", "keep_header", "id_header"])?;
-    if ["&keep_header=", "&id_header="]
+/// Checks the URL of a publish, and returns its query.
+fn publish_query(call: &Call) -> Result<Query, ApiError> {
+    let kept = webhook::kept_parameters(call);
+    let mut names = vec![
+        "stream",
+        "partition_key",
+        "header",
+        "keep_header",
+        "keep_query",
+        "id_header",
+    ];
+    names.extend(kept.iter().map(String::as_str));
+    let query = call.query(&names)?;
+    if ["&keep_header=", "&keep_query=", "&id_header="]
         .iter()
         .any(|text| call.head.uri.path().contains(text))
     {
         return Err(ApiError::bad_request("the query must start with `?`, not `&`"));
     }
+    Ok(query)
+}
+
+/// Answers a webhook sender that checks a URL before it registers it. Stores nothing.
+pub(super) async fn probe(call: Call) -> Result<(), ApiError> {
+    publish_query(&call).map(drop)
+}
+
+pub(super) async fn publish(call: Call, body: Body) -> Result<Response, ApiError> {
+    let query = publish_query(&call)?;
     let mut headers = query.parse_all("header", "NAME:VALUE", parse_header)?;
     headers.extend(webhook::kept_headers(&call, &query)?);
+    headers.extend(webhook::parameters_as_headers(&call, &query));
     let request = v1::PublishRequest {
         namespace: query.namespace(),
         stream: query.text("stream")?.unwrap_or_default().to_owned(),

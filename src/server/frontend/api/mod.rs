@@ -86,7 +86,7 @@ pub fn router(service: Arc<Service>, grpc: GrpcStack, settings: Settings, tasks:
     });
     Router::new()
         .route("/mainstem.v1.{service}/{method}", post(connect::call_method))
-        .route("/v1/pub/{*subject}", post(messages::publish))
+        .route("/v1/pub/{*subject}", post(messages::publish).head(messages::probe))
         .route("/v1/streams/{stream}/messages", get(messages::read))
         .route("/v1/streams/{stream}/consumers/{consumer}/next", post(jobs::next))
         .route("/v1/acks/{token}", post(jobs::ack))

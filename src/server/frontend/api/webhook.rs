@@ -1,4 +1,4 @@
-//! Takes a message's headers and ID from the request headers that the URL names.
+//! Takes a message's headers and ID from the request headers and query parameters that the URL names.
 
 use http::{HeaderName, header};
 
@@ -40,6 +40,28 @@ pub(super) fn kept_headers(call: &Call, query: &Query) -> Result<Vec<v1::Header>
         }
     }
     Ok(kept)
+}
+
+/// Returns the names of the query parameters that `keep_query` lists.
+pub(super) fn kept_parameters(call: &Call) -> Vec<String> {
+    let lists = call.unchecked_query().all("keep_query");
+    lists
+        .iter()
+        .flat_map(|list| list.split(','))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the query parameters that `keep_query` lists, as message headers.
+pub(super) fn parameters_as_headers(call: &Call, query: &Query) -> Vec<v1::Header> {
+    let mut headers = Vec::new();
+    for name in kept_parameters(call) {
+        headers.extend(query.all(&name).into_iter().map(|value| v1::Header {
+            name: name.clone(),
+            value: value.into(),
+        }));
+    }
+    headers
 }
 
 /// Returns the values of the headers that `id_header` names, or else `Idempotency-Key`.

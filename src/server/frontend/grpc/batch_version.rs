@@ -1,12 +1,23 @@
-//! Ends a session with an explanation before it sends a batch that the client would report as damaged.
+//! The batch format versions and codecs that a client can decode.
 
 use futures_util::{Stream, StreamExt as _};
 use tonic::Request;
 
 use crate::base::reason;
 use crate::model::batch::has_long_subjects;
-use crate::service::ServiceError;
-use crate::wire::{BATCH_VERSION_HEADER, v1};
+use crate::service::{Codecs, ServiceError};
+use crate::wire::{BATCH_VERSION_HEADER, CODECS_HEADER, v1};
+
+/// Returns the codecs that the client can decompress.
+pub(super) fn codecs_of<T>(request: &Request<T>) -> Codecs {
+    let header = |name: &str| request.metadata().get(name).and_then(|value| value.to_str().ok());
+    match header(CODECS_HEADER) {
+        Some(list) => Codecs::parse(list),
+        // Rust clients up to 0.3.0 have both codecs, but do not send the header.
+        None if header("user-agent").is_some_and(|agent| agent.contains("mainstem-rust/")) => Codecs::ALL,
+        None => Codecs::default(),
+    }
+}
 
 /// A response of a session that delivers batches.
 pub(super) trait BatchFrame {

@@ -23,7 +23,7 @@ pub use self::timeout::timeout_of;
 pub use crate::service::grpc_errors::{grpc_code, transport as transport_errors};
 
 use self::authenticate::{Authenticated, context_of};
-use self::batch_version::BatchVersion;
+use self::batch_version::{BatchVersion, codecs_of};
 use super::nats::import;
 use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::base::reason;
@@ -46,11 +46,13 @@ use stubs::link_policy_service_server::{LinkPolicyService, LinkPolicyServiceServ
 use stubs::publish_service_server::{PublishService, PublishServiceServer};
 use stubs::quarantine_service_server::{QuarantineService, QuarantineServiceServer};
 use stubs::read_service_server::{ReadService, ReadServiceServer};
+use stubs::recovery_service_server::{RecoveryService, RecoveryServiceServer};
 use stubs::region_service_server::{RegionService, RegionServiceServer};
 use stubs::server_service_server::{ServerService, ServerServiceServer};
 use stubs::settings_service_server::{SettingsService, SettingsServiceServer};
 use stubs::shared_user_service_server::{SharedUserService, SharedUserServiceServer};
 use stubs::stream_service_server::{StreamService, StreamServiceServer};
+use stubs::tier_service_server::{TierService, TierServiceServer};
 use stubs::upgrade_service_server::{UpgradeService, UpgradeServiceServer};
 
 /// Maximum size of a request to the access service, which decodes `WhoAmI` requests of unauthenticated callers.
@@ -279,10 +281,23 @@ grpc!(SharedUserService {
     access.adopt_users: RestoreUsersRequest -> RestoreUsersResponse;
 });
 
+grpc!(TierService {
+    integrity.list_stored_shards: ListStoredShardsRequest -> ListStoredShardsResponse;
+    backups.restore_stored_shard: RestoreStoredShardRequest -> RestoreStoredShardResponse;
+    integrity.delete_stored_shard: DeleteStoredShardRequest -> DeleteStoredShardResponse;
+    integrity.run_tier_job: RunTierJobRequest -> RunTierJobResponse;
+    integrity.move_tier: MoveTierRequest -> MoveTierResponse;
+    integrity.unset_tier: UnsetTierRequest -> UnsetTierResponse;
+});
+
 grpc!(IntegrityService {
     integrity.verify_data: VerifyDataRequest -> VerifyDataResponse;
     integrity.accept_loss: AcceptLossRequest -> AcceptLossResponse;
     integrity.verify_tier: VerifyTierRequest -> VerifyTierResponse;
+});
+
+grpc!(RecoveryService {
+    recovery.recover: RecoverRequest -> RecoverResponse;
 });
 
 grpc!(QuarantineService {
@@ -385,7 +400,8 @@ grpc!(ReadService {
         request: Request<Streaming<v1::ReadSessionRequest>>,
     ) -> Result<Response<Self::ReadSessionStream>, Status> {
         let version = BatchVersion::of(&request);
-        let session = self.0.read.read_session(context_of(&request)?, input(request))?;
+        let codecs = codecs_of(&request);
+        let session = self.0.read.read_session(context_of(&request)?, input(request), codecs)?;
         Ok(frames(version.enforce(session)))
     }
 );
@@ -424,7 +440,8 @@ grpc!(ConsumerService {
         request: Request<Streaming<v1::ConsumeSessionRequest>>,
     ) -> Result<Response<Self::ConsumeSessionStream>, Status> {
         let version = BatchVersion::of(&request);
-        let session = self.0.delivery.consume_session(context_of(&request)?, input(request))?;
+        let codecs = codecs_of(&request);
+        let session = self.0.delivery.consume_session(context_of(&request)?, input(request), codecs)?;
         Ok(frames(version.enforce(session)))
     }
 );
@@ -459,7 +476,9 @@ pub fn routes(service: Arc<Service>) -> Routes {
         RegionServiceServer::new(grpc()).into_parts(),
         ServerServiceServer::new(grpc()).into_parts(),
         IntegrityServiceServer::new(grpc()).into_parts(),
+        TierServiceServer::new(grpc()).into_parts(),
         QuarantineServiceServer::new(grpc()).into_parts(),
+        RecoveryServiceServer::new(grpc()).into_parts(),
         AccessServiceServer::new(grpc()).into_parts(),
         SharedUserServiceServer::new(grpc()).into_parts(),
         BackupServiceServer::new(grpc()).into_parts(),

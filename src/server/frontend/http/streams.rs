@@ -38,6 +38,7 @@ fn consumer_value(metric: &str, sample: &ConsumerSample) -> Option<u64> {
         names::CONSUMER_UNACKNOWLEDGED_MESSAGES => Some(sample.unacknowledged),
         names::CONSUMER_DEAD_LETTERS => Some(sample.dead_letters),
         names::CONSUMER_STALLED_SECONDS => Some(sample.stalled.as_secs()),
+        names::CONSUMER_OLDEST_PENDING_SECONDS => Some(sample.oldest_pending.as_secs()),
         _ => None,
     }
 }

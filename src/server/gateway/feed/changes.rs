@@ -193,14 +193,16 @@ impl<S: FeedSource> ChangeFeed<S> {
             next.batches.splice(..0, part.batches);
             part = next;
         }
-        let floor = part.at.floor.get();
-        if self.sent.get() < self.complete_at
-            && let Some(first) = part.batches.first_mut().filter(|first| first.base < floor)
-        {
+        if self.awaits_replacements || self.sent.get() < self.complete_at {
             // The mirror may postpone the trim, so it must know that these messages are deleted.
-            let trimmed = (floor - first.base).min(stored_count(first)) as u32;
-            let listed = first.deleted.partition_point(|offset| *offset < trimmed);
-            first.deleted.splice(..listed, 0..trimmed);
+            if let Some(first) = part.batches.first_mut() {
+                first.delete_below(part.at.floor.get());
+            }
+            for batch in &mut part.batches {
+                batch
+                    .erase_deleted()
+                    .map_err(|error| ReadError::Storage(error.to_string()))?;
+            }
         }
         Ok(part)
     }

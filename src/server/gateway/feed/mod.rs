@@ -115,7 +115,7 @@ pub(super) async fn follow(
         first: None,
         is_for_mirror: !request.gathers,
         removal: stream.removal.clone(),
-        growth: stream.growth.clone(),
+        growth: stream.reshaping.clone(),
         wants_consumers: request.consumers && !is_over && !request.gathers,
         consumers: None,
         draining,

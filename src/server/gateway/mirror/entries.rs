@@ -23,7 +23,8 @@ pub fn trim_of(frame: pb::FollowFrame, tail: Sequence, stream: Option<&StreamVie
         frame.floor
     } else if stream.is_none_or(|stream| stream.spec.replaces_messages()) {
         return None;
-    } else if tail.get() < frame.replaced_below.max(frame.complete_at) {
+    } else if tail.get() < frame.replaced_below.max(frame.complete_at) || stream.is_some_and(is_standby_with_size_limit)
+    {
         frame.floor.min(frame.purged_below)
     } else {
         frame.floor
@@ -38,6 +39,13 @@ pub fn trim_of(frame: pb::FollowFrame, tail: Sequence, stream: Option<&StreamVie
         expired_marker: frame.expired_marker,
         ..pb::FollowFrame::default()
     })
+}
+
+/// Returns whether the origin displaces messages that were acknowledged as mirrored. Its frames do not report that while
+/// the level is lowered.
+fn is_standby_with_size_limit(stream: &StreamView) -> bool {
+    let limits = stream.spec.limits.unwrap_or_default();
+    stream.spec.is_mirrored() && limits.max_bytes.or(limits.max_messages).is_some()
 }
 
 /// Makes a batch without messages start at the mirror's tail. An origin that was a mirror has placeholders for its gaps,

@@ -17,7 +17,10 @@ pub(super) enum MirrorError {
     /// The mirror is paused until an operator confirms it, because a rescue may have rolled the catalog back.
     #[error("{0}")]
     Unconfirmed(String),
-    #[error("this copy has diverged: from sequence {from} it has messages that the copy in {origin:?} does not have")]
+    #[error(
+        "this copy has diverged: from sequence {from} it has messages that the copy in {origin:?} does not have; \
+         `mainstem mirror rejoin` quarantines them"
+    )]
     Diverged { from: u64, origin: String },
     #[error("this copy has no messages in common with the copy in {0:?}")]
     Unrelated(String),

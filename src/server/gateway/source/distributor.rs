@@ -7,15 +7,14 @@ use crate::broker::message_bytes_max;
 use crate::control::view::StreamView;
 use crate::machine::PublishRejection;
 use crate::model::batch::{BuildError, RecordFields, RecordView};
-use crate::model::instruction::{TTL, TTL_IGNORED};
+use crate::model::instruction::{TTL, TTL_IGNORED, VIA};
 use crate::model::partition::PartitionError;
 use crate::model::schedule::{value_of, waits};
 use crate::model::subject::SubjectError;
 use crate::model::{BatchBuilder, BatchError, BatchView};
 use crate::wire::internal::MirroredBatch;
+use crate::wire::kafka::remove_headers;
 
-/// Header that lists the ids of the streams a message has passed through. It prevents loops between sources.
-const VIA_HEADER: &str = "mainstem-via";
 /// Header that preserves the message ID that the source stream used for deduplication.
 const MESSAGE_ID_HEADER: &str = "mainstem-message-id";
 /// Header with which JetStream names the source and the sequence of a copied message.
@@ -136,7 +135,7 @@ impl<'a> Distributor<'a> {
         let own_id = self.stream.id.to_string();
         let before = record
             .headers
-            .get(VIA_HEADER)
+            .get(VIA)
             .and_then(|via| std::str::from_utf8(via).ok())
             .unwrap_or_default();
         if before.split(' ').any(|id| id == own_id) {
@@ -151,18 +150,21 @@ impl<'a> Distributor<'a> {
         let provenance;
         let is_mirror = self.selection.is_mirror;
         let mut headers: Vec<_> = record.headers.into_iter().collect();
-        headers.retain(|(name, _)| *name != TTL_IGNORED);
+        let is_jetstream_source = self.selection.is_jetstream_source;
+        let is_replaced = |name: &str| {
+            name == TTL_IGNORED || (name == VIA && !is_mirror) || (name == SOURCE_HEADER && is_jetstream_source)
+        };
+        let mut flags = String::new();
+        remove_headers(&mut headers, is_replaced, &mut flags);
         if !self.stream.spec.allow_ttl && value_of(record.headers, TTL).is_some() {
             headers.push((TTL_IGNORED, b"1"));
         }
         if !is_mirror {
-            headers.retain(|(name, _)| *name != VIA_HEADER);
-            headers.push((VIA_HEADER, via.trim_start().as_bytes()));
+            headers.push((VIA, via.trim_start().as_bytes()));
             headers.extend(record.message_id.map(|id| (MESSAGE_ID_HEADER, id.as_bytes())));
         }
-        if self.selection.is_jetstream_source {
+        if is_jetstream_source {
             provenance = self.selection.provenance(sequence, record.subject);
-            headers.retain(|(name, _)| *name != SOURCE_HEADER);
             headers.push((SOURCE_HEADER, provenance.as_bytes()));
         }
         let fields = RecordFields {

@@ -390,8 +390,23 @@ impl Sources {
             }
             // The newest epoch has no end, so at least one epoch is always unread.
             let epoch = unread.ok_or(SourceError::AmbiguousEpochs)?;
+            self.await_standby(&task.stream, &accesses).await?;
             epochs = self.read_epoch(task, (id, shard), &accesses, epoch).await?;
         }
+    }
+
+    /// Waits until the destination's standby has the stored messages. The positions include those of an earlier attempt whose
+    /// confirmation failed, and must not be reported as progress before then.
+    async fn await_standby(&self, stream: &StreamView, accesses: &[ShardAccess]) -> Result<(), SourceError> {
+        if !stream.awaits_standby() {
+            return Ok(());
+        }
+        let replicas = self.local.broker.replicas();
+        for access in accesses {
+            let access = replicas.ready(access, Consistency::Linearizable).await?;
+            replicas.confirmed(&access, access.positions().tail).await?;
+        }
+        Ok(())
     }
 
     /// Returns the position keys of all the destination's sources that read the same stream as `task`.

@@ -67,7 +67,13 @@ impl<'a> Selection<'a> {
     pub(super) fn subject_of_key(&self, spec: &v1::StreamSpec, record: &RecordView<'_>) -> Option<String> {
         let needs_key = spec.compact_after_us.is_some() && record.subject == self.source.stream;
         let key = record.key.filter(|_| needs_key)?;
-        Some(keyed_subject(key_prefix(spec), key))
+        // Once the source is compacted, the key has this subject there. Both must select the same shard.
+        let prefix = if spec.compact_by_key {
+            &self.source.stream
+        } else {
+            key_prefix(spec)
+        };
+        Some(keyed_subject(prefix, key))
     }
 
     /// Returns the value of the header `Nats-Stream-Source`.

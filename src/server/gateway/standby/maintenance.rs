@@ -179,12 +179,18 @@ impl Gateway {
         };
         let mut reports = self.links.open_feed(cluster, request).await?;
         let (epochs, at) = self.local.committed_state(shard).await?;
+        // The messages of a source were acknowledged in another stream. Only the current standby receives unconfirmed ones.
+        let end = if cluster == stream.spec.standby {
+            at.tail
+        } else {
+            at.visible_tail()
+        };
         let caught_up = async {
             loop {
                 let report = reports.next().await?;
                 if has_settings(&report, stream)
                     && self.has_consumers((stream, shard), &consumers, &report).await?
-                    && confirmed_by(report, stream, &epochs, at.tail) >= at.visible_tail()
+                    && confirmed_by(report, stream, &epochs, at.tail) >= end
                 {
                     return Ok::<_, LinkError>(());
                 }

@@ -197,6 +197,10 @@ impl Gateway {
                 let has_namesake = theirs.conflicts.iter().any(|name| name == status.name());
                 shard.consumer(id).is_some() && theirs.ids.binary_search(&id).is_err() && !has_namesake
             });
+            if let Some(first) = missing.first() {
+                let problem = format!("its mirror is missing consumer {:?}", first.name());
+                shard.standby.record_problem(problem);
+            }
         }
         Ok(())
     }

@@ -74,7 +74,7 @@ impl<'a> Request<'a> {
     /// Brings the index up to date for the topics whose groups the caller may see.
     async fn observe_topics(&self, purpose: Purpose) -> Result<Observed> {
         self.catch_up().await.map_err(for_offsets)?;
-        let (index, term, brokers) = (&self.kafka.group_index, self.kafka.coordinator_term(), self.brokers());
+        let (index, term) = (&self.kafka.group_index, self.kafka.coordinator_term());
         index.0.lock().retain(|id, _| self.service.stream_for_id(*id).is_some());
         let (mut known, mut unknown, mut outdated) = (Vec::new(), None, Vec::new());
         for stream in self.topics() {
@@ -85,7 +85,7 @@ impl<'a> Request<'a> {
             }
             let is_known = index.inspect(stream.id, |topic| topic.is_known(term));
             let is_recent = purpose == Purpose::View && index.inspect(stream.id, |topic| topic.is_recent(&stream));
-            let is_offline = || self.is_offline(&stream, 0, &brokers);
+            let is_offline = || self.service.is_offline(&stream, 0);
             if is_known && (is_recent || is_offline()) {
                 known.push(stream);
             } else if is_offline() {

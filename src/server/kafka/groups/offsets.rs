@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kafka_protocol::messages::offset_commit_request::OffsetCommitRequestPartition;
 use kafka_protocol::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
 use kafka_protocol::messages::offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
 use kafka_protocol::messages::offset_fetch_response::{
@@ -18,7 +19,7 @@ use super::state::{CONSUMER, Caller, topics_of};
 use super::{CHANGE, check_id};
 use crate::error::{Code, Error, Result, code};
 use crate::message::sequence_of;
-use crate::request::{Request, distinct, each, text};
+use crate::request::{Request, distinct, each, partition, text};
 use crate::service::kafka::GroupOffsets;
 use crate::wire::internal as pb;
 use crate::wire::kafka::topic_name;
@@ -66,30 +67,32 @@ impl<'a> Request<'a> {
             })
             .await;
         let topics = each(request.topics, |topic| async move {
-            let found = &async {
-                Ok::<_, Error>((
-                    revision.clone()?,
-                    self.offsets(&topic.name, id, true)
-                        .await?
-                        .ok_or(Code::CoordinatorLoadInProgress)?,
-                ))
-            }
-            .await;
+            let stream = &self.topic(&topic.name).await;
+            let check = |wanted: &OffsetCommitRequestPartition| {
+                let revision = revision.clone()?;
+                partition(stream, wanted.partition_index)?;
+                if wanted.committed_metadata.as_deref().unwrap_or_default().len() > METADATA_BYTES_MAX {
+                    return Err(Code::OffsetMetadataTooLarge.into());
+                }
+                Ok::<_, Error>(revision)
+            };
+            // A rejected commit must not create its group.
+            let found = &if topic.partitions.iter().any(|wanted| check(wanted).is_ok()) {
+                self.offsets(&topic.name, id, true).await
+            } else {
+                Ok(None)
+            };
             let partitions = each(topic.partitions, |wanted| async move {
                 let commit = async {
-                    let (revision, offsets) = found.as_ref().map_err(Error::clone)?;
+                    let revision = check(&wanted)?;
+                    let offsets = found.as_ref().map_err(Error::clone)?;
+                    let offsets = offsets.as_ref().ok_or(Code::CoordinatorLoadInProgress)?;
                     let metadata = wanted.committed_metadata.as_deref().unwrap_or_default().to_owned();
-                    if metadata.len() > METADATA_BYTES_MAX {
-                        return Err(Code::OffsetMetadataTooLarge.into());
-                    }
                     let offset = Some(pb::CommittedOffset {
                         next: sequence_of(wanted.committed_offset).get(),
                         metadata,
                     });
-                    let commit = pb::OffsetCommit {
-                        offset,
-                        revision: *revision,
-                    };
+                    let commit = pb::OffsetCommit { offset, revision };
                     let committed = offsets.commit(wanted.partition_index as u32, commit).await;
                     committed.map_err(|error| self.write_error(error))
                 };
@@ -207,7 +210,9 @@ impl<'a> Request<'a> {
             } else {
                 self.delete_offsets(&topic.name, &group.id, revision, &indexes).await
             };
+            let stream = self.topic(&topic.name).await;
             let partitions = indexes.into_iter().zip(results).map(|(index, deleted)| {
+                let deleted = partition(&stream, index).and(deleted);
                 OffsetDeleteResponsePartition::default()
                     .with_partition_index(index)
                     .with_error_code(code(&deleted.map_err(for_offsets)))

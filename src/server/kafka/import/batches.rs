@@ -1,5 +1,7 @@
 //! Converts a broker's record batches to messages whose sequence is the offset plus one.
 
+use std::collections::BTreeMap;
+
 use crate::error::{Code, Error, Result};
 use crate::message::Mapping;
 use crate::model::batch::{BatchBuilder, Codec};
@@ -71,11 +73,35 @@ pub fn check(stream: &StreamView, records: &v1::KafkaRecords) -> v1::ImportKafka
     v1::ImportKafkaResponse { bytes, ..result }
 }
 
+/// The parts of a record that its conversion leaves unchanged.
+#[derive(Clone, Copy)]
+pub struct Fingerprint {
+    payload: u64,
+    time_ms: Option<u64>,
+}
+
+impl Fingerprint {
+    pub fn new(payload: &[u8], time_ms: Option<u64>) -> Self {
+        let payload = xxhash_rust::xxh3::xxh3_64(payload);
+        Self { payload, time_ms }
+    }
+
+    /// Returns `true` for a tombstone or an empty value.
+    pub fn is_empty(self) -> bool {
+        self.payload == Self::new(&[], None).payload
+    }
+
+    pub fn matches(self, other: Self) -> bool {
+        let times = self.time_ms.zip(other.time_ms);
+        self.payload == other.payload && times.is_none_or(|(own, theirs)| own == theirs)
+    }
+}
+
 pub struct Converted {
     /// Consecutive batches from the shard's tail on. They may end before the records do.
     pub batches: Vec<pb::MirroredBatch>,
-    /// The sequences of the records below the tail.
-    pub earlier: Vec<u64>,
+    /// The records below the tail, by sequence.
+    pub earlier: BTreeMap<u64, Fingerprint>,
 }
 
 /// Converts records for a shard whose next sequence is `tail`. `time_us` is their append time.
@@ -90,10 +116,13 @@ pub fn convert(stream: &StreamView, records: &v1::KafkaRecords, tail: u64, time_
         bytes: 0,
         time_us,
     };
-    let mut earlier = Vec::new();
+    let mut earlier = BTreeMap::new();
     for encoded in &records.batches {
         visit(encoded, |batch, offset, record| {
-            earlier.extend(Some(offset + 1).filter(|sequence| *sequence < tail));
+            if offset + 1 < tail {
+                let time_ms = u64::try_from(record.timestamp_ms).ok();
+                earlier.insert(offset + 1, Fingerprint::new(record.value.unwrap_or_default(), time_ms));
+            }
             output.codec = mapping.codec(batch);
             output
                 .add(&mapping, offset + 1, record)
@@ -105,6 +134,10 @@ pub fn convert(stream: &StreamView, records: &v1::KafkaRecords, tail: u64, time_
     }
     output.end_batch();
     output.skip_to(output.end);
+    // The term of an imported batch holds its leader epoch. 0 means none.
+    for batch in &mut output.batches {
+        batch.term = records.leader_epoch.map_or(0, |epoch| u64::from(epoch) + 1);
+    }
     Ok(Converted {
         batches: output.batches,
         earlier,

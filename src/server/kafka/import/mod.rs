@@ -2,28 +2,28 @@
 
 mod batches;
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
 
+use self::batches::Fingerprint;
+pub use self::batches::convert;
 use crate::base::blocking::run_blocking;
 use crate::base::{boxed, reason};
 use crate::groups::check_id;
-use crate::model::StreamId;
 use crate::model::partition::ShardMap;
+use crate::model::{RecordView, Sequence, StreamId};
 use crate::replication::set_factor;
 use crate::service::import::{ImportTarget, replace_consumers};
 use crate::service::{Imported, Permission, RequestContext, Service, ServiceError, StreamView};
-use crate::topic_config::{Context, TopicConfig};
+use crate::topic_config::{Context, KAFKA_RETENTION, TopicConfig};
 use crate::topics::topic_spec;
 use crate::wire::internal::shard_piece::Content as Piece;
 use crate::wire::kafka::consumer_name;
 use crate::wire::v1::import_kafka_request::Content;
 use crate::wire::{consumer_spec, internal as pb, spec, v1};
-
-/// Kafka's default. The spec stores the resulting age limit, so a node's own default does not matter.
-const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 
 fn invalid(why: impl ToString) -> ServiceError {
     ServiceError::new(reason::BAD_REQUEST, why.to_string())
@@ -53,7 +53,7 @@ pub async fn convert_topic(
     problems.extend(factor.err().map(|error| error.message));
     let base = spec::normalise(&base).map_err(invalid)?;
     let defaults = Context {
-        default_retention: DEFAULT_RETENTION,
+        default_retention: KAFKA_RETENTION,
         feature_level: service.feature_level(),
     };
     let mut config = TopicConfig::new(&base, defaults);
@@ -120,6 +120,11 @@ pub async fn store(
         ..Default::default()
     };
     let target = service.backups.import_target(context, &restore).await?;
+    let mut leader_epoch = None;
+    if matches!(&content, Content::Records(records) if records.end_offset < target.tail) {
+        let term = service.backups.last_term(&target).await?;
+        leader_epoch = term.checked_sub(1).and_then(|epoch| epoch.try_into().ok());
+    }
     let pieces = match content {
         Content::Records(records) => convert_records(service, &target, records).await?,
         Content::StartOffset(offset) => vec![target.trim(offset.saturating_add(1))],
@@ -136,6 +141,7 @@ pub async fn store(
     Ok(v1::ImportKafkaResponse {
         end_offset: stored.tail - 1,
         leader: stored.leader,
+        leader_epoch,
         ..Default::default()
     })
 }
@@ -165,17 +171,54 @@ async fn convert_records(
     }
     // Producers choose timestamps freely, so an age that counted from them could delete unread records immediately.
     let (stream, tail, now_us) = (Arc::clone(&target.stream), target.tail, target.now_us);
-    let converted = run_blocking(move || batches::convert(&stream, &records, tail, now_us)).await;
+    let converted = run_blocking(move || convert(&stream, &records, tail, now_us)).await;
     let converted = converted.map_err(|_| ServiceError::stopping())?;
     let converted = converted.map_err(|error| invalid(error.message))?;
     let mut pieces = vec![Piece::Messages(pb::PieceMessages {
         batches: converted.batches,
         ..Default::default()
     })];
-    if range.start < tail && target.stream.spec.compact_after_us.is_some() {
-        pieces.push(service.backups.deletions(target, range, &converted.earlier).await?);
+    if range.start < tail {
+        let range = range.start..range.end.min(tail);
+        compare_copied(service, target, range.clone(), &converted.earlier).await?;
+        if target.stream.spec.compact_after_us.is_some() {
+            let retained = Vec::from_iter(converted.earlier.into_keys());
+            pieces.push(service.backups.deletions(target, range, &retained).await?);
+        }
     }
     Ok(pieces)
+}
+
+/// Fails if the stored messages in `range` are not the source's `records`.
+async fn compare_copied(
+    service: &Service,
+    target: &ImportTarget,
+    range: Range<u64>,
+    records: &BTreeMap<u64, Fingerprint>,
+) -> Result<(), ServiceError> {
+    let mut stored = BTreeMap::new();
+    let add = |_, sequence: Sequence, message: &RecordView<'_>| {
+        let time_ms = message.event_time.map(|time| time.get() / 1_000);
+        stored.insert(sequence.get(), Fingerprint::new(message.payload, time_ms));
+    };
+    service.backups.visit_stored(target, range.clone(), add).await?;
+    // Each of Kafka's replicas compacts its own log, so either side can have further records. A copy without one of the
+    // source's tombstones may hold the deleted value. A record below the floor shows that the source's start has moved back.
+    let is_compacted = target.stream.spec.compact_after_us.is_some();
+    let differs = |sequence: &u64| match (stored.get(sequence), records.get(sequence)) {
+        (Some(own), Some(theirs)) => !own.matches(*theirs),
+        (None, Some(theirs)) => !is_compacted || theirs.is_empty() || *sequence < target.floor(),
+        (_, None) => !is_compacted,
+    };
+    let listed = records.keys().filter(|sequence| range.contains(sequence));
+    match listed.chain(stored.keys()).copied().filter(differs).min() {
+        Some(sequence) => Err(invalid(format!(
+            "offset {} differs from the record that was copied, as it does after an unclean leader election; remove the stream, \
+             and import it again",
+            sequence - 1
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn group_spec(stream: &v1::StreamSpec, group: &str) -> Result<v1::ConsumerSpec, ServiceError> {

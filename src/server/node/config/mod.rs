@@ -5,6 +5,7 @@ pub mod args;
 pub mod file;
 mod remotes;
 pub mod rules;
+mod scale;
 pub mod table;
 pub mod value;
 
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 pub use args::{DevArgs, ServerArgs};
 pub use remotes::Remotes;
+pub(crate) use scale::Machine;
 use table::{SECTIONS, SETTINGS, Setting};
 pub use value::{Addresses, ByteSize, ClientAuth, Discovery, HostNames, LogFilter, LogFormat, Origins, Tags};
 
@@ -56,6 +58,7 @@ pub struct NodeSection {
     pub stop_delay: Option<Duration>,
     pub zone: Option<String>,
     pub tags: Option<Tags>,
+    pub scale: u32,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -213,6 +216,7 @@ impl Default for Config {
                 stop_delay: None,
                 zone: None,
                 tags: None,
+                scale: 1,
             },
             cluster: ClusterSection {
                 name: "mainstem".into(),

@@ -59,6 +59,7 @@ impl Setting {
     pub fn default_text(&self) -> String {
         match (self.section, self.field) {
             ("node", "name") => "the hostname".into(),
+            ("node", "scale") => "detected".into(),
             _ => self.show(&Config::default()).unwrap_or_else(|| "not set".into()),
         }
     }
@@ -158,6 +159,9 @@ settings! {
          balancer probes /readyz/balancer, and 0s otherwise.";
     node.zone: Option<String>, "zone", "MAINSTEM_ZONE", None,
         "Failure domain of the node, such as a rack or an availability zone. Replicas are spread across zones.";
+    node.scale: u32, "scale", "MAINSTEM_SCALE", Some(("1", "32")),
+        "Multiplies the defaults of raft.pool_groups, storage.block_cache, limits.publish_memory and limits.read_memory, the \
+         cache of recent batches, and the background jobs. By default, it is 1 for each 4 cores and 4 GiB of memory, from 1 to 8.";
 
     node.tags: Option<Tags>, "tags", "MAINSTEM_TAGS", None,
         "Labels for placement, as comma-separated KEY=VALUE pairs, such as disk=ssd,rack=7. Streams select them with `stream create --placement tag:disk=ssd`.";

@@ -381,3 +381,20 @@ fn discovery_needs_a_token_but_no_addresses() {
     // With 1, any node with an empty disk could create a second cluster.
     assert!(load(&["--bootstrap-expect=1"], &[]).is_err());
 }
+
+#[test]
+fn scarcer_resource_scales_only_the_defaults() {
+    let sized = |flags: &[&str], cores, gib: u64| {
+        let mut effective = load(flags, &[]).unwrap();
+        let memory_bytes = gib << 30;
+        effective.scale_defaults(Machine { cores, memory_bytes });
+        let Config { raft, limits, .. } = effective.config;
+        (raft.pool_groups, limits.read_memory.0 >> 20)
+    };
+    assert_eq!(sized(&[], 2, 64), (4, 64));
+    assert_eq!(sized(&[], 64, 2), (4, 64));
+    assert_eq!(sized(&[], 16, 64), (16, 256));
+    assert_eq!(sized(&[], 256, 1_024), (32, 512));
+    assert_eq!(sized(&["--read-memory=64MiB"], 16, 64), (16, 64));
+    assert_eq!(sized(&["--scale=1"], 16, 64), (4, 64));
+}

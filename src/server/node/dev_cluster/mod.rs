@@ -347,11 +347,7 @@ impl Member {
             .take_while(|name| Some(*name) != region.name.as_ref())
             .count();
         flags.extend(listener_flags(args, earlier_regions * usize::from(args.nodes) + index));
-        for (flag, default) in [
-            ("drain-timeout", "3s"),
-            ("upgrade-delay", "0s"),
-            ("kafka-auto-create", "true"),
-        ] {
+        for (flag, default) in crate::command::DEV_DEFAULTS {
             if flag_value(&args.server, flag).is_none() {
                 flags.push(format!("--{flag}={default}"));
             }

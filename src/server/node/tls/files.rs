@@ -158,6 +158,28 @@ impl Loaded {
         })
     }
 
+    /// Returns when the root CA of the node's certificate expires, if one of the configured files has that CA.
+    ///
+    /// rustls ignores the validity of a root, but OpenSSL and BoringSSL check it. If several certificates have the
+    /// issuer's name, the latest expiry counts, because that certificate is the renewal.
+    pub fn root_expiry(&self) -> Option<SystemTime> {
+        let (_, top) = x509_parser::parse_x509_certificate(self.own.chain.last()?).ok()?;
+        let files = [
+            Some(&self.files.cert),
+            self.files.peer_ca.as_ref(),
+            self.files.client_ca.as_ref(),
+        ];
+        let known = files
+            .into_iter()
+            .flatten()
+            .flat_map(|pem| CertificateDer::pem_slice_iter(pem).flatten());
+        let expiry_if_root = |der: CertificateDer<'_>| {
+            let (_, authority) = x509_parser::parse_x509_certificate(&der).ok()?;
+            (authority.subject() == top.issuer()).then(|| time(authority.validity().not_after))
+        };
+        known.filter_map(expiry_if_root).max()
+    }
+
     /// Returns why the other nodes would reject this node's certificate, assuming that they trust the same CAs.
     pub fn peer_rejection(&self, called: &AdvertisedAddresses) -> Option<String> {
         let (peers, address) = (self.for_peers.as_ref()?, called.peers.as_ref()?);
@@ -208,10 +230,6 @@ pub struct OwnCertificate {
 impl OwnCertificate {
     fn new(chain: &[CertificateDer<'static>]) -> Result<Self, TlsError> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).map_err(TlsError::Malformed)?;
-        let time = |at: x509_parser::time::ASN1Time| {
-            let seconds = u64::try_from(at.timestamp()).unwrap_or(0);
-            SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
-        };
         let leaf_validity = (time(parsed.validity().not_before), time(parsed.validity().not_after));
         let mut validity = leaf_validity;
         for (_, issuer) in chain[1..]
@@ -283,6 +301,10 @@ impl OwnCertificate {
         let error = verify_server_name(&parsed, &name).err()?;
         Some(fault::describe_certificate_error(&error))
     }
+}
+
+fn time(at: x509_parser::time::ASN1Time) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(at.timestamp()).unwrap_or(0))
 }
 
 /// Returns the host part of `HOST:PORT`, without IPv6 brackets.

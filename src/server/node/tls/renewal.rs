@@ -155,9 +155,11 @@ impl Renewal {
         }
     }
 
-    /// Warns when the node's certificate is about to expire. Returns an alarm message if it is not valid now.
+    /// Warns when the node's certificate or its CA is about to expire. Returns an alarm message if it is not valid now.
     fn expiry(&mut self, certificates: &Certificates, watched: &Watched) -> Option<String> {
-        let (from, until) = certificates.validity();
+        let (from, own_until) = certificates.validity();
+        let root_until = certificates.current().root_expiry().filter(|root| *root < own_until);
+        let until = root_until.unwrap_or(own_until);
         let since_epoch = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         metrics::gauge!(watched.expiry_metric).set(since_epoch.as_secs_f64());
         let (now, date) = (SystemTime::now(), humantime::format_rfc3339_seconds(until));
@@ -166,13 +168,23 @@ impl Renewal {
                 "{problem}, so clients and nodes reject it. Renew it, and send the process SIGHUP"
             ));
         }
+        let expiring = if root_until.is_some() {
+            "the root CA of tls.cert"
+        } else {
+            "tls.cert"
+        };
+        if until < now {
+            return Some(format!(
+                "{expiring} expired on {date}, so most clients reject the node. Renew it, and send the process SIGHUP"
+            ));
+        }
         let left = until.duration_since(now).unwrap_or_default();
         let lifetime = until.duration_since(from).unwrap_or_default();
         let is_due = self
             .warned
             .is_none_or(|at| now.duration_since(at).unwrap_or_default() >= EXPIRY_WARNING_INTERVAL);
         if left < EXPIRY_WARNING_LIMIT.min(lifetime / 5) && is_due {
-            let setting = (watched.named)("tls.cert".into());
+            let setting = (watched.named)(expiring.into());
             tracing::warn!("{setting} expires on {date}: renew it, and send the process SIGHUP");
             self.warned = Some(now);
         }

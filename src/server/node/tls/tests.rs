@@ -285,6 +285,19 @@ fn reload_checks_the_validity_of_the_whole_chain() {
     );
 }
 
+#[test]
+fn expiry_of_the_root_counts_until_it_is_renewed() {
+    let mut params = CertificateParams::new(Vec::new()).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "root");
+    expired(&mut params);
+    let old = Authority(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap());
+    let expiry = |trusted: &[&Authority]| node(&old, trusted, fine).1.current().root_expiry().unwrap();
+    let end = humantime::parse_rfc3339("2021-02-03T00:00:00Z").unwrap();
+    assert_eq!(expiry(&[&old, &Authority::new("unrelated")]), end);
+    assert!(expiry(&[&old, &Authority::new("root")]) > std::time::SystemTime::now());
+}
+
 /// Follows the CA rotation in `docs/operate/security.md`. The nodes must be able to connect after every step.
 #[tokio::test]
 async fn ca_can_be_rotated_without_downtime() {

@@ -24,8 +24,7 @@ use crate::Containment;
 use crate::base::metric_names as names;
 use crate::base::tasks::Tasks;
 use crate::bundle::{self, Footprint};
-use crate::linger::GroupLinger;
-use crate::model::{GroupId, LogIndex, ReplicaId, ShardId, Term};
+use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::state_machine::GroupStateMachine;
 use crate::types::{Applied, Mainstem, Proposal};
 
@@ -39,7 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// How soon a proposal needs a round of replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// Starts a round. In a crowded group, it first waits for the rounds in flight.
+    /// Starts a round.
     Urgent,
     /// Joins the next round, or starts one after 50 ms.
     Deferred,
@@ -102,7 +101,6 @@ impl Staging {
             inbox,
             entries: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
             next: None,
-            linger: GroupLinger::default(),
             in_flight: FuturesUnordered::new(),
         };
         let tasks = Tasks::new(group.to_string());
@@ -155,9 +153,6 @@ impl Staging {
 /// The proposals that are held for the next round.
 struct Round {
     proposals: Vec<Staged>,
-    bytes: usize,
-    /// The distinct shards of the proposals that were not deferred.
-    shards: Vec<ShardId>,
     urgency: Urgency,
     since: Instant,
     drain: Option<oneshot::Sender<()>>,
@@ -177,9 +172,8 @@ struct Stager {
     inbox: mpsc::Receiver<Request>,
     entries: metrics::Counter,
     next: Option<Round>,
-    /// One future per round, which sends the round's outcomes and returns its number of shards.
-    in_flight: FuturesUnordered<BoxFuture<'static, usize>>,
-    linger: GroupLinger,
+    /// One future per round, which sends the round's outcomes.
+    in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
 impl Stager {
@@ -188,7 +182,6 @@ impl Stager {
             // The disk is stalled. Dropping the replies releases the proposers with an unknown outcome.
             self.next = None;
             self.in_flight.clear();
-            self.linger = GroupLinger::default();
             let Some(request) = self.inbox.recv().await else { return };
             self.accept(request);
         }
@@ -213,13 +206,7 @@ impl Stager {
             }
             tokio::select! {
                 biased;
-                Some(shards) = self.in_flight.next() => {
-                    self.linger.completed(shards);
-                    if self.next.is_some() {
-                        // Proposers that waited for these outcomes can still join the next round.
-                        tokio::task::yield_now().await;
-                    }
-                }
+                Some(()) = self.in_flight.next() => {}
                 request = self.inbox.recv() => match request {
                     Some(request) => self.accept(request),
                     None => return,
@@ -234,8 +221,6 @@ impl Stager {
             (Request::Propose(staged, urgency), next) => {
                 let round = next.get_or_insert_with(|| Round {
                     proposals: Vec::new(),
-                    bytes: 0,
-                    shards: Vec::new(),
                     urgency,
                     since: Instant::now(),
                     drain: None,
@@ -243,13 +228,6 @@ impl Stager {
                 if round.urgency == Urgency::Deferred {
                     round.urgency = urgency;
                 }
-                if let Some(Footprint { shard, .. }) = staged.footprint
-                    && urgency != Urgency::Deferred
-                    && !round.shards.contains(&shard)
-                {
-                    round.shards.push(shard);
-                }
-                round.bytes += staged.command.len();
                 round.proposals.push(staged);
             }
             (Request::Flush, Some(round)) => round.urgency = Urgency::Urgent,
@@ -265,7 +243,7 @@ impl Stager {
             return Some(round.since);
         }
         Some(match round.urgency {
-            Urgency::Urgent => self.linger.waits_until(round.bytes).unwrap_or(round.since),
+            Urgency::Urgent => round.since,
             Urgency::Deferred | Urgency::Corked => round.since + DEFER_LIMIT,
         })
     }
@@ -287,8 +265,7 @@ impl Stager {
             let queued = self.raft.client_write_ff(Proposal(command), Some(responder)).await;
             entries.push((queued.map(|()| response).map_err(|e| e.to_string()), replies));
         }
-        let (drain, shards) = (round.drain, round.shards.len());
-        self.linger.started(shards);
+        let drain = round.drain;
         let respond = async move {
             for (queued, replies) in entries {
                 let result = match queued {
@@ -298,7 +275,6 @@ impl Stager {
                 send_outcomes(group, &containment, result, replies);
             }
             drop(drain);
-            shards
         };
         self.in_flight.push(respond.boxed());
     }

@@ -7,6 +7,7 @@ mod gauges;
 mod heartbeats;
 mod node_heartbeats;
 mod quarantine;
+mod recovery;
 mod space;
 pub(super) mod watcher;
 

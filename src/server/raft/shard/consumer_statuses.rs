@@ -103,7 +103,7 @@ impl ConsumerStatuses {
         status.standby || !self.role.follows
     }
 
-    /// Returns the ID of the origin's consumer that a local consumer hides, if that consumer retains messages.
+    /// Returns the ID of the origin's consumer that a local consumer hides, if it can be restored.
     fn original_of(&self, status: &ConsumerStatus) -> Option<u64> {
         let original = status.shadowed.as_ref()?.record.as_ref()?;
         self.role.follows.then_some(original.id)
@@ -127,7 +127,10 @@ impl ConsumerStatuses {
     }
 
     /// Stores a status and returns the previous one.
-    fn insert(&mut self, status: ConsumerStatus) -> Option<Arc<ConsumerStatus>> {
+    fn insert(&mut self, mut status: ConsumerStatus) -> Option<Arc<ConsumerStatus>> {
+        if let Some((previous, _)) = self.by_id.get(&status.consumer.id) {
+            status.continue_from(previous);
+        }
         let (id, status) = (status.consumer.id, Arc::new(status));
         self.cursor.position += 1;
         self.by_change.insert(self.cursor.position, id);

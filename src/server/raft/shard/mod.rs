@@ -116,6 +116,8 @@ impl Positions {
                 first: 0,
                 end: 0,
                 bytes: 0,
+                generation: 0,
+                upload_generation: 0,
             },
         }
     }
@@ -228,6 +230,7 @@ pub struct ShardHandle {
     /// ID of the last shard move that the catalog is known to have aborted, or 0.
     aborted_move: AtomicU64,
     waiting_bytes: AtomicU64,
+    stored_bytes: AtomicU64,
     positions: watch::Sender<Positions>,
     /// The writer epochs of all messages that readers can see. A new epoch begins when another cluster becomes the
     /// stream's writer.
@@ -259,6 +262,7 @@ impl ShardHandle {
             target: AtomicU64::new(0),
             aborted_move: AtomicU64::new(0),
             waiting_bytes: AtomicU64::new(0),
+            stored_bytes: AtomicU64::new(0),
             positions: watch::Sender::new(Positions::initial()),
             epochs: Mutex::default(),
             consumers: RwLock::default(),
@@ -356,6 +360,15 @@ impl ShardHandle {
     /// Returns the estimated size of the messages that are due to be offloaded. Only the leader knows it.
     pub fn waiting_bytes(&self) -> u64 {
         self.waiting_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the shard's objects in the tier, or 0 unless this replica has listed them as the leader.
+    pub fn stored_bytes(&self) -> u64 {
+        self.stored_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn set_stored_bytes(&self, bytes: u64) {
+        self.stored_bytes.store(bytes, Ordering::Relaxed);
     }
 
     pub fn set_waiting_bytes(&self, bytes: u64) {

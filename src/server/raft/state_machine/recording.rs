@@ -18,6 +18,8 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
         Op::Purge(c) => c.shard_id,
         Op::DropLostBatch(c) | Op::DropLostFrame(c) => c.shard_id,
         Op::Offload(c) => c.shard_id,
+        Op::Rewrite(c) => c.shard_id,
+        Op::Recall(c) => c.shard_id,
         Op::Mirror(c) => c.shard_id,
         Op::Confirm(c) => c.shard_id,
         Op::SetConsumer(c) => c.shard_id,

@@ -23,6 +23,7 @@ async fn move_shard(
     let sealed = load::machine(from.1, store.state(), &ShardDirectory::default()).unwrap();
     let sealed = sealed.shard(SHARD).unwrap();
     let adopt = Op::AdoptShard(pb::AdoptShard {
+        update: None,
         shard_id: SHARD.get(),
         from_group: from.1.get(),
         move_id: index,

@@ -8,7 +8,6 @@ use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll};
@@ -38,8 +37,6 @@ use crate::wire::internal as pb;
 const STREAMS_MAX: usize = 65_536;
 /// Maximum number of in-flight calls per session.
 const CALLS_MAX: usize = 16_384;
-/// Maximum time for which a heartbeat response waits for pending fsyncs.
-const HEARTBEAT_SYNC_TIMEOUT: Duration = Duration::from_millis(10);
 /// Maximum size of a response that is sent with priority. Larger responses would delay heartbeats.
 const URGENT_BYTES_MAX: usize = 16 << 10;
 
@@ -367,15 +364,14 @@ impl Drop for Dispatch {
 
 /// Handles a heartbeat without letting a slow disk delay the response.
 ///
-/// openraft responds to a heartbeat only after all previously accepted entries are fsynced. If that took longer than
-/// the heartbeat interval, the leader could neither keep its quorum nor serve reads. After a short wait, the response
-/// therefore only confirms that this replica follows the leader. Append responses report what has been fsynced.
+/// openraft responds to a heartbeat only after all previously accepted entries are fsynced, so every read barrier would
+/// wait for the disk. The response therefore only confirms that this replica follows the leader. Append responses report
+/// what has been fsynced.
 async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::HeartbeatAnswer, ReplicaError> {
     let request = convert::heartbeat_from_pb(call)?;
     let (vote, prev) = (request.vote, request.prev_log_id.map(|id| id.index));
     let appended = raft.append_entries(request);
     let follows = async {
-        tokio::time::sleep(HEARTBEAT_SYNC_TIMEOUT).await;
         // Check the current vote, because the replica may have voted for another candidate since the request arrived.
         let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
         // If the log is missing entries that the leader expects, wait for openraft to report the conflict.

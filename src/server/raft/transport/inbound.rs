@@ -27,6 +27,10 @@ impl InboundSessions {
         InboundGuard { callers: self, node }
     }
 
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.0.borrow().keys().copied().collect()
+    }
+
     /// Returns whether the node has no inbound session, or closes its last one within `timeout`.
     pub async fn has_left(&self, node: NodeId, timeout: Duration) -> bool {
         let mut sessions = self.0.subscribe();

@@ -99,9 +99,9 @@ impl PeerMap {
         });
     }
 
-    /// Marks nodes as permanently removed from the cluster. Peer messages from those nodes are rejected.
+    /// Marks nodes as permanently removed from the cluster. Their messages are rejected, and the sessions to them are closed.
     pub fn set_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
-        self.table.write().removed.extend(nodes);
+        self.change(|t| t.removed.extend(nodes));
     }
 
     /// Returns whether the node has permanently left the cluster.
@@ -117,7 +117,7 @@ impl PeerMap {
     /// Returns the node's current address.
     pub fn address(&self, node: NodeId) -> Option<String> {
         let table = self.table.read();
-        let known = table.nodes.get(&node)?;
+        let known = table.nodes.get(&node).filter(|_| !table.removed.contains(&node))?;
         let moved = table.moved.get(&node).filter(|(from, _)| from == known);
         Some(moved.map_or(known, |(_, to)| to).clone())
     }

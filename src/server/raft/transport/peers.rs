@@ -140,6 +140,11 @@ impl Peers {
         self.0.known_peers.all()
     }
 
+    /// Returns the nodes that have a session with this one. The map need not list them.
+    pub fn callers(&self) -> Vec<NodeId> {
+        self.0.inbound.nodes()
+    }
+
     /// Forgets a node that has permanently left the cluster. Its ID must never be reused.
     pub fn forget(&self, node: NodeId) {
         self.0.known_peers.forget(node);
@@ -342,11 +347,21 @@ impl PeersInner {
         }
     }
 
+    /// Returns whether either node was removed. Removed nodes could otherwise form a quorum among themselves.
+    pub fn is_fenced(&self, peer: NodeId) -> bool {
+        self.map.is_removed(peer) || self.map.is_removed(self.config.identity.node)
+    }
+
     /// Maintains a session to the node until it is removed from the map.
     async fn maintain_session(&self, node: NodeId, state: &watch::Sender<LinkState>) {
         let mut backoff = Backoff::new(self.config.reconnect_min, self.config.reconnect_max);
         let mut last_end: Option<String> = None;
         loop {
+            if self.is_fenced(node) {
+                // The link stays, so that callers fail immediately.
+                state.send_replace(LinkState::Down("it or this node was removed from the cluster".into()));
+                return std::future::pending().await;
+            }
             let Some(address) = self.map.address(node) else {
                 state.send_replace(LinkState::Down("its address is unknown".into()));
                 return;

@@ -132,8 +132,8 @@ impl ServerInner {
                         if !self.peers.known_peers.is_current(peer) {
                             return "a newer incarnation of the peer was seen".into();
                         }
-                        if self.peers.map.is_removed(peer.node) {
-                            return "the peer was removed from the cluster".into();
+                        if self.peers.is_fenced(peer.node) {
+                            return "the peer or this node was removed from the cluster".into();
                         }
                         if let Err(error) = dispatch.handle_frame(frame) {
                             let what = error.to_string();

@@ -23,7 +23,7 @@ impl StreamHandler {
             return Ok(());
         }
         let mut shards = self.broker.shards_of(&stream, &[])?;
-        if stream.spec.compact_after_us.is_some() {
+        if stream.spec.compact_after_us.or(wanted.compact_after_us).is_some() {
             let replicas = self.broker.replicas();
             replicas.all_ready(&mut shards, Consistency::Linearizable).await?;
             if shards.iter().any(|shard| shard.positions().messages > 0) {

@@ -182,6 +182,7 @@ impl StreamHandler {
         let mut paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
         self.require_update(context, &spec, &paths).await?;
         self.check_older_mirrors(&spec, &paths).await?;
+        self.check_held_locks(&spec, &paths).await?;
         let names_shards = paths.iter().any(|path| path == "shards");
         if names_shards {
             self.check_growth(&spec).await?;
@@ -541,6 +542,7 @@ fn stream_of(
             shard.bytes = at.bytes;
             shard.offloaded_bytes = at.offloaded_bytes;
             shard.waiting_bytes = at.waiting_bytes;
+            shard.stored_bytes = at.stored_bytes;
             shard.first_time_us = at.first_time_us;
             shard.last_time_us = at.last_time_us;
             shard.message_ids = at.message_ids;

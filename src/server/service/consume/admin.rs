@@ -25,6 +25,9 @@ use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
 use pb::relay_consumer_set::Conflict;
 
+/// Longest inactivity timeout of a consumer whose creation does not wait for the standby. NATS clients use it for the ordered
+/// consumers behind their watches.
+const EPHEMERAL_US_MAX: u64 = 300_000_000;
 /// Maximum number of retries when a create races with a change or deletion of the consumer.
 const CREATE_RETRIES_MAX: usize = 5;
 /// Maximum number of sequences that a consumer of a work queue revisits in a shard. One log entry queues them all.
@@ -130,7 +133,7 @@ impl ConsumerHandler {
             is_standby,
         };
         // A repeated creation waits too, because the first one may still be waiting.
-        if spec.inactive_us.is_none() && spec.kafka_group.is_empty() {
+        if spec.inactive_us.is_none_or(|timeout| timeout > EPHEMERAL_US_MAX) && spec.kafka_group.is_empty() {
             // A worker must be able to start while the standby is unavailable, so a failure only ends the wait.
             let _ = self.await_standby(&resolved).await;
         }
@@ -153,8 +156,14 @@ impl ConsumerHandler {
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         context.require_consumer(&request.namespace, &request.stream, resolved.filters())?;
+        let mut consumer = self.directory.describe_consumer(&resolved).await;
+        // An error can quote its message.
+        if !context.allows(resolved.consume_permission()) {
+            let pending = consumer.shards.iter_mut().flat_map(|shard| &mut shard.oldest_pending);
+            pending.for_each(|message| message.last_error.clear());
+        }
         Ok(v1::GetConsumerResponse {
-            consumer: Some(self.directory.describe_consumer(&resolved).await),
+            consumer: Some(consumer),
         })
     }
 

@@ -23,6 +23,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::machine::Claimed;
 use crate::model::limits::{ACK_PENDING_DEFAULT, DELIVERY_TIME_MIN_US};
 use crate::model::{Sequence, micros};
+use crate::read::decode::Format;
 use crate::read::filters_of;
 use crate::wire::{internal as pb, v1};
 use pb::SettledKind;
@@ -184,9 +185,9 @@ impl Claimer {
         self
     }
 
-    /// Applies byte limits to the decompressed size of the messages.
-    pub fn decoding(mut self) -> Self {
-        self.reader = self.reader.decoding();
+    /// Adapts the deliveries to the form in which the client receives them.
+    pub(crate) fn in_format(mut self, format: Format) -> Self {
+        self.reader = format.apply(self.reader);
         self
     }
 
@@ -483,7 +484,7 @@ impl Claimer {
                 }
                 Err(error) => {
                     let error = self.broker.replicas().record_damage(self.reader.shard(), error);
-                    if matches!(error, ReadError::Unreachable(_)) {
+                    if matches!(error, ReadError::Unreachable(_) | ReadError::Barrier(_)) {
                         // Another replica has the messages too.
                         self.reader.switch_replica().await?;
                     }

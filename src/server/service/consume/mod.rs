@@ -13,6 +13,7 @@ mod headers_only;
 pub(super) mod offsets;
 pub(super) mod pull;
 mod reconcile;
+mod recovered;
 mod session;
 mod start;
 mod tokens;

@@ -20,6 +20,7 @@ use crate::broker::Consistency;
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 use crate::read::backlog::Backlog;
+use crate::read::decode::Format;
 use crate::read::ordered::{Buffer, require_one_shard};
 use crate::read::{filters_of, resolve_start};
 use crate::wire::internal::relay_consumer::What;
@@ -155,8 +156,11 @@ impl BoundConsumer {
         if self.resolved.stream.takeover.is_cancelled() {
             return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has failed over"));
         }
-        if self.resolved.stream.growth.is_cancelled() {
-            return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has new shards"));
+        if self.resolved.stream.reshaping.is_cancelled() {
+            return Err(ServiceError::new(
+                reason::STREAM_CHANGED,
+                "the stream has new or recovered shards",
+            ));
         }
         if let (Some(connection), Some(spec)) = (self.context.connection(), &self.resolved.record.spec) {
             let stream = &self.resolved.stream.spec;
@@ -226,7 +230,8 @@ impl BoundConsumer {
         }
         let delivered = self.report().await?.shard.unwrap_or_default().delivered;
         let puller = Puller {
-            claimer: Claimer::new(&self.handler.broker, resolved.shards[0].clone(), &resolved.record, 0)?.decoding(),
+            claimer: Claimer::new(&self.handler.broker, resolved.shards[0].clone(), &resolved.record, 0)?
+                .in_format(Format::Decoded),
             backlog: Backlog::new(&resolved.stream, filters_of(&spec.filters)?),
             buffer: Buffer::default(),
             sent: 0,

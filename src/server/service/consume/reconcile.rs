@@ -8,6 +8,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
+use super::recovered::has_recovered_first_shard;
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
 use crate::base::{boxed, reason};
@@ -114,12 +115,20 @@ impl ConsumerReconciler {
         let (consumers, shards) = (self.broker.consumers(), self.broker.shards_of(&stream, &[])?);
         let own = shards.iter().find(|access| access.place.shard == shard);
         let (first, own) = shards.first().zip(own).ok_or_else(unexpected)?;
-        // The first shard can import more consumers until it has applied the promotion.
-        if consumers.consumer_summary(first, false).await?.follows {
+        if own.place.index == 0 {
+            self.collect_consumers(&stream, &shards).await?;
+            return self.mark_complete(own, revision).await;
+        }
+        // The first shard can import more consumers until it has applied the promotion, or collect more after a recovery.
+        let summary = consumers.consumer_summary(first, false).await?;
+        if summary.follows || summary.awaits_consumers {
             return Ok(());
         }
         // This node may have lost the shard's leadership, and would then know none of its consumers.
         let known = self.directory.records_of(own).await?;
+        if has_recovered_first_shard(&stream) {
+            self.restore_lost_changes(&stream, &shards, &known).await?;
+        }
         for record in self.directory.records_of(first).await?.values() {
             if !known.get(&record.id).is_some_and(|own| own.is_same_change(record)) {
                 self.directory.copy_to_shard(first, own, record).await?;
@@ -127,12 +136,17 @@ impl ConsumerReconciler {
         }
         self.undo_extra_changes(first, own, &shards, &Vec::from_iter(known.into_values()))
             .await?;
+        self.mark_complete(own, revision).await
+    }
+
+    async fn mark_complete(&self, own: &ShardAccess, revision: u64) -> Result<(), ServiceError> {
         let complete = pb::SetConsumer {
-            shard_id: shard.get(),
+            shard_id: own.place.shard.get(),
             complete_at_revision: revision,
             ..pb::SetConsumer::default()
         };
-        consumers
+        self.broker
+            .consumers()
             .consumer_request(own, pb::relay_consumer::What::Set(complete))
             .await?;
         Ok(())
@@ -223,6 +237,9 @@ impl ConsumerReconciler {
             return;
         };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
+            if self.may_have_lost_changes(&stream, access).await {
+                return;
+            }
             // A failure is retried in the next round.
             let _ = self.undo_extra_changes(first, access, &shards, &consumers).await;
             return;
@@ -231,6 +248,9 @@ impl ConsumerReconciler {
         // Update the shards concurrently, so that an unreachable shard does not delay the others. Never write to the
         // first shard, because that could restore a consumer that was deleted in the meantime.
         let set = others.iter().map(async |access| {
+            if self.may_have_lost_changes(&stream, access).await {
+                return Ok(());
+            }
             let missing = self
                 .directory
                 .query_consumers(access, with_revisions.clone())

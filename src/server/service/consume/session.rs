@@ -27,6 +27,7 @@ use super::unary::acks_by_shard;
 use crate::RequestContext;
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
+use crate::broker::read::reader::Codecs;
 use crate::outgoing::{self, Frames, outgoing};
 use crate::read::decode::Format;
 use crate::wire::internal as pb;
@@ -121,8 +122,9 @@ impl DeliveryHandler {
         self: &Arc<Self>,
         context: RequestContext,
         input: Input<v1::ConsumeSessionRequest>,
+        codecs: Codecs,
     ) -> Result<Frames<SessionResponse>, ServiceError> {
-        self.start_session(context, input, Format::Batches)
+        self.start_session(context, input, Format::Batches(codecs))
     }
 
     fn start_session(
@@ -435,10 +437,9 @@ impl Session {
 
     fn claimer(&self, shard: usize) -> Result<Claimer, ServiceError> {
         let access = self.consumer.shards[shard].clone();
-        let mut claimer = Claimer::new(&self.handler.broker, access, &self.consumer.record, self.id)?;
-        if self.format == Format::Decoded {
-            claimer = claimer.decoding();
-        }
-        Ok(claimer.share_read_ahead(self.consumer.shards.len()))
+        let claimer = Claimer::new(&self.handler.broker, access, &self.consumer.record, self.id)?;
+        Ok(claimer
+            .in_format(self.format)
+            .share_read_ahead(self.consumer.shards.len()))
     }
 }

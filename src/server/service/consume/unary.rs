@@ -22,6 +22,7 @@ use crate::broker::error::ReadError;
 use crate::model::Sequence;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::outgoing::RESPONSE_BYTES_MAX;
+use crate::read::decode::Format;
 use crate::read::message_of;
 use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
@@ -352,7 +353,7 @@ impl DeliveryHandler {
             claimer.map(|claimer| {
                 claimer
                     .share_read_ahead(shards)
-                    .decoding()
+                    .in_format(Format::Decoded)
                     .for_request((call.id, call.retry))
             })
         };

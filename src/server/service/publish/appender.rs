@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use self::producer::Producer;
 use super::rights::PublishRights;
@@ -131,6 +131,10 @@ struct Entry<R> {
 
 struct Queue<R> {
     entries: Mutex<Vec<Entry<R>>>,
+    /// Tells a busy producer that the group starts a round.
+    due: Notify,
+    /// Tells the waiting feeders that the producer has their entries.
+    taken: Notify,
     memory: Arc<Semaphore>,
     /// Entries are taken only under this lock, which keeps them in order.
     producer: Arc<tokio::sync::Mutex<Producer<R>>>,
@@ -142,14 +146,32 @@ impl<R> Queue<R> {
     fn bytes(&self) -> usize {
         SHARD_BYTES_MAX - self.memory.available_permits()
     }
+
+    /// The caller must hold the producer's lock.
+    fn take(&self) -> Vec<Entry<R>> {
+        let mut entries = self.entries.lock();
+        self.taken.notify_waiters();
+        std::mem::take(&mut *entries)
+    }
 }
 
 impl<R: Receipt> Feeder for Queue<R> {
     fn feed(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut producer = self.producer.clone().lock_owned().await;
-            let entries = std::mem::take(&mut *self.entries.lock());
-            let store = async move { producer.store(entries).await };
+            let mut producer = match self.producer.clone().try_lock_owned() {
+                Ok(producer) => producer,
+                Err(_) => {
+                    let taken = self.taken.notified();
+                    self.due.notify_one();
+                    tokio::select! {
+                        biased;
+                        () = taken => return,
+                        producer = self.producer.clone().lock_owned() => producer,
+                    }
+                }
+            };
+            let (entries, queue) = (self.take(), self.clone());
+            let store = async move { producer.store(entries, &queue).await };
             if self.bytes() > INLINE_BYTES_MAX {
                 self.tasks.spawn_cancellable("append", store);
             } else {
@@ -304,6 +326,8 @@ impl<R: Receipt> Appender<R> {
         let queue = queues.entry((stream.id, shard)).or_insert_with(|| {
             Arc::new(Queue {
                 entries: Mutex::default(),
+                due: Notify::new(),
+                taken: Notify::new(),
                 memory: Arc::new(Semaphore::new(SHARD_BYTES_MAX)),
                 producer: Arc::new(Producer::new(self.handler.clone(), stream.clone(), shard).into()),
                 tasks: tasks.clone(),

@@ -19,8 +19,8 @@ use crate::model::{Sequence, TimeUs};
 use crate::wire::{internal as pb, v1};
 use crate::{Permission, RequestContext, ServiceError, StreamView};
 
-/// Time that a batch waits for memory. A rejection would let the producer's next batch overtake it.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a batch waits for memory, and for room in its queue. A rejection would let the producer's next batch overtake it.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A batch that this node has built, without message IDs.
 pub struct PartitionBatch {
@@ -66,7 +66,7 @@ impl PublishHandler {
                 Ok(permit) => permit,
                 Err(error) => {
                     let memory = self.broker.publish_memory().acquire(batch.bytes());
-                    tokio::time::timeout(MEMORY_TIMEOUT, memory)
+                    tokio::time::timeout(ADMISSION_TIMEOUT, memory)
                         .await
                         .ok()
                         .and_then(Result::ok)
@@ -85,7 +85,8 @@ impl PublishHandler {
         (content.producer, content.digest) = (sent.producer, sent.producer.map(|_| 0));
         content.earlier_settled = sent.is_oldest;
         let item = Item::new(content, permit, ReplyTo::new(0, started, &reply));
-        self.broker.publishes().submit(&access, item);
+        let ingest = self.broker.publishes().ingest(&access);
+        ingest.submit_within(item, ADMISSION_TIMEOUT).await;
         Ok(async move {
             match outcome.recv().await.ok_or_else(lost_outcome)?.1? {
                 ItemOutcome::Stored(stored) => Ok((stored.first, stored.append_time)),

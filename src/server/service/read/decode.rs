@@ -4,7 +4,7 @@
 
 use super::message_of;
 use crate::broker::error::ReadError;
-use crate::broker::read::reader::{Delivery, OwnedRecord};
+use crate::broker::read::reader::{Codecs, Delivery, OwnedRecord, ShardReader};
 use crate::model::batch::BatchHeader;
 use crate::model::{Sequence, Term, TimeUs};
 use crate::wire::v1;
@@ -16,15 +16,23 @@ const RECORD_BYTES_MAX: u64 = 256 << 10;
 /// The form in which a session's client receives messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
-    Batches,
+    Batches(Codecs),
     Decoded,
 }
 
 impl Format {
+    /// Adapts a reader's deliveries to this format.
+    pub(crate) fn apply(self, reader: ShardReader) -> ShardReader {
+        match self {
+            Self::Batches(codecs) => reader.accepting(codecs),
+            Self::Decoded => reader.decoding(),
+        }
+    }
+
     /// Returns the size above which a batch must be sliced.
     pub(crate) fn batch_bytes_max(self) -> u64 {
         match self {
-            Self::Batches => u64::MAX,
+            Self::Batches(_) => u64::MAX,
             Self::Decoded => RECORD_BYTES_MAX,
         }
     }

@@ -29,7 +29,7 @@ use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::broker::read::lookup::{Consistency, Start};
-use crate::broker::read::reader::{OwnedRecord, ShardReader, Step};
+use crate::broker::read::reader::{Codecs, OwnedRecord, ShardReader, Step};
 use crate::broker::{Broker, READ_TIMEOUT, ShardAccess};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::limits::READ_FILTERS_MAX;
@@ -101,8 +101,9 @@ impl ReadHandler {
         self: &Arc<Self>,
         context: RequestContext,
         input: Input<v1::ReadSessionRequest>,
+        codecs: Codecs,
     ) -> Result<Frames<Result<v1::ReadSessionResponse, ServiceError>>, ServiceError> {
-        self.start_session(context, input, Format::Batches)
+        self.start_session(context, input, Format::Batches(codecs))
     }
 
     fn start_session(
@@ -405,7 +406,7 @@ async fn check_epochs(
             }
             return Err(ReadError::BadCursor(format!(
                 "its position {next} in shard {index} is after messages that this copy of stream {:?} does not have, \
-                 because another cluster was promoted at an earlier sequence. Start from a time before the promotion",
+                 because it was recovered or promoted at an earlier sequence. Start from a time before that",
                 stream.spec.name
             ))
             .into());

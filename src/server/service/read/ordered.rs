@@ -326,7 +326,7 @@ impl OrderedReader {
                 .read_range(self.reader.next().max(self.start), Sequence::new(u64::MAX));
         }
         let step = self.reader.step(PAGE_MESSAGES, PAGE_BYTES).await;
-        if matches!(step, Err(ReadError::Unreachable(_))) {
+        if matches!(step, Err(ReadError::Unreachable(_) | ReadError::Barrier(_))) {
             self.reader.switch_replica().await?;
         }
         self.snapshot
@@ -384,8 +384,8 @@ impl OrderedReader {
         tokio::select! {
             () = self.reader.wait_for_message() => {}
             () = self.stream.removal.cancelled() => return Err(ReadError::Removed.into()),
-            () = self.stream.growth.cancelled() => {
-                return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has new shards"));
+            () = self.stream.reshaping.cancelled() => {
+                return Err(ServiceError::new(reason::STREAM_CHANGED, "the stream has new or recovered shards"));
             }
             () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {
                 if self.handler.broker.replicas().may_be_stale(&self.reader.access(self.stream.shards[0])?) {

@@ -228,7 +228,7 @@ impl PartitionReader {
                 Step::Truncated { from, .. }
                     if from >= start_of(&self.stream, &self.reader.positions()) || self.stream.spec.allow_ttl => {}
                 // So do the gaps that Kafka's transactions leave, and a client commits the offset of such a gap.
-                Step::Truncated { from, .. } if from.get() <= imported_end(&self.stream.spec, self.place.index) => {}
+                Step::Truncated { to, .. } if to.get() <= imported_end(&self.stream.spec, self.place.index) + 1 => {}
                 Step::Truncated { from, .. } => {
                     // The client resets its position, which a failover cannot undo.
                     self.confirmed().await?;

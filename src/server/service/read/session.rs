@@ -168,7 +168,7 @@ impl Session {
 
     async fn try_serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> Result<(), End> {
         let mut draining = self.handler.admission.draining.clone();
-        let (removal, growth) = (self.stream.removal.clone(), self.stream.growth.clone());
+        let (removal, reshaping) = (self.stream.removal.clone(), self.stream.reshaping.clone());
         let outdated = crate::resolver::takeover_token(&self.stream, self.consistency);
         let mut addresses = self.handler.broker.view().watch_addresses();
         let mut reported_caught_up = false;
@@ -183,7 +183,7 @@ impl Session {
             if removal.is_cancelled() {
                 return Err(ServiceError::from(ReadError::Removed).into());
             }
-            if growth.is_cancelled() {
+            if reshaping.is_cancelled() {
                 return Err(self.go_away(reason::NOT_READY, "the stream has new shards"));
             }
             self.resync.check(&self.readers).map_err(ServiceError::from)?;
@@ -268,7 +268,7 @@ impl Session {
                 () = crate::drained(&mut draining) => {}
                 () = removal.cancelled() => {}
                 () = outdated.cancelled() => {}
-                () = growth.cancelled() => {}
+                () = reshaping.cancelled() => {}
                 Ok(()) = addresses.changed(), if output.has_capacity() => {
                     drop(changes);
                     self.send_nodes(output).await?;
@@ -286,7 +286,7 @@ impl Session {
         // Skip the heartbeat if the queue is full. The next heartbeat checks again whether the client has stalled.
         if output.has_capacity() {
             let frame = match self.format {
-                Format::Batches => Out::Heartbeat(v1::Heartbeat {
+                Format::Batches(_) => Out::Heartbeat(v1::Heartbeat {
                     tails: self.tails(),
                     time_us: self.handler.broker.clock().now_us(),
                     freshness: self.freshness(),

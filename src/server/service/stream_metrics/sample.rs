@@ -53,6 +53,8 @@ pub struct ConsumerSample {
     pub dead_letters: u64,
     /// The longest time for which a shard has had work without an ack.
     pub stalled: Duration,
+    /// The longest time for which a delivered message has been unsettled.
+    pub oldest_pending: Duration,
     pub acknowledged_total: u64,
     pub redelivered_total: u64,
     /// Number of recently acknowledged or redelivered messages, for ranking.
@@ -76,11 +78,11 @@ impl StreamSample {
 }
 
 impl ConsumerSample {
-    /// A stalled consumer has no activity, so it is ranked above all others.
+    /// A stalled or stuck consumer may have no activity, so it is ranked above all others.
     fn rank(&self) -> (bool, bool, bool, u64) {
         (
             self.led_shards > 0,
-            !self.stalled.is_zero(),
+            !self.stalled.is_zero() || self.oldest_pending.as_secs() >= 60,
             self.dead_letters > 0,
             self.backlog + self.unacknowledged + self.activity,
         )

@@ -269,6 +269,11 @@ impl Sampler {
                     sample.unacknowledged += unacknowledged;
                     sample.dead_letters += status.dead;
                     sample.stalled = sample.stalled.max(stalled);
+                    let since_us = status.oldest_pending.iter().map(|message| message.since_us).min();
+                    if let Some(since_us) = since_us.filter(|_| !is_paused(status, now_us)) {
+                        let pending = Duration::from_micros(now_us.saturating_sub(since_us));
+                        sample.oldest_pending = sample.oldest_pending.max(pending);
+                    }
                 }
             }
         }

@@ -2,8 +2,8 @@
 //!
 //! The state machine rewrites a batch as its messages are deleted, so replicas at different log indexes can hold different
 //! versions. A repair must restore exactly the local version, or later entries would compute different sizes. A batch is
-//! rewritten only by an entry that adds to its holes, so the number of holes identifies the version. An outline has
-//! only one version, and is valid exactly where the local replica has applied the offload.
+//! rewritten only by an entry that adds to its holes, so the number of holes identifies the version. An outline is valid
+//! only where the local replica has applied the offload. Its version is the generation in which its object was written.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -20,9 +20,9 @@ use crate::format::offsets;
 use crate::format::record::{FRAME_BYTES, corrupt, take_u64};
 use crate::keys::Key;
 use crate::model::batch::BatchView;
-use crate::model::{Sequence, StoredBatch};
+use crate::model::{Sequence, ShardId, StoredBatch};
 use crate::state::StateDb;
-use crate::wire::outline::is_outline;
+use crate::wire::outline::{self, is_outline};
 
 /// Memory limit of [`PreviousVersions`].
 pub(crate) const PREVIOUS_BYTES_MAX: usize = 16 << 20;
@@ -36,7 +36,7 @@ pub(super) const ERASED_SUBJECT: &[u8] = b"-";
 pub struct BatchCopy {
     /// The encoded record. Its checksum also covers the shard and the sequence.
     pub record: Bytes,
-    /// The number of deleted messages.
+    /// The number of deleted messages. For an outline, the generation of the shard's offloaded range instead.
     pub holes: u64,
     /// If the batch has been trimmed, its holes may be gone, so `holes` is only a lower bound.
     pub is_trimmed: bool,
@@ -60,6 +60,13 @@ impl PreviousVersions {
         self.bytes += weight(&batch);
         self.batches.push_back((Instant::now(), id, holes, batch));
         self.expire();
+    }
+
+    /// Drops the outlines of a shard, because they may have been rewritten.
+    pub fn forget_outlines(&mut self, shard: ShardId) {
+        self.batches
+            .retain(|(_, id, _, batch)| id.shard != shard || !is_outline(&batch.batch));
+        self.bytes = self.batches.iter().map(|(.., batch)| weight(batch)).sum();
     }
 
     fn expire(&mut self) {
@@ -107,12 +114,14 @@ impl StateDb {
 
     /// Returns the best readable copy for a replica in which the batch has `holes` deleted messages.
     pub fn copy_of(&self, id: BatchId, holes: u64) -> Option<BatchCopy> {
+        // An outline that is read later is at least as new.
+        let generation = self.offloaded(id.shard).ok()?.generation;
         let copy = |batch: &StoredBatch, holes, is_trimmed| {
             let mut record = Vec::new();
             envelope::encode_into(&mut record, &id.key(), batch);
             BatchCopy {
                 record: record.into(),
-                holes,
+                holes: if is_outline(&batch.batch) { generation } else { holes },
                 is_trimmed,
             }
         };
@@ -169,6 +178,11 @@ impl StateDb {
         let _gate = inner.garbage.gate.write();
         let is_retained = self.owner_of(id.shard)?.is_some() && id.base >= self.batch_floor(id.shard);
         if !is_retained || self.stored_holes(id)? != holes || self.is_offloaded(id)? != is_outline(bytes) {
+            return Ok(false);
+        }
+        // The copy must have been the current version both before and after the local replica's generation.
+        let generation = self.offloaded(id.shard)?.generation;
+        if is_outline(bytes) && !(outline::generation(&batch)..=copy.holes).contains(&generation) {
             return Ok(false);
         }
         let (floor, end) = (Sequence::new(self.retained(id.shard)?.start), batch.end());

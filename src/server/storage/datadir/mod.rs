@@ -10,4 +10,5 @@ pub(super) mod identity;
 pub(super) mod lock;
 pub(super) mod manifest_check;
 pub(super) mod rebuild;
+pub(super) mod removed_nodes;
 pub(super) mod upgrade_hold;

@@ -43,7 +43,13 @@ impl Block {
 impl Pointer {
     /// Creates a pointer to data that is always read whole.
     pub fn undivided(file: u64, offset: u64, data: &[u8]) -> Self {
-        let blocks = vec![Block::new(data, 0..0, 0..data.len())];
+        Self::with_checksum(file, offset, data.len(), crc32fast::hash(data))
+    }
+
+    /// Like [`undivided`](Self::undivided), for data whose checksum is known.
+    pub fn with_checksum(file: u64, offset: u64, length: usize, crc: u32) -> Self {
+        let (records, bytes) = (0..0, 0..length);
+        let blocks = vec![Block { records, bytes, crc }];
         Self { file, offset, blocks }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use super::LogDb;
 use super::queue::{Op, Request};
 use crate::error::{Area, StorageError};
 use crate::format::pointer::Pointer;
-use crate::format::record::{Layout, corrupt, frame_as, frame_into, unframe_any};
+use crate::format::record::{Layout, corrupt, frame, frame_as, unframe_any};
 use crate::keys::Key;
 use crate::model::{GroupId, LogIndex};
 use crate::payload::{PayloadFiles, PayloadReader, SyncedBody};
@@ -20,6 +20,10 @@ use crate::shared::read_error;
 
 /// The fsync time up to which `StoreOptions::payload_min_bytes` applies unchanged.
 const FAST_SYNC: Duration = Duration::from_micros(200);
+/// A load is sustained if its large bodies reach this multiple of `StoreOptions::payload_min_bytes` per second.
+const SUSTAINED_FACTOR: f64 = 40.0;
+/// The time constant of the moving average of that rate.
+const RATE_WINDOW: Duration = Duration::from_millis(250);
 /// Size at which a request that moves entries out of a payload file is submitted.
 const INLINE_REQUEST_BYTES: usize = 1 << 20;
 
@@ -28,32 +32,55 @@ const INLINE_REQUEST_BYTES: usize = 1 << 20;
 pub struct EntryBytes {
     head: Bytes,
     body: Bytes,
+    prepared: Option<Prepared>,
     /// Set by the committer once the body is in a payload file.
     pub(super) synced: Option<SyncedBody>,
 }
 
+/// The work that the caller has done for the committer, whose thread all groups share.
+#[derive(Debug, Clone)]
+enum Prepared {
+    /// The complete inline record.
+    Record(Vec<u8>),
+    /// The checksum for a pointer to the body.
+    BodyChecksum(u32),
+}
+
 impl EntryBytes {
     pub fn new(head: Bytes, body: Bytes) -> Self {
-        let synced = None;
-        Self { head, body, synced }
+        Self {
+            head,
+            body,
+            prepared: None,
+            synced: None,
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.head.len() + self.body.len()
     }
 
-    /// Encodes the entry's record into a reusable buffer.
-    pub(super) fn encode_into(&self, out: &mut Vec<u8>, key: &[u8]) {
-        match &self.synced {
-            Some(synced) => frame_as(Layout::External, out, key, |out| {
-                Pointer::undivided(synced.file(), synced.offset, &self.body).encode(out);
-                out.extend_from_slice(&self.head);
-            }),
-            None => frame_into(out, key, |out| {
-                out.extend_from_slice(&self.head);
-                out.extend_from_slice(&self.body);
-            }),
-        }
+    fn inline_record(&self, key: &[u8]) -> Vec<u8> {
+        frame(key, self.bytes(), |out| {
+            out.extend_from_slice(&self.head);
+            out.extend_from_slice(&self.body);
+        })
+    }
+
+    /// Returns the entry's record. It is encoded now if the caller has prepared the other layout.
+    pub(super) fn into_record(mut self, key: &[u8]) -> Vec<u8> {
+        let (synced, crc) = match (&self.synced, self.prepared.take()) {
+            (None, Some(Prepared::Record(record))) => return record,
+            (None, Some(Prepared::BodyChecksum(_)) | None) => return self.inline_record(key),
+            (Some(synced), Some(Prepared::BodyChecksum(crc))) => (synced, crc),
+            (Some(synced), Some(Prepared::Record(_)) | None) => (synced, crc32fast::hash(&self.body)),
+        };
+        let mut record = Vec::new();
+        frame_as(Layout::External, &mut record, key, |out| {
+            Pointer::with_checksum(synced.file(), synced.offset, self.body.len(), crc).encode(out);
+            out.extend_from_slice(&self.head);
+        });
+        record
     }
 }
 
@@ -124,12 +151,27 @@ impl Bodies {
     }
 }
 
+/// A moving average of bytes per second, and the time at which it was computed.
+#[derive(Default)]
+struct ByteRate(Option<(f64, Instant)>);
+
+impl ByteRate {
+    /// Returns the rate before these bytes.
+    fn record(&mut self, bytes: usize, now: Instant) -> f64 {
+        let decayed = |(rate, at): (f64, Instant)| rate / (now - at).div_duration_f64(RATE_WINDOW).exp();
+        let earlier = self.0.map_or(0.0, decayed);
+        self.0 = Some((earlier + bytes as f64 / RATE_WINDOW.as_secs_f64(), now));
+        earlier
+    }
+}
+
 /// Decides for each group commit whether its large bodies go to a payload file, and writes them.
 pub(super) struct BodyWriter {
     files: Arc<PayloadFiles>,
     bytes_min: usize,
     /// The fastest WAL write so far, which approximates the fixed cost of an fsync.
     fastest_sync: Option<Duration>,
+    rate: ByteRate,
     /// See [`LogDb::expects_payload_file`].
     expected_from: Arc<AtomicUsize>,
 }
@@ -140,6 +182,7 @@ impl BodyWriter {
             files,
             bytes_min,
             fastest_sync: None,
+            rate: ByteRate::default(),
             expected_from,
         }
     }
@@ -170,7 +213,10 @@ impl BodyWriter {
             large.iter().map(|entry| entry.body.len()).sum(),
             self.commit_bytes_min(),
         );
-        if bytes < bytes_min {
+        // A disk with slow fsyncs usually has little bandwidth too.
+        let rate = self.rate.record(bytes, Instant::now());
+        let is_sustained = self.fastest_sync > Some(FAST_SYNC) && rate >= self.bytes_min as f64 * SUSTAINED_FACTOR;
+        if bytes < bytes_min && !is_sustained {
             self.expected_from.store(bytes_min, Ordering::Relaxed);
             return Ok(0);
         }
@@ -185,6 +231,20 @@ impl BodyWriter {
 }
 
 impl LogDb {
+    /// Builds an append, and does its copying and checksums on the caller's thread.
+    pub(super) fn prepare_append(&self, group: GroupId, entries: Vec<(LogIndex, impl Into<EntryBytes>)>) -> Op {
+        let prepared = entries.into_iter().map(|(index, entry)| {
+            let mut entry: EntryBytes = entry.into();
+            entry.prepared = Some(if self.expects_payload_file(entry.body.len()) {
+                Prepared::BodyChecksum(crc32fast::hash(&entry.body))
+            } else {
+                Prepared::Record(entry.inline_record(&Key::Entry(group, index).encode()))
+            });
+            (index, entry)
+        });
+        Op::Append(prepared.collect())
+    }
+
     /// Allows payload files until the store is closed. The first file raises the data format, so call this only when
     /// the node can no longer be rolled back to a release without payload files.
     pub fn enable_payload_files(&self) {
@@ -252,5 +312,35 @@ impl LogDb {
             return Ok(());
         }
         result.recv().unwrap_or(Err(StorageError::Closed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inline_record_does_not_depend_on_the_prepared_layout() {
+        let entry = EntryBytes::new(Bytes::from_static(b"head"), Bytes::from_static(b"body"));
+        let record = entry.inline_record(b"key");
+        for prepared in [Prepared::Record(record.clone()), Prepared::BodyChecksum(0)] {
+            let prepared = Some(prepared);
+            assert_eq!(
+                EntryBytes {
+                    prepared,
+                    ..entry.clone()
+                }
+                .into_record(b"key"),
+                record
+            );
+        }
+    }
+
+    #[test]
+    fn rate_follows_a_steady_load_and_forgets_it() {
+        let (mut rate, start) = (ByteRate::default(), Instant::now());
+        let rates = Vec::from_iter((0..2_000).map(|ms| rate.record(1_000, start + Duration::from_millis(ms))));
+        assert!(rates[10] < 50_000.0 && (990_000.0..1_010_000.0).contains(&rates[1_999]));
+        assert!(rate.record(0, start + Duration::from_secs(5)) < 100.0);
     }
 }

@@ -127,7 +127,6 @@ pub(crate) struct Committer {
     mark: WriteMark,
     batch_bytes_max: usize,
     plans: HashMap<GroupId, Plan>,
-    buffer: Vec<u8>,
     key: Vec<u8>,
     range_deletes: usize,
     /// Moving average of the duration of a write and its fsync. Starts high, so the disk is assumed to be slow.
@@ -159,7 +158,6 @@ impl Committer {
             },
             batch_bytes_max: opts.commit_batch_bytes_max,
             plans,
-            buffer: Vec::new(),
             key: Vec::new(),
             range_deletes: 0,
             average_sync: 2 * INLINE_SYNC_LIMIT,
@@ -364,7 +362,7 @@ impl Committer {
             Err(StorageError::Quarantined(group))
         } else {
             match request.op {
-                Op::Append(entries) => self.plan_append(batch, group, &mut plan, &entries),
+                Op::Append(entries) => self.plan_append(batch, group, &mut plan, entries),
                 Op::StoreInline(file, entries) => Ok(self.plan_store_inline(batch, group, file, entries)),
                 Op::Vote(vote) => {
                     put(batch, &Key::Vote(group), &vote);
@@ -424,11 +422,11 @@ impl Committer {
         batch: &mut WriteBatch,
         group: GroupId,
         plan: &mut Plan,
-        entries: &[(LogIndex, EntryBytes)],
+        entries: Vec<(LogIndex, EntryBytes)>,
     ) -> Result<Change, StorageError> {
         let first = entries.first().map_or(0, |(i, _)| i.get());
         let mut expected = plan.next.unwrap_or(first);
-        for (index, _) in entries {
+        for (index, _) in &entries {
             if index.get() != expected {
                 return Err(StorageError::Gap {
                     group,
@@ -446,10 +444,9 @@ impl Committer {
         let mut bodies = Vec::new();
         for (index, entry) in entries {
             self.key.clear();
-            Key::Entry(group, *index).encode_into(&mut self.key);
-            entry.encode_into(&mut self.buffer, &self.key);
-            bodies.extend(entry.synced.clone().map(|body| (*index, body)));
-            batch.put(&self.key, &self.buffer);
+            Key::Entry(group, index).encode_into(&mut self.key);
+            bodies.extend(entry.synced.clone().map(|body| (index, body)));
+            batch.put(&self.key, entry.into_record(&self.key));
         }
         plan.next = Some(expected);
         Ok(Change::Appended {

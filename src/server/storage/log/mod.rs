@@ -5,6 +5,7 @@ pub(super) mod committer;
 pub(super) mod open;
 pub(super) mod queue;
 pub(super) mod scrub;
+mod unapplied;
 pub(super) mod wal_check;
 pub(super) mod witness;
 mod zero_fill;
@@ -136,14 +137,14 @@ impl LogDb {
             done(self.0.shared.check());
             return;
         }
-        self.submit(group, Op::append(entries), done);
+        self.submit(group, self.prepare_append(group, entries), done);
     }
 
     /// Like [`append`](Self::append), but always queues the write for the committer thread, so the caller is never
     /// blocked on the disk.
     pub fn append_queued(&self, group: GroupId, entries: Vec<(LogIndex, impl Into<EntryBytes>)>, done: Done) {
         match self.0.shared.check() {
-            Ok(()) if !entries.is_empty() => self.0.queue.push(group, Op::append(entries), done),
+            Ok(()) if !entries.is_empty() => self.0.queue.push(group, self.prepare_append(group, entries), done),
             checked => done(checked),
         }
     }

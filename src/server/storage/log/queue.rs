@@ -35,15 +35,6 @@ pub(crate) enum Op {
 }
 
 impl Op {
-    pub fn append(entries: Vec<(LogIndex, impl Into<EntryBytes>)>) -> Self {
-        Op::Append(
-            entries
-                .into_iter()
-                .map(|(index, entry)| (index, entry.into()))
-                .collect(),
-        )
-    }
-
     pub fn bytes(&self) -> usize {
         const OVERHEAD: usize = 64;
         match self {

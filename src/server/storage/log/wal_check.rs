@@ -441,7 +441,7 @@ impl Scan {
 
 /// Returns the CRC-32C of `bytes`, masked as RocksDB stores it.
 pub(crate) fn masked_crc(bytes: &[u8]) -> u32 {
-    crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xA282_EAD8)
+    crc_fast::crc32_iscsi(bytes).rotate_right(15).wrapping_add(0xA282_EAD8)
 }
 
 /// Parses the record at the start of `bytes` and returns its type and content.

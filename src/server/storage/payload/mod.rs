@@ -56,7 +56,7 @@ impl SyncedBody {
 
 /// The payload files of a store.
 pub(super) struct PayloadFiles {
-    data_dir: PathBuf,
+    pub data_dir: PathBuf,
     store_id: u128,
     /// Smaller entry bodies and batches stay in RocksDB.
     pub value_bytes_min: usize,

@@ -28,8 +28,9 @@ struct Signal {
 pub(crate) struct FlushControl {
     /// Bytes written since the last flush started.
     dirty_bytes: AtomicUsize,
+    buffer_bytes: usize,
     /// A flush is requested when this many bytes are unflushed.
-    flush_at_bytes: usize,
+    flush_at_bytes: AtomicUsize,
     /// Held during a flush. Contains the number of flushes so far.
     running: Mutex<u64>,
     completed: watch::Sender<u64>,
@@ -38,10 +39,11 @@ pub(crate) struct FlushControl {
 }
 
 impl FlushControl {
-    pub(super) fn new(flush_at_bytes: usize) -> Self {
+    pub(super) fn new(buffer_bytes: usize) -> Self {
         Self {
             dirty_bytes: AtomicUsize::new(0),
-            flush_at_bytes,
+            buffer_bytes,
+            flush_at_bytes: AtomicUsize::new(buffer_bytes),
             running: Mutex::new(0),
             completed: watch::Sender::new(0),
             signal: Mutex::default(),
@@ -57,7 +59,8 @@ impl FlushControl {
     /// Accounts for a write, and wakes the flusher if the write buffer is now full.
     pub(super) fn add_dirty(&self, bytes: usize) {
         let before = self.dirty_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before < self.flush_at_bytes && before + bytes >= self.flush_at_bytes {
+        let flush_at = self.flush_at_bytes.load(Ordering::Relaxed);
+        if before < flush_at && before + bytes >= flush_at {
             self.signal.lock().wanted = true;
             self.signal_changed.notify_all();
         }
@@ -69,8 +72,13 @@ impl FlushControl {
 
     /// Blocks until a flush is due by size, or by time since `last_flush`. Returns `false` on shutdown.
     pub fn wait_until_due(&self, last_flush: Instant, interval: Duration, min_bytes: usize) -> bool {
+        // Replicas write the same bytes. Different thresholds make them flush at different times, so that the others
+        // can form a quorum.
+        let flush_at = rand::random_range(self.buffer_bytes / 4 * 3..=self.buffer_bytes);
+        self.flush_at_bytes.store(flush_at, Ordering::Relaxed);
         loop {
             let mut signal = self.signal.lock();
+            signal.wanted |= self.dirty_bytes() >= flush_at;
             if !signal.closing && !signal.wanted {
                 self.signal_changed.wait_for(&mut signal, interval);
             }
@@ -147,6 +155,23 @@ impl StateDb {
     /// being flushed. Once both are full, every write blocks.
     pub fn may_stall(&self) -> bool {
         let flush = &self.0.flush;
-        flush.dirty_bytes() >= flush.flush_at_bytes / 4 && flush.running.is_locked()
+        flush.dirty_bytes() >= flush.buffer_bytes / 4 && flush.running.is_locked()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_at_which_a_flush_starts_varies() {
+        let control = FlushControl::new(4_000);
+        control.add_dirty(4_000);
+        let next = |_| {
+            assert!(control.wait_until_due(Instant::now(), Duration::from_secs(60), 0));
+            control.flush_at_bytes.load(Ordering::Relaxed)
+        };
+        let sizes = std::collections::BTreeSet::from_iter((0..20).map(next));
+        assert!(sizes.len() > 1 && sizes.iter().all(|size| (3_000..=4_000).contains(size)));
     }
 }

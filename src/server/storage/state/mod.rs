@@ -175,13 +175,10 @@ impl StateDb {
                     self.0.floors.set(shard, floors);
                 }
                 Effect::Replaced(shard, sequences) => {
-                    self.0
-                        .garbage
-                        .replaced
-                        .lock()
-                        .entry(shard)
-                        .or_insert(sequences.clone())
-                        .end = sequences.end;
+                    self.0.shared.previous_versions.lock().forget_outlines(shard);
+                    let mut replaced = self.0.garbage.replaced.lock();
+                    let all = replaced.entry(shard).or_insert(sequences.clone());
+                    *all = all.start.min(sequences.start)..all.end.max(sequences.end);
                 }
                 Effect::DeletedBatches => {
                     self.0.garbage.deletions.fetch_add(1, Ordering::Release);
@@ -192,6 +189,10 @@ impl StateDb {
                 }
             }
         }
+    }
+
+    pub fn data_dir(&self) -> &std::path::Path {
+        &self.0.payload.data_dir
     }
 
     /// Returns a group's last applied log index and the Raft metadata stored with it. These may not be durable yet.
@@ -213,6 +214,10 @@ impl StateDb {
     /// Returns a group's applied index, which may not be durable yet.
     pub fn applied_index(&self, group: GroupId) -> Option<LogIndex> {
         self.0.applied.lock().get(&group).copied()
+    }
+
+    pub(crate) fn payload_files(&self) -> &PayloadFiles {
+        &self.0.payload
     }
 
     /// Returns the applied index of every group that has one, ordered by group.

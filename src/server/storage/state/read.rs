@@ -156,7 +156,8 @@ impl StateDb {
         self.deletions_in(shard, from..Sequence::new(u64::MAX), records_max)
     }
 
-    fn deletions_in(
+    /// Like [`deletions`](Self::deletions), for the batches that start within `bases`.
+    pub fn deletions_in(
         &self,
         shard: ShardId,
         bases: Range<Sequence>,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstem::model::Sequence;
 use mainstem::storage::{BatchId, Store, StoreOptions};
+use mainstem_core::wire::outline::SegmentName;
 use serde_json::Value;
 
 use super::{COUNT, assert_has, assert_healed, damage, fill, filled_cluster, options, publish, run, stop, until};
@@ -30,7 +31,7 @@ async fn offload_all(node: &Node) {
 
 fn segments(directory: &Path) -> Vec<PathBuf> {
     let mut files = harness::files(directory);
-    files.retain(|file| file.file_name().unwrap().to_string_lossy().starts_with("0000") && file.extension().is_none());
+    files.retain(|file| SegmentName::parse(&file.file_name().unwrap().to_string_lossy()).is_some());
     files.sort();
     files
 }

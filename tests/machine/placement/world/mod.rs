@@ -59,6 +59,10 @@ impl World {
     }
 
     pub fn at_version(seed: u64, cluster_version: u32) -> Self {
+        Self::with_pool(seed, cluster_version, 3)
+    }
+
+    pub fn with_pool(seed: u64, cluster_version: u32, pool_groups: u32) -> Self {
         let mut world = Self {
             machine: MetaMachine::new(),
             store: Store::new(false),
@@ -80,7 +84,7 @@ impl World {
         world.apply(Op::InitCluster(pb::InitCluster {
             cluster_id: "c".into(),
             cluster_name: "test".into(),
-            pool_groups: 3,
+            pool_groups,
             cluster_version,
             settings: Some(pb::ClusterSettings {
                 replace_after_us: REPLACE_AFTER_S * SECOND,

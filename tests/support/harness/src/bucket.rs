@@ -3,7 +3,7 @@
 //! The simulation cannot run another process, and in a benchmark, a real store would compete with the nodes for their
 //! disk and processors. `tests/external/backup` uses real servers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
@@ -113,9 +113,24 @@ impl Bucket {
 fn list(objects: &Objects, request: &Parts) -> String {
     let query = Query::<BTreeMap<String, String>>::try_from_uri(&request.uri).unwrap();
     let mut text = "<ListBucketResult>".to_owned();
-    for (key, (content, time)) in objects.iter().filter(|(key, _)| key.starts_with(&query["prefix"])) {
+    let (prefix, after) = (&query["prefix"], query.get("start-after"));
+    let mut folders = BTreeSet::new();
+    for (key, (content, time)) in objects
+        .iter()
+        .filter(|(key, _)| key.starts_with(prefix) && Some(*key) > after)
+    {
+        if let Some(end) = query
+            .get("delimiter")
+            .and_then(|delimiter| key[prefix.len()..].find(delimiter))
+        {
+            folders.insert(&key[..=prefix.len() + end]);
+            continue;
+        }
         let (size, time) = (content.len(), humantime::format_rfc3339_seconds(*time));
         text += &format!("<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>");
+    }
+    for folder in folders {
+        text += &format!("<CommonPrefixes><Prefix>{folder}</Prefix></CommonPrefixes>");
     }
     text + "</ListBucketResult>"
 }

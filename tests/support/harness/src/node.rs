@@ -227,6 +227,8 @@ impl Node {
             .args(["--monitor-listen", ANY_PORT, "--ports-file"])
             .arg(self.ports_file())
             .args(self.arguments())
+            // Tests must not depend on the size of the machine.
+            .env("MAINSTEM_SCALE", "1")
             .envs(self.options.env.iter().map(|(k, v)| (k, v)))
             .env("RUST_BACKTRACE", "1")
             .stdin(Stdio::null())

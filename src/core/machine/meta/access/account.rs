@@ -95,12 +95,13 @@ impl Account {
         if let Some((carried, home)) = &self.carried {
             if !self.has_local {
                 user.grants.clear();
+                user.credentials.clear();
             }
             user.grants
                 .extend(carried.grants.iter().flat_map(|grant| home.narrow(grant)));
-            user.credentials.clone_from(&carried.record.credentials);
+            let is_usable = |held: &&v1::Credential| !access.is_blocked(held) && access.credential(&held.id).is_none();
             user.credentials
-                .retain(|held| !access.is_blocked(held) && access.credential(&held.id).is_none());
+                .extend(carried.record.credentials.iter().filter(is_usable).cloned());
             user.disabled = self.is_disabled();
             user.quota = self.quota();
             user.nats_namespace = self.nats_namespace().to_owned();

@@ -141,7 +141,10 @@ impl AccessView {
 
     /// Like [`credential`](Self::credential), but falls back to carried users.
     pub fn any_credential(&self, id: &str) -> Option<Login<'_>> {
+        // Only the link to its home limits the rights of another cluster's user.
+        let is_usable = |name| split_user_name(name).0.is_none() || self.carried(name).is_some();
         self.credential(id)
+            .filter(|(user, _)| is_usable(user.name()))
             .or_else(|| self.carried_login(id, |held| held.id == id))
     }
 
@@ -240,6 +243,10 @@ impl AccessRules {
             });
         }
         for user in &carry.stored {
+            let earlier = self.view.copies.users.get(user.name.as_str());
+            if earlier.is_some_and(|copy| copy.user.record.created_us != user.created_us) {
+                self.drop_local_keys(sink, &user.name)?;
+            }
             let stored = pb::CarriedUser {
                 user: Some(user.clone()),
                 cluster_id: carry.cluster_id.clone(),
@@ -250,6 +257,7 @@ impl AccessRules {
         }
         for name in &carry.deleted {
             self.drop_copy(sink, name);
+            self.drop_local_keys(sink, name)?;
         }
         let access = Arc::make_mut(&mut self.view);
         if is_shared || access.copies_after(cluster, "").next().is_some() {
@@ -258,6 +266,15 @@ impl AccessRules {
             access.record.carried_revisions.remove(cluster);
         }
         Ok(Commit::Access(pb::AccessChange::default()))
+    }
+
+    /// Keeps the keys that this cluster gave to a carried user from working for a later user with the same name.
+    fn drop_local_keys(&mut self, sink: &mut dyn ShardSink, name: &str) -> Result<(), MetaRejection> {
+        let Some(mut local) = self.view.user(name).map(|local| local.record.clone()) else {
+            return Ok(());
+        };
+        local.credentials.clear();
+        self.put_user(sink, local).map(drop)
     }
 
     fn drop_copy(&mut self, sink: &mut dyn ShardSink, name: &str) {

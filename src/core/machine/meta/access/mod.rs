@@ -63,6 +63,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         Op::RecordBackup(backup) => super::backups::check_record(backup)?,
         Op::ForgetBackup(name) => super::backups::check_name(name)?,
         Op::DropQuarantined(_) | Op::DropLostGroup(_) | Op::UpdateDirectory(_) => {}
+        Op::RemoveLostNodes(_) | Op::RecoverGroups(_) => {}
         Op::RecordAudit(record) => audit::check_events(&record.events)?,
         Op::TrimAudit(_) | Op::EnsureAuditStream(_) => {}
         Op::InitCluster(init) => {

@@ -3,10 +3,11 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::validate::{bad_grant, bad_user, too_many_credentials, too_many_roles};
+use super::validate::{bad_grant, bad_user, home_credentials, too_many_credentials, too_many_roles};
 use super::view::{UserView, can_administer, certificate_name, has_admin_role, is_valid};
 use super::{ADMIN_USER, AccessRules, changed_grants};
 use crate::machine::meta::commit::{Applied, Commit};
@@ -108,8 +109,8 @@ impl AccessRules {
         self.put_user(sink, user)
     }
 
-    /// Validates an update of a carried user, and stores it in a local record of the same name. The credentials that it
-    /// removes are left to [`revoke_carried`](Self::revoke_carried).
+    /// Validates an update of a carried user, and stores it in a local record of the same name. The carried credentials
+    /// that it removes are left to [`revoke_carried`](Self::revoke_carried).
     fn update_carried_user(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -134,6 +135,8 @@ impl AccessRules {
                 grants: Vec::new(),
             })
         });
+        update.remove_credentials = revoked;
+        update.remove_credentials.retain(|id| current.credential(id).is_some());
         let user = self.updated_user(&current, time_us, &update).map_err(|mut error| {
             if let MetaRejection::NotGranted { why } = &mut error {
                 why.push_str(
@@ -383,11 +386,19 @@ impl MetaMachine {
     ) -> Applied {
         let mut revoked = update.remove_credentials.clone();
         revoked.retain(|id| {
-            self.cluster.has(mainstem_protocol::feature::Feature::SharedRevocations)
+            self.cluster.has(Feature::SharedRevocations)
                 && self.access.view().key_holder(id).is_some()
                 && update.add_credentials.iter().all(|added| credential_id(added) != *id)
         });
-        let commit = if self.access.view().carried(&update.name).is_none() {
+        let is_carried = self.access.view().carried(&update.name).is_some();
+        let adds_certificate = update
+            .add_credentials
+            .iter()
+            .any(|added| certificate_name(added).is_some());
+        if !is_carried || adds_certificate || !self.cluster.has(Feature::CarriedUserKeys) {
+            home_credentials(&update.name, &update.add_credentials)?;
+        }
+        let commit = if !is_carried {
             self.access.update_local_user(sink, time_us, update)?
         } else {
             let updated = self.access.update_carried_user(sink, time_us, update)?;

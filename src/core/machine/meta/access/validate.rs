@@ -142,19 +142,24 @@ fn additions(name: &str, added_roles: &[String], added_grants: &[v1::Grant], add
         return Err(too_many_credentials());
     }
     added.iter().try_for_each(credential)?;
-    let (cluster, local_name) = split_user_name(name);
-    if let Some(cluster) = cluster.filter(|_| !added.is_empty()) {
-        return Err(bad_user(format!(
-            "user {name:?} authenticates in cluster {cluster:?} and cannot have credentials here"
-        )));
-    }
-    if local_name == ANONYMOUS && (!added.is_empty() || added_roles.iter().any(|role| role == ROLE_ADMIN)) {
+    if split_user_name(name).1 == ANONYMOUS && (!added.is_empty() || added_roles.iter().any(|role| role == ROLE_ADMIN))
+    {
         return Err(bad_user(format!(
             "user {name:?} stands for requests without a credential, and cannot have credentials or the role \
              {ROLE_ADMIN:?}"
         )));
     }
     Ok(())
+}
+
+/// Rejects credentials for a user of another cluster.
+pub(super) fn home_credentials(name: &str, added: &[v1::Credential]) -> Checked {
+    match split_user_name(name).0 {
+        Some(cluster) if !added.is_empty() => Err(bad_user(format!(
+            "user {name:?} authenticates in cluster {cluster:?} and cannot have credentials here"
+        ))),
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn nats_namespace(name: &str) -> Checked {
@@ -165,7 +170,8 @@ fn nats_namespace(name: &str) -> Checked {
 
 pub(super) fn new_user(user: &v1::User) -> Checked {
     nats_namespace(&user.nats_namespace)?;
-    additions(&user.name, &user.roles, &user.grants, &user.credentials)
+    additions(&user.name, &user.roles, &user.grants, &user.credentials)?;
+    home_credentials(&user.name, &user.credentials)
 }
 
 /// Checks a user that a linked cluster has sent, under its name in this cluster.

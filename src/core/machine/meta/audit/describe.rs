@@ -304,6 +304,12 @@ pub(super) fn describe(
             ];
             event("backup.record", "", &backup.name, details)
         }
+        Op::UpdateTier(update) if update.unset_at_revisions.is_some() => event("tier.unset", "", "", []),
+        Op::UpdateTier(pb::UpdateTier {
+            next_location: Some(next),
+            location: None,
+            ..
+        }) => event("tier.move", "", next, []),
         Op::UpdateTier(update) => {
             let delay = update.delete_after_us.map(|us| us.to_string()).unwrap_or_default();
             event("tier.set", "", update.location.as_ref()?, [("delete_after_us", delay)])
@@ -320,6 +326,14 @@ pub(super) fn describe(
         Op::UpdateRegionPolicy(update) => region_policy_updated(update.change.as_ref()?),
         Op::RemoveRemote(remove) => event("link.delete", "", &remove.name, []),
         Op::Rescued(rescued) => event("cluster.rescue", "", &node_name(nodes, rescued.node_id), []),
+        Op::RemoveLostNodes(lost) => {
+            let names = lost.node_ids.iter().map(|id| node_name(nodes, *id));
+            event("cluster.recover", "", "", [("lost_nodes", list(names))])
+        }
+        Op::RecoverGroups(recover) => {
+            let groups = recover.groups.iter().map(|group| group.group_id);
+            event("cluster.recover", "", "", [("group_ids", list(groups))])
+        }
         Op::DropQuarantined(dropped) => {
             let details = [("group_id", dropped.group_id.to_string())];
             event("quarantine.drop", "", &dropped.shard_id.to_string(), details)

@@ -181,6 +181,8 @@ fn helps_recovery(op: &Op) -> bool {
         Op::DrainNode(_)
             | Op::UndrainNode(_)
             | Op::RemoveNode(_)
+            | Op::RemoveLostNodes(_)
+            | Op::RecoverGroups(_)
             | Op::PlanReplicaChange(_)
             | Op::UpdateSettings(_)
             | Op::SetClusterVersion(_)

@@ -3,21 +3,16 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::feature::Feature;
+
 use super::table::ConsumerTable;
-use crate::machine::consumer::ConsumerState;
+use crate::machine::consumer::{ConsumerState, hidden_from};
 use crate::machine::port::ShardSink;
 use crate::machine::shard::ShardMachine;
 use crate::model::Sequence;
 use crate::wire::counterpart::{may_start_late, retains_as_much};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
-
-/// Returns an original as a standby consumer. It needs every retained message until its position is imported.
-fn restored(original: pb::ConsumerRecord, floor: Sequence) -> ConsumerState {
-    let mut state = ConsumerState::new(original, floor);
-    state.set_standby(true);
-    state
-}
 
 /// Returns the IDs of the local consumers that a forced promotion would remove, each with the original that replaces it.
 pub fn yielding_consumers(
@@ -34,12 +29,13 @@ pub fn yielding_consumers(
             return removed;
         }
         for id in ids {
-            let original = table.original_of(id).cloned();
+            let original = || table.get(id)?.original(floor..Sequence::new(u64::MAX));
+            let (restored, reported) = (original(), original());
             table.remove(id);
-            if let Some(original) = &original {
-                table.insert(restored(original.clone(), floor));
+            if let Some(restored) = restored {
+                table.insert(restored);
             }
-            removed.insert(id, original.map(|original| restored(original, floor)));
+            removed.insert(id, reported);
         }
     }
 }
@@ -47,6 +43,9 @@ pub fn yielding_consumers(
 impl ConsumerTable {
     /// Returns the local consumers that must yield to those of the origin. A restored original can overlap further ones.
     fn yielding(&self, retention: RetentionPolicy, is_forced: bool) -> Vec<u64> {
+        if !matches!(retention, RetentionPolicy::Interest | RetentionPolicy::WorkQueue) {
+            return Vec::new();
+        }
         let takes_jobs = |local: &pb::ConsumerRecord| {
             retention == RetentionPolicy::WorkQueue && self.first_overlap(local).is_some_and(ConsumerState::is_standby)
         };
@@ -72,7 +71,7 @@ impl ConsumerTable {
         !retains_as_much(ours, theirs) || (is_forced && may_start_late(local))
     }
 
-    pub(super) fn original_of(&self, local: u64) -> Option<&pb::ConsumerRecord> {
+    fn original_of(&self, local: u64) -> Option<&pb::ConsumerRecord> {
         self.get(local)?.shadowed()?.record.as_ref()
     }
 }
@@ -98,17 +97,35 @@ impl ShardMachine {
                 return;
             }
             for id in ids {
-                let original = self.consumers.original_of(id).cloned();
+                let original = self.original_behind(id);
                 self.drop_standby(sink, id);
                 self.restore_original(sink, original);
             }
         }
     }
 
-    pub(super) fn restore_original(&mut self, sink: &mut dyn ShardSink, original: Option<pb::ConsumerRecord>) {
+    /// Returns the original that the consumer `local` hides.
+    pub(super) fn original_behind(&self, local: u64) -> Option<ConsumerState> {
+        self.consumers
+            .get(local)?
+            .original(self.store.floor()..self.store.tail())
+    }
+
+    /// Returns the original that a local consumer hides if it replaces the consumer `id`. A shard that was added after the local
+    /// consumer can receive the original first.
+    pub(super) fn hidden_by_replacing(&self, id: u64) -> Option<pb::ShadowedConsumer> {
+        let replaced = self.consumers.get(id)?;
+        if !replaced.is_standby() {
+            return replaced.shadowed().cloned();
+        }
+        let part = replaced.checkpoint().into_iter().next()?;
+        Some(hidden_from(&part, Feature::CompleteCopies.version(), false))
+    }
+
+    pub(super) fn restore_original(&mut self, sink: &mut dyn ShardSink, original: Option<ConsumerState>) {
         let Some(original) = original else { return };
-        let id = original.id;
-        self.consumers.insert(restored(original, self.store.floor()));
+        let id = original.consumer().id;
+        self.consumers.insert(original);
         self.write_consumer(sink, id);
         if self.consumers.forget_removal(id) {
             self.write(sink);

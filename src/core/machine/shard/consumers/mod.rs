@@ -110,9 +110,14 @@ impl ShardMachine {
         // `replaces`.
         let same_name = self.consumers.same_name(&consumer);
         let mut may_free = same_name.is_some();
+        let mut hidden = None;
         if let Some(other) = same_name.cloned() {
             if other.id != set.replaces {
                 return Ok(Err(ConsumerConflict::Exists(Box::new(other))));
+            }
+            // Only cluster version 6 sets this flag.
+            if set.undoes_lost_changes && self.config.follows {
+                hidden = self.hidden_by_replacing(other.id);
             }
             self.drop_consumer(sink, other.id);
         }
@@ -165,6 +170,7 @@ impl ShardMachine {
             (None, _) => {
                 let mut state = ConsumerState::new(consumer, begin);
                 state.add_earlier(set, self.store.floor());
+                state.set_shadowed(hidden);
                 self.consumers.insert(state);
             }
         }
@@ -196,7 +202,7 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         id: u64,
     ) -> Result<bool, ViewError> {
-        let original = self.consumers.original_of(id).cloned();
+        let original = self.original_behind(id);
         let existed = self.drop_consumer(sink, id);
         self.restore_original(sink, original);
         if existed {
@@ -239,7 +245,11 @@ impl ShardMachine {
             return Ok(Some(consumed));
         }
         let consume = state.without_stale_matches(consume);
-        let (consumed, done) = state.consume(level, &consume, floor, tail);
+        let epochs = self.mirror.epochs();
+        let first = state.pass_gaps(epochs);
+        let (consumed, mut done) = state.consume(level, &consume, floor, state.end_before_gap(epochs, floor, tail));
+        done.exclude_unused(epochs.unused_in(first..state.next()));
+        state.pass_gaps(epochs);
         // Consumers also skip scheduled messages, which must not be reported as deleted before delivery. Nothing is
         // counted if the shard may contain any, or if the consumer may be revisiting messages that it has acknowledged.
         let revisits = state.consumer().filter_revision > 0 && self.config.retention() == RetentionPolicy::WorkQueue;
@@ -280,6 +290,8 @@ impl ShardMachine {
 
     /// Returns whether the shard must adopt the first shard's consumers after a forced promotion. Shards import their
     /// consumers independently, so they can disagree about any recent change, and about name conflicts.
+    ///
+    /// A recovered first shard must instead collect the others' consumers, if it deletes the messages that no consumer needs.
     pub(super) fn may_miss_consumers(&self, level: u32) -> bool {
         let feature = match self.config.retention() {
             RetentionPolicy::Interest => Feature::SuspendedInterest,
@@ -287,7 +299,8 @@ impl ShardMachine {
                 Feature::CompleteCopies
             }
         };
-        self.config.shard_index > 0 && feature.is_active(level)
+        let collects = self.config.skipped_min > 0 && self.config.retention() == RetentionPolicy::Interest;
+        (self.config.shard_index > 0 || collects) && feature.is_active(level)
     }
 
     pub(super) fn set_awaits_consumers(&mut self, awaits: bool) {
@@ -320,7 +333,7 @@ impl ShardMachine {
         self.write(sink);
     }
 
-    fn write_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) {
+    pub(super) fn write_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) {
         let shard = self.store.shard();
         if let Some(state) = self.consumers.get_mut(id) {
             state.write(|part, record| sink.put_consumer(shard, id, part, record.as_deref()));

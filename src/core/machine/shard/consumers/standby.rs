@@ -5,13 +5,12 @@ use std::collections::HashSet;
 
 use mainstem_protocol::feature::Feature;
 
-use crate::machine::consumer::{CheckpointPart, ConsumerState};
+use crate::machine::consumer::{CheckpointPart, ConsumerState, hidden_from};
 use crate::machine::port::ShardSink;
 use crate::machine::shard::ShardMachine;
 use crate::model::Sequence;
 use crate::model::limits::CONSUMERS_MAX;
 use crate::wire::internal::v1::{self as pb, ImportStatus};
-use crate::wire::v1::RetentionPolicy;
 
 /// Maximum number of checkpoint parts in one log entry.
 pub const IMPORT_PARTS_MAX: usize = 1_024;
@@ -169,31 +168,10 @@ impl ShardMachine {
         part: &CheckpointPart<'_>,
         settings_only: bool,
     ) -> Option<bool> {
-        let (id, digest) = (part.consumer.id, part.encoded.digest);
+        let id = part.consumer.id;
         let namesake = self.consumers.same_name(part.consumer).map(|other| other.id);
         if let Some(local) = namesake.filter(|other| !self.is_standby(*other)) {
-            let retains = matches!(
-                self.config.retention(),
-                RetentionPolicy::Interest | RetentionPolicy::WorkQueue
-            );
-            let record = (retains && Feature::CompleteCopies.is_active(level)).then(|| part.consumer.clone());
-            let is_group = part
-                .consumer
-                .spec
-                .as_ref()
-                .is_some_and(|spec| !spec.kafka_group.is_empty());
-            let committed = match &part.encoded.committed {
-                _ if !is_group || !Feature::CompleteCopies.is_active(level) => 0,
-                Some(offset) if !settings_only => offset.next,
-                _ => Sequence::FIRST.get(),
-            };
-            let shadowed = pb::ShadowedConsumer {
-                id,
-                digest,
-                record,
-                committed,
-            };
-            self.set_shadowed(sink, local, Some(shadowed));
+            self.set_shadowed(sink, local, Some(hidden_from(part.encoded, level, settings_only)));
             return Some(false);
         }
         let known = self.consumers.get(id);

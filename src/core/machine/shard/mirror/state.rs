@@ -58,6 +58,11 @@ impl MirrorState {
         }
     }
 
+    /// See [`Epochs::skip`].
+    pub fn skip(&mut self, count: u64) {
+        self.epochs.skip(count);
+    }
+
     /// Rejects mirrored data that does not continue this copy at sequence `tail`. `epochs` are the origin's epochs.
     pub(super) fn check(&self, tail: Sequence, mirror: &pb::Mirror, epochs: &Epochs) -> Option<MirrorRejection> {
         let mut next = tail;

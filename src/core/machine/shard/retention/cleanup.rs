@@ -154,7 +154,7 @@ impl Retention {
     }
 
     /// Returns whether the origin must have deleted the oldest messages of a subject that exceeds its limit. Otherwise it may
-    /// have made room by deleting a later one, such as a finished job.
+    /// have made room by deleting a later one, such as a finished job, or have raised a limit that rejects new messages.
     fn can_infer_superseded(&self, level: u32) -> bool {
         let has_acks = matches!(
             self.bounds.policy,
@@ -162,8 +162,10 @@ impl Retention {
         );
         match self.bounds.max_per_subject {
             0 => false,
+            _ if !Feature::CompleteCopies.is_active(level) => true,
+            _ if self.bounds.discard_new_per_subject => false,
             1 => true,
-            _ => !Feature::CompleteCopies.is_active(level) || !(has_acks || self.bounds.discard_new_per_subject),
+            _ => !has_acks,
         }
     }
 

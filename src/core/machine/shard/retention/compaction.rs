@@ -3,6 +3,7 @@
 //! The first deletes the predecessors of each message that it passes, so a subject or a key has at most one message behind it.
 //! The second deletes delete markers. It never overtakes the first, because the value before a marker would reappear.
 //! It also spares the shard's last message, because Kafka clients wait for the last offset.
+//! If the first scan is late, for example because compaction was enabled later, the markers get their whole TTL from then on.
 //! A mirror runs neither, and starts at its oldest message after a promotion.
 
 use std::collections::BTreeMap;
@@ -28,17 +29,25 @@ pub(super) enum Target {
 }
 
 const TARGETS: [Target; 2] = [Target::Predecessors, Target::Markers];
+/// A scan is late if it trails by this time, and by a tenth of the markers' TTL.
+const LATE_MIN_US: u64 = 5_000_000;
 
 /// A scan that has not reached its `end`.
 struct Scan {
     cursor: pb::CompactionCursor,
     end: u64,
     delay_us: u64,
+    /// Earlier messages count as appended at this time.
+    held_us: u64,
 }
 
 impl Scan {
+    fn next_time(&self) -> TimeUs {
+        TimeUs::new(self.cursor.time_us.max(self.held_us))
+    }
+
     fn is_due(&self, now: TimeUs) -> bool {
-        self.cursor.next < self.end && self.cursor.time_us.saturating_add(self.delay_us) <= now.get()
+        self.cursor.next < self.end && self.next_time().get().saturating_add(self.delay_us) <= now.get()
     }
 }
 
@@ -47,16 +56,26 @@ impl Retention {
         let delay_us = self.bounds.compact_after_us?;
         let spared = u64::from(Feature::LastMarker.is_active(level));
         let markers_end = store.tail().get().saturating_sub(spared);
-        let (end, delay_us) = match target {
-            Target::Predecessors => (store.tail().get(), delay_us),
-            Target::Markers => (
-                self.cursors[Target::Predecessors as usize]?.next.min(markers_end),
-                delay_us.saturating_add(self.bounds.tombstone_ttl_us?),
-            ),
+        let (end, delay_us, held_us) = match target {
+            Target::Predecessors => (store.tail().get(), delay_us, 0),
+            Target::Markers => {
+                let first = self.cursors[Target::Predecessors as usize]?;
+                let marker_delay_us = delay_us.saturating_add(self.bounds.tombstone_ttl_us?);
+                (
+                    first.next.min(markers_end),
+                    marker_delay_us,
+                    first.late_us.saturating_sub(delay_us),
+                )
+            }
         };
         let mut cursor = self.cursors[target as usize].unwrap_or_default();
         cursor.next = cursor.next.max(store.floor().get());
-        (cursor.next < end && store.messages() > 0).then_some(Scan { cursor, end, delay_us })
+        (cursor.next < end && store.messages() > 0).then_some(Scan {
+            cursor,
+            end,
+            delay_us,
+            held_us,
+        })
     }
 
     /// Returns the earliest append time and the delay of each scan that has messages left.
@@ -66,7 +85,18 @@ impl Retention {
         let scans = TARGETS
             .into_iter()
             .filter_map(move |target| self.scan(store, target, level));
-        scans.map(|scan| (TimeUs::new(scan.cursor.time_us), scan.delay_us))
+        scans.map(|scan| (scan.next_time(), scan.delay_us))
+    }
+
+    /// Returns whether a scan's next message has long been due.
+    fn is_late(&self, view: &dyn ShardView, store: &MessageStore, scan: &Scan, now: TimeUs) -> Result<bool, ViewError> {
+        let slack_us = LATE_MIN_US.max(self.bounds.tombstone_ttl_us.unwrap_or(0) / 10);
+        let latest_us = now.get().saturating_sub(scan.delay_us).saturating_sub(slack_us);
+        if !Feature::LastMarker.is_active(store.level()) || scan.cursor.time_us >= latest_us {
+            return Ok(false);
+        }
+        let next = store.batch_at(view, Sequence::new(scan.cursor.next))?;
+        Ok(next.append_time.get() < latest_us)
     }
 
     /// Advances the scans, each with its own work budget. Returns whether more messages may be due.
@@ -84,6 +114,9 @@ impl Retention {
                 continue;
             };
             let start = scan.cursor.next;
+            if target == Target::Predecessors && self.is_late(view, store, &scan, now)? {
+                scan.cursor.late_us = now.get();
+            }
             let key_prefix = config.key_prefix.as_deref();
             let passed = advance(view, store, &mut scan, (target, key_prefix), now)?;
             if target == Target::Markers {
@@ -164,8 +197,10 @@ fn advance(
         let range = scan.cursor.next..batch.end().get().min(scan.end);
         let mut quota = SubjectQuota::new(&work);
         store.each_record(view, std::slice::from_ref(&range), &mut work, |sequence, record| {
+            // Kafka clients see a message with a payload as a value, whatever its headers.
+            let is_marker = || is_removal(record.headers) && (key_prefix.is_none() || record.payload.is_empty());
             let name = match key_prefix {
-                _ if target == Target::Markers && !is_removal(record.headers) => None,
+                _ if target == Target::Markers && !is_marker() => None,
                 Some(prefix) => identity(prefix, record),
                 None => Some(record.subject.to_owned()),
             };

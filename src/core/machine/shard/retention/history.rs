@@ -27,12 +27,15 @@ impl Retention {
         level: u32,
     ) {
         // The origin of a mirror, or of a backup, may not have finished its own scan. A restore has no writer epoch.
-        let is_unfinished = store.has_excess() || new.epoch_mark == 0;
+        let is_unfinished = new.epoch_mark == 0;
         // A forced promotion can precede the deletion of replaced values, which would reappear when the current ones
         // expire. With a longer history, the shard cannot tell which messages the origin has deleted.
         let is_forced = new.awaits_consumers;
         let has_replaced = Feature::CompleteCopies.is_active(level) && is_forced && new.max_per_subject == 1;
-        let inherits_scan = old.follows && !new.follows && (is_unfinished || has_replaced);
+        // Messages can overtake an edit that raises the limit. If a full subject rejects new messages, none has replaced another.
+        let rejects = Feature::CompleteCopies.is_active(level) && new.discard_new_per_subject;
+        let may_have_excess = store.has_excess() || ((is_unfinished || has_replaced) && !rejects);
+        let inherits_scan = old.follows && !new.follows && may_have_excess;
         if self.bounds.max_per_subject == 0 {
             store.excess = 0..0;
         } else if inherits_scan || is_history_lowered(old.max_per_subject, new.max_per_subject) {

@@ -37,7 +37,8 @@ impl ExpiredSubjects {
             let newest = self.markers.entry(record.subject.to_owned()).or_default();
             *newest = sequence.max(*newest);
         }
-        if value_of(record.headers, ROLLUP).is_some() {
+        // A copy from a source keeps its header even if this stream did not apply the rollup.
+        if value_of(record.headers, ROLLUP).is_some() && record.headers.get(instruction::VIA).is_none() {
             let newest = self.rollups.entry(record.subject.to_owned()).or_default();
             *newest = sequence.max(*newest);
         }

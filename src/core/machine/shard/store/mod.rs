@@ -124,7 +124,7 @@ impl MessageStore {
         record.tail = self.tail.get();
         record.messages = self.messages;
         record.bytes = self.bytes;
-        record.offloaded = Some(self.offloaded).filter(|range| range.end > 0);
+        record.offloaded = Some(self.offloaded).filter(|range| *range != pb::Offloaded::default());
         record.time_index = self.time_index;
         record.excess_from = self.excess.start;
         record.excess_upto = self.excess.end;

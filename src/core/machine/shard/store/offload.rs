@@ -1,4 +1,4 @@
-//! Replaces batches with [outlines](outline). Holes and the subject index keep referring to the original batches.
+//! Replaces batches with [outlines](outline), and back. Holes and the subject index keep referring to the original batches.
 
 use bytes::Bytes;
 
@@ -15,31 +15,35 @@ impl ShardMachine {
 
     /// Adopts a segment if it continues the offloaded range, or if only trimmed messages lie in between. Reads no batch.
     ///
-    /// The sweep relies on the rejection of every segment that starts before the end of that range.
+    /// The sweep relies on the rejection of every segment that starts before the end of that range, or has another generation.
     pub fn apply_offload(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         offload: &pb::Offload,
     ) -> Result<UpdateOutcome, ViewError> {
-        let mut records: Vec<_> = offload.outlines.iter().map(pb::MirroredBatch::to_stored).collect();
-        let (store, losses) = (&mut self.store, self.resync.unwrap_or_default().losses);
+        let mut records = detached(&offload.outlines);
+        let is_current =
+            self.is_current(offload.losses) && offload.generation == self.store.offloaded.upload_generation;
+        let store = &mut self.store;
         let end = Sequence::new(store.offloaded.end);
         let segment = outline::span(&records).filter(|segment| {
             (end..=end.max(store.floor)).contains(&segment.start)
                 && store.floor < segment.end
                 && segment.end <= store.tail
         });
-        let Some(segment) = segment.filter(|_| offload.losses == losses && !self.config.counters) else {
+        let (Some(segment), true) = (segment, is_current) else {
             return Ok(UpdateOutcome::Stale);
         };
-        // A frame that is partly trimmed stays local, because storage may already hide its first key.
-        records.retain(|record| record.base >= store.floor);
+        // A frame whose first batch is trimmed stays local, because storage may already hide its key.
+        let has_head = |record: &StoredBatch| {
+            let head = store.expand(record.clone(), store.floor);
+            head.is_ok_and(|head| head.base == record.base && store.floor < head.end())
+        };
+        records.retain(|record| record.base >= store.floor || (offload.adopts_head && has_head(record)));
         let first = records.first().map_or(segment.end, |record| record.base);
-        for record in &mut records {
+        for record in &records {
             store.offloaded.bytes += store.retained_bytes(view, record)?;
-            // A slice of the log entry would be stored as a pointer, and would keep the entry's payload file.
-            record.batch = Bytes::copy_from_slice(&record.batch);
         }
         if end <= store.floor {
             store.offloaded.first = first.get();
@@ -51,18 +55,99 @@ impl ShardMachine {
         self.write(sink);
         Ok(UpdateOutcome::Applied)
     }
+
+    /// Points outlines to another object. Reads nothing, because the new outlines have the same skeletons.
+    pub fn apply_rewrite(&mut self, sink: &mut dyn ShardSink, rewrite: &pb::Rewrite) -> UpdateOutcome {
+        let offloaded = self.store.offloaded;
+        let mut records = detached(&rewrite.outlines);
+        records.retain(|record| record.base.get() >= offloaded.first);
+        let is_current = self.is_current(rewrite.losses) && rewrite.generation == offloaded.generation + 1;
+        match outline::span(&records) {
+            Some(sequences) if is_current && sequences.end.get() <= offloaded.end => {
+                sink.replace_range(self.store.shard, sequences, &records);
+                self.store.offloaded.generation = rewrite.generation;
+                self.write(sink);
+                UpdateOutcome::Applied
+            }
+            Some(_) | None => UpdateOutcome::Stale,
+        }
+    }
+
+    /// Replaces the last outlines with their batches, and invalidates every segment that has not been adopted.
+    pub fn apply_recall(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        recall: &pb::Recall,
+    ) -> Result<UpdateOutcome, ViewError> {
+        let offloaded = self.store.offloaded;
+        let mut batches = detached(&recall.batches);
+        batches.retain(|batch| batch.base.get() >= offloaded.first);
+        let is_last = outline::span(&batches).is_some_and(|sequences| sequences.end.get() == offloaded.end);
+        let is_current = self.is_current(recall.losses) && recall.generation == offloaded.generation + 1;
+        if !is_current || !(is_last || batches.is_empty()) {
+            return Ok(UpdateOutcome::Stale);
+        }
+        self.store.restore_batches(view, sink, &batches)?;
+        self.store.offloaded.generation = recall.generation;
+        self.store.offloaded.upload_generation = recall.generation;
+        self.write(sink);
+        Ok(UpdateOutcome::Applied)
+    }
+
+    /// Returns whether a command that was built after this number of losses can be applied.
+    fn is_current(&self, losses: u64) -> bool {
+        losses == self.resync.unwrap_or_default().losses && !self.config.counters
+    }
+}
+
+/// Copies the records of a command. A slice of the log entry would be stored as a pointer, and would keep the entry's payload file.
+fn detached(records: &[pb::MirroredBatch]) -> Vec<StoredBatch> {
+    let copy = |record: &pb::MirroredBatch| StoredBatch {
+        batch: Bytes::copy_from_slice(&record.batch),
+        ..record.to_stored()
+    };
+    records.iter().map(copy).collect()
 }
 
 impl MessageStore {
+    /// Stores the batches at the end of the offloaded range in place of their outlines.
+    fn restore_batches(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        batches: &[StoredBatch],
+    ) -> Result<(), ViewError> {
+        let Some(sequences) = outline::span(batches) else {
+            return Ok(());
+        };
+        let retained = &batches[batches.partition_point(|batch| batch.end() <= self.floor)..];
+        let mut bytes = 0;
+        for batch in retained {
+            let from = batch.base.max(self.floor);
+            self.retained(view, batch, from, batch.end(), |_, size, _| bytes += u64::from(size))?;
+        }
+        sink.replace_range(self.shard, sequences.clone(), batches);
+        self.offloaded.bytes = self.offloaded.bytes.saturating_sub(bytes);
+        self.offloaded.end = sequences.start.get();
+        if self.offloaded.first == self.offloaded.end {
+            // The next segment can start at the floor.
+            self.offloaded = pb::Offloaded::default();
+            let first_needed = retained.first().map_or(sequences.end, |batch| batch.base);
+            self.drop_records(sink, sequences.start, first_needed);
+        }
+        Ok(())
+    }
+
     fn retained_bytes(&self, view: &dyn ShardView, record: &StoredBatch) -> Result<u64, ViewError> {
         let damaged = |error| self.damaged(record, error);
         let last = view.holes_at_or_before(self.shard, Sequence::new(record.end().get() - 1))?;
-        if last.is_none_or(|(base, _)| base < record.base) {
+        if record.base >= self.floor && last.is_none_or(|(base, _)| base < record.base) {
             return Ok(outline::parse(record).map_err(damaged)?.message_bytes);
         }
         let mut bytes = 0;
         for batch in outline::skeletons(record).map_err(damaged)?.iter() {
-            self.retained(view, batch, batch.base, batch.end(), |_, size, _| {
+            self.retained(view, batch, batch.base.max(self.floor), batch.end(), |_, size, _| {
                 bytes += u64::from(size)
             })?;
         }

@@ -27,6 +27,8 @@ const ENTRY_BODY_BYTES: usize = 16 << 20;
 const ROLLUP_BODY_BYTES: usize = ENTRY_BODY_BYTES / 16;
 /// Maximum number of entries per shard that are proposed or forwarded but not yet applied.
 const ENTRIES_IN_FLIGHT: usize = 3;
+/// The limit on the work of an entry, and on the work in flight, while a shard has active neighbours. One batch may exceed it.
+const SHARED_WORK_MAX: u32 = 5_000;
 
 /// The batches that a shard contributes to a round.
 pub(in crate::publish) struct Entry {
@@ -79,7 +81,8 @@ impl InFlight {
 
 impl ShardQueue {
     /// Takes the next entry for a round of `group`, if there is one that can be sent along `route`.
-    pub fn take_entry(&mut self, group: GroupId, route: &Route) -> Option<Entry> {
+    pub fn take_entry(&mut self, group: GroupId, route: &Route, has_neighbours: bool) -> Option<Entry> {
+        self.has_neighbours = has_neighbours;
         // An earlier entry may have failed since the queue joined the round.
         let entry = if self.resume.is_none() {
             self.begin_entry(group, route)
@@ -158,7 +161,12 @@ impl ShardQueue {
     pub(super) fn is_pipeline_full(&self) -> bool {
         let batches = self.in_flight.iter().flat_map(|entry| &entry.batches);
         let work: u64 = batches.map(|waiting| u64::from(waiting.work)).sum();
-        self.in_flight.len() >= ENTRIES_IN_FLIGHT || work >= u64::from(IN_FLIGHT_WORK_MAX)
+        self.in_flight.len() >= ENTRIES_IN_FLIGHT || work >= u64::from(self.work_max(IN_FLIGHT_WORK_MAX))
+    }
+
+    /// Lowers a limit on work while other shards of the group would wait for that work.
+    fn work_max(&self, usual: u32) -> u32 {
+        if self.has_neighbours { SHARED_WORK_MAX } else { usual }
     }
 
     /// Collects the batches for the next entry.
@@ -192,7 +200,7 @@ impl ShardQueue {
             }
             let has_room = bytes < ENTRY_BYTES
                 && body_bytes < ENTRY_BODY_BYTES
-                && entry_work < ENTRY_WORK_MAX
+                && entry_work < self.work_max(ENTRY_WORK_MAX)
                 && batches.len() < ENTRY_ITEMS_MAX;
             next = if has_room { self.waiting.pop_front() } else { None };
         }

@@ -98,7 +98,7 @@ impl ShardQueue {
         waiting.uncertain |= stamp.is_some_and(|stamp| self.unknown_outcomes.was_unknown(&stamp));
         waiting.uncertain &= !waiting.is_query;
         let reported = reported_reach(&outcome);
-        let unknown = || match reported.or_else(|| self.rounds.router.without_quorum(group)) {
+        let unknown = || match reported.clone().or_else(|| self.rounds.router.without_quorum(group)) {
             Some(reach) => Err(PublishError::Unconfirmed { group, reach }),
             None => Err(ProposeError::Unknown { group }.into()),
         };
@@ -212,7 +212,7 @@ fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
 /// If the batch failed because the leader had no quorum, returns how many voters the leader could reach.
 fn reported_reach(outcome: &Outcome) -> Option<Reachability> {
     match outcome {
-        Err(PublishError::NoQuorum { reach, .. } | PublishError::Unconfirmed { reach, .. }) => Some(*reach),
+        Err(PublishError::NoQuorum { reach, .. } | PublishError::Unconfirmed { reach, .. }) => Some(reach.clone()),
         Ok(_) | Err(_) => None,
     }
 }

@@ -55,6 +55,15 @@ impl ShardReader {
         }
     }
 
+    /// Moves the end to the known tail, which covers the replacements of all messages that were skipped so far.
+    pub(super) fn follow_replacements(&mut self) {
+        if let Some(End { replaces, .. }) = self.end
+            && (replaces || self.watch.is_some())
+        {
+            self.set_end(replaces);
+        }
+    }
+
     /// Returns the current value for [`End::deletions`], or `None` if it is unknown.
     async fn deletions(&mut self) -> Option<(Sequence, u64)> {
         if let Source::Remote(remote) = &self.source {

@@ -1,8 +1,13 @@
 //! Fills a reader's read-ahead from memory, the state database or another node.
 
+use std::time::{Duration, Instant};
+
 use super::{FILL_BYTES_MIN, Scan, ShardReader, Source, storage};
 use crate::error::ReadError;
 use crate::model::Sequence;
+
+/// Time for which a fetched batch counts as part of the same read, although a step lies in between.
+const FRESH_FOR: Duration = Duration::from_millis(20);
 
 impl ShardReader {
     pub(super) fn drop_passed(&mut self) {
@@ -81,6 +86,34 @@ impl ShardReader {
         }
         self.read_to = self.end_of_ahead();
         Ok(())
+    }
+
+    /// Prepares to continue at the shard's first retained sequence, and returns that sequence.
+    ///
+    /// A remote reader must fetch here, because its cursor needs the writer epochs. It keeps the batches, because a
+    /// writer that replaces a message in every round trip would otherwise stay ahead of it.
+    pub(super) async fn fill_from_floor(&mut self, floor: Sequence) -> Result<Sequence, ReadError> {
+        let Source::Remote(remote) = &self.source else {
+            return Ok(floor);
+        };
+        let fetched = remote.fetch(floor, 1).await?;
+        self.ahead = fetched.batches.into();
+        self.ahead_as_of = fetched.as_of;
+        self.floor_fetched_at = Some(Instant::now());
+        self.follow_replacements();
+        Ok(self.ahead.front().map_or(floor, |first| floor.max(first.batch.base)))
+    }
+
+    /// Returns `true` if the previous step has just fetched the batch at the reader's position. That batch is delivered
+    /// even if it has been deleted since, like one that this step fetches.
+    pub(super) fn take_fresh_batch(&mut self) -> bool {
+        let is_recent = self.floor_fetched_at.take().is_some_and(|at| at.elapsed() < FRESH_FOR);
+        let is_fresh = is_recent && self.ahead.front().is_some_and(|first| first.batch.base == self.next);
+        if is_fresh && self.end.is_some() && !self.may_have_passed_replaced() {
+            // That step has moved the end past the replacements, so the read needs no further round.
+            self.skipped_deleted = false;
+        }
+        is_fresh
     }
 
     /// Continues with the other replicas after the local replica failed to read a batch. Returns `error` if there are none.

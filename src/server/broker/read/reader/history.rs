@@ -29,8 +29,8 @@ impl ShardReader {
         };
         if !epochs.continues(self.next, token) {
             return Err(ReadError::BadCursor(format!(
-                "its position {} is after messages that this copy of the stream does not have, because another \
-                 cluster was promoted at an earlier sequence. Start from a time before the promotion",
+                "its position {} is after messages that this copy of the stream does not have, because it was \
+                 recovered or promoted at an earlier sequence. Start from a time before that",
                 self.next
             )));
         }

@@ -11,7 +11,7 @@ use crate::error::ReadError;
 use crate::model::batch::BatchView;
 use crate::model::{Sequence, StoredBatch};
 use crate::tier::{Frames, TierError};
-use crate::wire::outline;
+use crate::wire::outline::{self, Batches};
 
 /// Maximum number of frames that are downloaded ahead of one reader.
 const WINDOW_MAX: usize = 32;
@@ -24,6 +24,8 @@ pub(super) struct Downloads {
     timeout: Option<Duration>,
     /// The outline that the last step failed to download, and the shard's `last_deletion` at that time.
     awaited: Option<(StoredBatch, u64)>,
+    /// The outline whose object was last found missing. A rewrite may have replaced it, so it is read again once.
+    reread: Option<bytes::Bytes>,
     /// The number of frames to download ahead. It starts at 0, so that a get makes one request.
     window: usize,
     /// The end of the last frame that was expanded, and of the last one that was considered for a download.
@@ -38,6 +40,7 @@ impl Downloads {
             needs_payloads: true,
             timeout: None,
             awaited: None,
+            reread: None,
             window: 0,
             expanded_to: Sequence::new(0),
             requested_to: Sequence::new(0),
@@ -61,15 +64,16 @@ impl ShardReader {
 
     /// Fails while the frame that the last step failed to download is still needed and unavailable.
     pub fn check_download(&mut self) -> Result<(), ReadError> {
-        if let Some((record, last_deletion)) = &self.downloads.awaited
+        if let Some((record, last_deletion)) = self.downloads.awaited.clone()
             && self.positions().floor < record.end()
-            && self.positions().last_deletion == *last_deletion
+            && self.positions().last_deletion == last_deletion
         {
-            self.downloads
-                .frames
-                .get(self.shard(), record)
-                .now_or_never()
-                .ok_or_else(|| self.downloads.frames.pending_error(self.shard(), record.base))??;
+            let frames = &self.downloads.frames;
+            let downloaded = frames.get(self.shard(), &record).now_or_never();
+            let downloaded = downloaded.ok_or_else(|| frames.pending_error(self.shard(), record.base))?;
+            if !self.rereads(&record, &downloaded) {
+                downloaded?;
+            }
         }
         self.downloads.awaited = None;
         Ok(())
@@ -79,8 +83,22 @@ impl ShardReader {
     pub async fn wait_for_download(&mut self) -> Result<(), ReadError> {
         let (record, _) = self.downloads.awaited.take().ok_or(TierError::Retrying)?;
         self.drop_read_ahead();
-        self.downloads.frames.get(self.shard(), &record).await?;
+        let downloaded = self.downloads.frames.get(self.shard(), &record).await;
+        if !self.rereads(&record, &downloaded) {
+            downloaded?;
+        }
         Ok(())
+    }
+
+    /// Drops the read-ahead if the frame of an outline is found lost for the first time. Returns whether it did.
+    fn rereads(&mut self, record: &StoredBatch, downloaded: &Result<Batches, TierError>) -> bool {
+        let is_lost = matches!(downloaded, Err(TierError::Lost { .. }));
+        let is_first = is_lost && self.downloads.reread.replace(record.batch.clone()).as_ref() != Some(&record.batch);
+        if is_first {
+            self.downloads.awaited = None;
+            self.drop_read_ahead();
+        }
+        is_first
     }
 
     /// Fails if the reader will need a frame that is known to be unavailable. Clients limit and pace only their attempts to
@@ -102,7 +120,8 @@ impl ShardReader {
         self.ahead.front().is_some_and(is_unexpanded)
     }
 
-    /// Replaces the first outline with its batches, or marks it as having no match. Cancel safe.
+    /// Replaces the first outline with its batches, or marks it as having no match. It can also drop the read-ahead instead.
+    /// Cancel safe.
     pub(super) async fn expand_outline(&mut self) -> Result<(), ReadError> {
         self.download_ahead()?;
         let Some(first) = self.ahead.front() else { return Ok(()) };
@@ -117,9 +136,11 @@ impl ShardReader {
             let downloaded = tokio::time::timeout(timeout, download)
                 .await
                 .unwrap_or(Err(TierError::TimedOut));
-            self.downloads.awaited = downloaded
-                .is_err()
-                .then(|| (first.batch.clone(), self.positions().last_deletion));
+            let record = first.batch.clone();
+            if self.rereads(&record, &downloaded) {
+                return Ok(());
+            }
+            self.downloads.awaited = downloaded.is_err().then(|| (record, self.positions().last_deletion));
             Some(downloaded?)
         } else {
             Some(outline::skeletons(&first.batch).map_err(damaged)?)

@@ -20,6 +20,18 @@ pub(super) fn overhead_bytes(batch: &StoredBatch) -> usize {
 }
 
 impl ShardReader {
+    /// Applies byte limits to the decompressed size of the messages.
+    pub fn decoding(mut self) -> Self {
+        self.decoding = true;
+        self
+    }
+
+    /// Decompresses the batches whose codec is not in `codecs`.
+    pub fn accepting(mut self, codecs: super::Codecs) -> Self {
+        self.codecs = codecs;
+        self
+    }
+
     /// Returns the part of a batch to deliver and the sequence at which the reader continues, or `None` if the reader
     /// wants none of its records.
     pub(super) fn slice(
@@ -39,8 +51,10 @@ impl ShardReader {
         let from = self.next;
         let end = batch.end().min(self.until);
         let wanted = end.since(from);
+        let header = BatchHeader::peek(&batch.batch).map_err(damaged)?;
+        let is_accepted = self.codecs.contains(header.codec);
         let size = if self.decoding {
-            BatchHeader::peek(&batch.batch).map_err(damaged)?.body_bytes as usize
+            header.body_bytes as usize
         } else {
             batch.batch.len() + POSITION_BYTES * batch.rejected.len()
         };
@@ -59,7 +73,7 @@ impl ShardReader {
             messages: wanted,
         };
         // An older client can read the end of a batch if the long subjects are in the part that it skips.
-        if whole && (from <= batch.base || !has_long_subjects(&batch.batch)) {
+        if whole && is_accepted && (from <= batch.base || !has_long_subjects(&batch.batch)) {
             return Ok(Some((delivery, batch.end())));
         }
         let view = BatchView::trusted(batch.batch.clone()).map_err(damaged)?;
@@ -105,7 +119,7 @@ impl ShardReader {
             return Ok(None);
         }
         // Every record was selected, so send the producer's original bytes.
-        if selected.is_none() && chosen.len() == view.len() as usize {
+        if is_accepted && selected.is_none() && chosen.len() == view.len() as usize {
             return Ok(Some((delivery, batch.end())));
         }
         let messages = chosen.len() as u64;

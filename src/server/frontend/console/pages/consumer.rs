@@ -76,6 +76,7 @@ pub async fn show(call: &Call) -> Outcome {
             }
         }
         @if let Some(consumer) = consumer { (progress(&selected, consumer)) }
+        @if let Some(consumer) = consumer { (oldest_pending(&selected, consumer)) }
         (ui::fixed("letters", letters))
         @if let Some(consumer) = consumer { (shards(call, consumer)?) }
         (ui::fixed("settings", settings))
@@ -110,6 +111,34 @@ fn progress(selected: &Selected, consumer: &ConsumerOverview) -> Markup {
                 html! {},
                 chart::chart(timeline, Unit::Messages, &[("Messages", &consumer.backlog_history)]),
             ))
+        }
+    }
+}
+
+/// Lists the oldest pending message of each shard, if it has failed.
+fn oldest_pending(selected: &Selected, consumer: &ConsumerOverview) -> Markup {
+    let shards = consumer.shards.iter();
+    let oldest = shards.filter_map(|(index, shard)| Some((index, shard.oldest_pending.as_ref()?)));
+    let failed = oldest.filter(|(_, message)| message.attempts > u32::from(message.is_held));
+    let failed = Vec::from_iter(failed.take(LETTERS_SHOWN as usize));
+    let head = html! {
+        th { "Message" } th.number { "Pending for" } th.number { "Attempts" } th.wide { "State" } th { "Last error" }
+    };
+    let rows = html! {
+        @for (index, message) in &failed {
+            @let seconds = selected.overview.time_us().saturating_sub(message.since_us) / 1_000_000;
+            tr data-key=(index) {
+                td { strong { (index) ":" (message.sequence) } }
+                td.number { (humantime::format_duration(std::time::Duration::from_secs(seconds))) }
+                td.number { (message.attempts) }
+                td.wide { @if message.is_held { "held by a client" } @else { "waiting for redelivery" } }
+                td.fill { @if selected.allows(Action::Consume) { (message.last_error) } }
+            }
+        }
+    };
+    html! {
+        div #pending {
+            @if !failed.is_empty() { (ui::card("failing", "Oldest failing messages", html! {}, ui::table(head, rows))) }
         }
     }
 }

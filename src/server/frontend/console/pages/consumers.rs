@@ -185,8 +185,14 @@ pub fn total_backlog<'a>(consumers: impl IntoIterator<Item = &'a ConsumerOvervie
 }
 
 pub fn state(consumer: &ConsumerOverview, now_us: u64) -> Markup {
+    let mut oldest = consumer
+        .shards
+        .values()
+        .filter_map(|shard| shard.oldest_pending.as_ref());
     if consumer.paused_until_us.is_some_and(|until| until > now_us) {
         ui::status(Tone::Warn, "Paused")
+    } else if oldest.any(|message| message.is_stuck(now_us)) {
+        ui::status(Tone::Warn, "Stuck")
     } else if consumer.sessions > 0 {
         ui::status(Tone::Good, format::plural(consumer.sessions.into(), "session"))
     } else {

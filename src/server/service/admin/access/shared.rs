@@ -179,6 +179,8 @@ impl AccessHandler {
             let access = view.access();
             let user = access.effective_user(&name).unwrap_or_default();
             let mut user = restorable(access.without_roles(user), self.admission.now_us());
+            // The carried user keeps the keys that this cluster gave to it.
+            user.credentials.retain(|held| access.credential(&held.id).is_none());
             split_user_name(&name).1.clone_into(&mut user.name);
             if access.user(&user.name).is_some() {
                 user.name = name.replace('/', "-");

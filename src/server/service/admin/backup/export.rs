@@ -318,6 +318,12 @@ impl<'a, S: ExportSource> Export<'a, S> {
             ..
         } = self.read_batches(from, self.piece_bytes).await?;
         batches.retain(|batch| batch.base < self.cursor.until);
+        for batch in &mut batches {
+            batch.delete_below(self.cursor.floor);
+            batch
+                .erase_deleted()
+                .map_err(|error| ReadError::Storage(error.to_string()))?;
+        }
         let is_dense = batches.windows(2).all(|pair| end_of(&pair[0]) == pair[1].base);
         let (first, last) = match (batches.first(), batches.last()) {
             (Some(first), Some(last)) if is_dense && first.base <= from => (first, last),

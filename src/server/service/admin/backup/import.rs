@@ -13,7 +13,7 @@ use crate::broker::read::reader::{FILL_BYTES, Step};
 use crate::broker::{Consistency, ShardAccess, namespace_or_default};
 use crate::control::view::StreamView;
 use crate::model::batch::{BatchBuilder, Codec, RecordFields, erased_batch};
-use crate::model::{OF_SCHEDULE, Sequence};
+use crate::model::{OF_SCHEDULE, RecordView, Sequence};
 use crate::read::resolve_start;
 use crate::wire::internal::shard_piece::Content;
 use crate::wire::jetstream;
@@ -65,6 +65,11 @@ pub struct ImportTarget {
 }
 
 impl ImportTarget {
+    /// Returns the first retained sequence.
+    pub fn floor(&self) -> u64 {
+        self.access.positions().floor.get()
+    }
+
     /// Returns the piece that deletes the messages below `floor`, which may be beyond the tail.
     pub fn trim(&self, floor: u64) -> Content {
         Content::State(pb::PieceState {
@@ -204,6 +209,42 @@ impl BackupHandler {
         self.import_contents(context, request, stream, contents).await
     }
 
+    /// Returns the term of the shard's last batch, or 0 if it has none.
+    pub async fn last_term(&self, target: &ImportTarget) -> Result<u64, ServiceError> {
+        let last = Sequence::new(target.tail - 1);
+        let chunk = self
+            .broker
+            .mirroring()
+            .chunk_reader(&target.access, last)
+            .next()
+            .await?;
+        Ok(chunk.batches.last().map_or(0, |batch| batch.term))
+    }
+
+    /// Calls `each` with every stored message in `range`: the first sequence of its batch, its own sequence, and its record.
+    pub async fn visit_stored(
+        &self,
+        target: &ImportTarget,
+        range: Range<u64>,
+        mut each: impl FnMut(Sequence, Sequence, &RecordView<'_>),
+    ) -> Result<(), ServiceError> {
+        let range = Sequence::new(range.start)..Sequence::new(range.end.min(target.tail));
+        let mut reader = self.broker.replicas().reader(&target.access, range.start, None);
+        reader.read_range(range.start, range.end);
+        while reader.next() < range.end {
+            match reader.step(u64::MAX, FILL_BYTES as u64).await? {
+                Step::Deliver(delivery) => delivery.visit(|sequence, record| {
+                    if range.contains(&sequence) {
+                        each(delivery.base, sequence, record);
+                    }
+                })?,
+                Step::Skipped | Step::Truncated { .. } => {}
+                Step::AtTail(_) => break,
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the piece that deletes the stored messages in `range`, except for the ascending sequences `retained`.
     pub async fn deletions(
         &self,
@@ -211,25 +252,13 @@ impl BackupHandler {
         range: Range<u64>,
         retained: &[u64],
     ) -> Result<Content, ServiceError> {
-        let (access, range) = (&target.access, range.start..range.end.min(target.tail));
-        let (from, to) = (Sequence::new(range.start), Sequence::new(range.end));
-        let mut reader = self.broker.replicas().reader(access, from, None);
-        reader.read_range(from, to);
         let mut deleted = std::collections::BTreeMap::<u64, Vec<u32>>::new();
-        while reader.next() < to {
-            match reader.step(u64::MAX, FILL_BYTES as u64).await? {
-                Step::Deliver(delivery) => delivery.visit(|sequence, _| {
-                    if range.contains(&sequence.get()) && retained.binary_search(&sequence.get()).is_err() {
-                        deleted
-                            .entry(delivery.base.get())
-                            .or_default()
-                            .push(sequence.since(delivery.base) as u32);
-                    }
-                })?,
-                Step::Skipped | Step::Truncated { .. } => {}
-                Step::AtTail(_) => break,
+        let add = |base: Sequence, sequence: Sequence, _: &RecordView<'_>| {
+            if retained.binary_search(&sequence.get()).is_err() {
+                deleted.entry(base.get()).or_default().push(sequence.since(base) as u32);
             }
-        }
+        };
+        self.visit_stored(target, range, add).await?;
         let deleted = deleted
             .into_iter()
             .map(|(base, offsets)| pb::DeletedRecords { base, offsets });

@@ -6,7 +6,9 @@ pub(crate) mod export;
 pub mod import;
 pub(crate) mod piece;
 mod proposed_tails;
+pub(crate) mod recovery;
 mod restore;
+mod stored;
 
 use std::sync::Arc;
 
@@ -18,6 +20,7 @@ use super::streams::{StreamHandler, check_request_id};
 use crate::admission::Admission;
 use crate::base::reason;
 use crate::broker::Broker;
+use crate::broker::tier::Tier;
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
 use crate::control::view::StreamView;
@@ -38,6 +41,7 @@ pub struct BackupHandler {
     pub(crate) directory: Arc<ConsumerDirectory>,
     pub(crate) namespace_quota: Arc<NamespaceQuotas>,
     pub(crate) topology: Arc<Topology>,
+    pub(crate) tier: Arc<Tier>,
     pub(crate) proposed_tails: ProposedTails,
 }
 
@@ -98,7 +102,14 @@ impl BackupHandler {
                 all.map(|user| super::access::shared::restorable(access.without_roles(user), self.admission.now_us())),
             )
         } else {
-            Box::new(access.users_after(&request.page_token).map(|user| user.record.clone()))
+            Box::new(access.users_after(&request.page_token).map(|user| {
+                let mut user = user.record.clone();
+                // Another cluster's user cannot be created with keys. They are in the list of carried users.
+                if user.name.contains('/') {
+                    user.credentials.clear();
+                }
+                user
+            }))
         };
         for user in users {
             if bytes >= USER_PAGE_BYTES {

@@ -60,7 +60,7 @@ impl From<PieceError> for ServiceError {
     }
 }
 
-pub(super) fn encode_piece(stream: &StreamView, shard: u32, content: Content) -> Bytes {
+pub fn encode_piece(stream: &StreamView, shard: u32, content: Content) -> Bytes {
     let piece = pb::ShardPiece {
         version: VERSION,
         shard,

@@ -243,7 +243,7 @@ impl BackupHandler {
         })
     }
 
-    /// Enables or disables the settings in `paths` as in `wanted`, unless the restore has finished.
+    /// Enables or disables the settings of [`disable_settings`] as in `wanted`, unless the restore has finished.
     async fn resume(
         &self,
         context: &RequestContext,
@@ -254,7 +254,11 @@ impl BackupHandler {
         if !stream.is_restoring() {
             return Ok(stream.clone());
         }
-        let changed = match paths {
+        // A setting that an earlier run enabled may have been disabled at the source.
+        let mut paths = [paths, &disable_settings(&mut stream.spec.clone())].concat();
+        paths.sort_unstable();
+        paths.dedup();
+        let changed = match &paths[..] {
             [] => Ok(stream.spec.clone()),
             paths => spec::apply_mask(&stream.spec, wanted, paths),
         };

@@ -182,6 +182,10 @@ impl Session {
                             .claim_until(credit.messages, wait.min(POLL_TIMEOUT), state.withdraw.notified())
                             .await?
                     }
+                    // Another shard may need the credit that this request holds.
+                    None if shards > 1 && self.credit.messages() < shards => {
+                        claimer.claim(credit.messages, generation, Duration::ZERO).await?
+                    }
                     None => claimer.claim(credit.messages, generation, CLAIM_TIMEOUT).await?,
                 }
             };

@@ -245,7 +245,11 @@ pub(super) async fn exchange(
     let shards = histories.iter().map(|history| ShardEpochs {
         epochs: match history {
             Some(history) => history.latest(mark),
-            None => vec![EpochStart { mark, start: 1 }],
+            None => vec![EpochStart {
+                mark,
+                start: 1,
+                skipped: 0,
+            }],
         },
     });
     let token = Token {
@@ -275,7 +279,11 @@ impl History {
         let mut epochs = self.epochs.starts();
         if epochs.iter().all(|epoch| epoch.mark != mark) {
             let start = self.tail.max(self.epochs.newest_start()).get();
-            epochs.push(EpochStart { mark, start });
+            epochs.push(EpochStart {
+                mark,
+                start,
+                skipped: 0,
+            });
         }
         epochs.split_off(epochs.len().saturating_sub(EPOCHS_MAX))
     }

@@ -104,7 +104,7 @@ impl Session {
             () = ClientConnection::frozen(self.context.connection()) => End::GoAway(UNRESPONSIVE),
             () = drained(&mut draining) => End::GoAway("the node is stopping"),
             () = self.consumer.stream.removal.cancelled() => End::Rejected(ReadError::Removed.into()),
-            () = self.consumer.stream.growth.cancelled() => End::GoAway(CHANGED),
+            () = self.consumer.stream.reshaping.cancelled() => End::GoAway(CHANGED),
             error = self.handler.resolver.taken_over(&self.consumer.stream) => End::Rejected(error),
         }
     }

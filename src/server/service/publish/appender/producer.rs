@@ -1,15 +1,17 @@
 //! The producer behind an appender. It follows `docs/reference/producers.md`.
 //!
-//! Batches are sent in rounds, and the outcomes of a round are handled in order. If a batch does not consume its
+//! Batches are sent in rounds, and their outcomes are handled in order. Small rounds overlap. If a batch does not consume its
 //! producer sequence, the shard stores none of the later batches, so they can be sent again in a new epoch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
 use tokio::sync::mpsc;
 
-use super::{Entry, Receipt, lookups};
+use super::{Entry, INLINE_BYTES_MAX, Queue, Receipt, lookups};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::PublishError;
 use crate::broker::publish::ingest::{Item, Outcome, ReplyTo};
@@ -77,9 +79,19 @@ impl<R: Receipt> Producer<R> {
         }
     }
 
-    /// Stores the entries in order, and completes all of their receipts.
-    pub async fn store(&mut self, entries: Vec<Entry<R>>) {
-        let mut bytes = 0;
+    /// Stores the entries in order, and completes all of their receipts. It can take further entries from `queue`.
+    pub async fn store(&mut self, entries: Vec<Entry<R>>, queue: &Queue<R>) {
+        self.add(entries);
+        while !self.batches.is_empty() {
+            if let Err(error) = self.rounds(queue).await {
+                self.recover(&error).await;
+            }
+        }
+    }
+
+    /// Adds new batches, because the earlier ones may have been sent.
+    fn add(&mut self, entries: Vec<Entry<R>>) {
+        let (mut batches, mut bytes) = (Vec::<Batch<R>>::new(), 0);
         for entry in entries {
             // A condition applies to a whole batch, as does atomicity, so such an append fills one.
             let size = if entry.append.unit.is_some() {
@@ -88,25 +100,21 @@ impl<R: Receipt> Producer<R> {
                 entry.append.bytes()
             };
             bytes += size;
-            match self.batches.back_mut() {
+            match batches.last_mut() {
                 Some(open) if bytes <= BATCH_BYTES && open.entries.len() < BATCH_MESSAGES_MAX => {
                     open.entries.push(entry)
                 }
                 Some(_) | None => {
                     bytes = size;
-                    self.batches.push_back(Batch {
+                    batches.push(Batch {
                         entries: vec![entry],
                         sent: None,
                     });
                 }
             }
         }
+        self.batches.extend(batches);
         (self.is_view_current, self.was_used) = (false, true);
-        while !self.batches.is_empty() {
-            if let Err(error) = self.round().await {
-                self.recover(&error).await;
-            }
-        }
     }
 
     /// Lets the shard forget the producer early, unless it was used since the last call. Returns `true` if it is closed.
@@ -125,7 +133,37 @@ impl<R: Receipt> Producer<R> {
     }
 
     /// Sends the first batches, and completes them up to the first one that needs recovery. Returns that batch's error.
-    async fn round(&mut self) -> Result<(), ServiceError> {
+    ///
+    /// While every batch is in flight for the first time, a few new entries need not wait for the outcomes.
+    async fn rounds(&mut self, queue: &Queue<R>) -> Result<(), ServiceError> {
+        let mut sent = 0;
+        let mut rounds = FuturesOrdered::from_iter([self.send(&mut sent).await?]);
+        loop {
+            let may_overlap = self.unknown == 0 && sent == self.batches.len() && queue.bytes() <= INLINE_BYTES_MAX;
+            tokio::select! {
+                biased;
+                outcomes = rounds.next() => {
+                    let Some(outcomes) = outcomes else { return Ok(()) };
+                    if let Err(error) = self.complete(outcomes, &mut sent).await {
+                        // No batch may be in flight during a recovery.
+                        while rounds.next().await.is_some() {}
+                        return Err(error);
+                    }
+                }
+                () = queue.due.notified(), if may_overlap => {
+                    self.add(queue.take());
+                    // After an error, the new batches wait for the earlier ones, and then meet the error again.
+                    if let Ok(round) = self.send(&mut sent).await {
+                        rounds.push_back(round);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Submits the batches after the first `sent`, and counts them. Returns their outcomes, or an error if it has
+    /// submitted none.
+    async fn send(&mut self, sent: &mut usize) -> Result<impl Future<Output = Vec<Outcome>> + use<R>, ServiceError> {
         let stream = self.handler.broker.view().stream_by_id(self.stream.id);
         self.stream = stream
             .filter(|stream| stream.state != v1::StreamState::Removed)
@@ -133,11 +171,12 @@ impl<R: Receipt> Producer<R> {
         check_not_restoring(&self.stream)?;
         self.handler.resolver.check_writes(&self.stream)?;
         let (replies, mut received) = mpsc::channel(SESSION_WINDOW_BATCHES_MAX);
-        let mut sent = 0;
-        while sent < self.batches.len().min(SESSION_WINDOW_BATCHES_MAX) && (self.unknown == 0 || sent < self.unknown) {
-            if self.batches[sent].entries[0].append.has(|unit| unit.last_id.is_some()) {
+        let first = *sent;
+        while *sent < self.batches.len().min(SESSION_WINDOW_BATCHES_MAX) && (self.unknown == 0 || *sent < self.unknown)
+        {
+            if self.batches[*sent].entries[0].append.has(|unit| unit.last_id.is_some()) {
                 // The last message is known only when the earlier batches have their outcomes.
-                if sent > 0 {
+                if *sent > 0 {
                     break;
                 }
                 if let Some(unit) = &mut self.batches[0].entries[0].append.unit {
@@ -150,26 +189,33 @@ impl<R: Receipt> Producer<R> {
                     .await?;
                 }
             }
-            match self.submit(sent, &replies) {
-                Ok(()) => sent += 1,
+            match self.submit(*sent, &replies) {
+                Ok(()) => *sent += 1,
                 Err(error) if !self.is_view_current && STALE_VIEW_REASONS.contains(&error.reason) => {
                     self.catch_up().await
                 }
-                Err(error) if error.retry == RetryClass::CannotWork && self.unknown == 0 => self.isolate(sent, &error),
-                Err(error) if sent == 0 => return Err(error),
+                Err(error) if error.retry == RetryClass::CannotWork && self.unknown == 0 => self.isolate(*sent, &error),
+                Err(error) if *sent == 0 => return Err(error),
                 Err(_) => break,
             }
             tokio::task::consume_budget().await;
         }
-        drop(replies);
-        let mut outcomes: Vec<Outcome> = (0..sent).map(|_| Err(lost_outcome())).collect();
-        for _ in 0..sent {
-            let Some((tag, outcome)) = received.recv().await else {
-                break;
-            };
-            outcomes[tag as usize] = outcome;
-        }
-        for (index, outcome) in outcomes.into_iter().enumerate() {
+        let count = *sent - first;
+        Ok(async move {
+            let mut outcomes: Vec<Outcome> = (0..count).map(|_| Err(lost_outcome())).collect();
+            for _ in 0..count {
+                let Some((tag, outcome)) = received.recv().await else {
+                    break;
+                };
+                outcomes[tag as usize - first] = outcome;
+            }
+            outcomes
+        })
+    }
+
+    /// Completes the first of the `sent` batches, up to the first one that needs recovery.
+    async fn complete(&mut self, outcomes: Vec<Outcome>, sent: &mut usize) -> Result<(), ServiceError> {
+        for outcome in outcomes {
             let is_final = consumes_sequence(&outcome);
             let count: usize = self.batches[0].entries.iter().map(|entry| entry.append.count()).sum();
             let positions: Vec<usize> = (0..count).collect();
@@ -198,12 +244,13 @@ impl<R: Receipt> Producer<R> {
                 Err(error) if is_final => self.fail(0, &error),
                 Err(error) => {
                     if error.retry == RetryClass::MayHaveHappened {
-                        self.unknown = self.unknown.max(sent - index);
+                        self.unknown = self.unknown.max(*sent);
                     }
                     return Err(error);
                 }
             }
             self.stamp.sequence += 1;
+            *sent -= 1;
             self.unknown = self.unknown.saturating_sub(1);
         }
         Ok(())

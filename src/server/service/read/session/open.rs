@@ -69,9 +69,7 @@ pub(super) async fn open(
             if let (Some(watch), Some(end)) = (&open.watch, end) {
                 reader = reader.watching(&stream, access.place, end.sequence, watch.history);
             }
-            if format == Format::Decoded {
-                reader = reader.decoding();
-            }
+            reader = format.apply(reader);
             reader.hide_unconfirmed(&stream);
             if open.stop_at_tail {
                 reader.stop_at_tail(&stream);

@@ -20,9 +20,11 @@ use crate::datadir::identity::{FORMAT_FILE, IDENTITY_FILE, TextFault, parse_form
 use crate::error::Area;
 use crate::log::wal_check::{HEADER, complete_len};
 use crate::metric_names;
-use stripe::{Check, RECORD_BYTES, Record, STRIPE_BYTES};
+use stripe::{Check, PAGE_BYTES, RECORD_BYTES, Record, STRIPE_BYTES};
 
 const PARITY_DIR: &str = "parity";
+/// Stands for each byte of an unreadable page. It is not zero, because a page of zeros can be intact.
+const UNREADABLE: u8 = 0xA5;
 /// The small files that are replaced as a whole.
 const REPLACED: [&str; 6] = [
     "FORMAT",
@@ -176,7 +178,7 @@ impl Parity {
             );
             let (mut restored, mut unrepairable) = (false, false);
             for number in 0..parity.metadata()?.len() / RECORD_BYTES as u64 {
-                match self.check(name, &parity, number, &mut read_stripe(&file, number)?)? {
+                match self.check(name, &parity, number, &mut read_damaged_stripe(&file, number)?)? {
                     Check::Intact => {}
                     Check::Restored(_) => restored = true,
                     Check::Unrepairable => unrepairable = true,
@@ -246,10 +248,26 @@ impl Parity {
         }
         for area in [Area::Log, Area::State] {
             let mut budget = bytes_max;
+            let mut unprotected = 0;
             for name in self.list(area) {
                 report(&name, self.extend(&name, &mut budget));
+                unprotected += self.unprotected_bytes(&name).unwrap_or(0);
             }
+            metrics::gauge!(metric_names::UNPROTECTED_BYTES, "area" => area.as_str()).set(unprotected as f64);
         }
+    }
+
+    fn unprotected_bytes(&self, name: &str) -> io::Result<u64> {
+        let path = self.dir.join(name);
+        let covered = self.covered.lock().get(name).copied();
+        // After a restart, a file can have parity that no update has read yet.
+        let recorded = || fs::metadata(parity_path(&self.dir, name)).map_or(0, |parity| parity.len());
+        let covered = covered.unwrap_or_else(|| recorded() / RECORD_BYTES as u64 * STRIPE_BYTES as u64);
+        let mut bytes = fs::metadata(&path)?.len();
+        if name.ends_with(".log") && covered < bytes && is_unwritten(&File::open(&path)?, covered) {
+            bytes = covered;
+        }
+        Ok(bytes.saturating_sub(covered))
     }
 
     fn replace(&self, name: &str) -> io::Result<()> {
@@ -333,6 +351,20 @@ fn read_stripe(file: &File, number: u64) -> io::Result<Vec<u8>> {
     let mut stripe = vec![0; file.metadata()?.len().saturating_sub(at).min(STRIPE_BYTES as u64) as usize];
     file.read_exact_at(&mut stripe, at)?;
     Ok(stripe)
+}
+
+/// Like [`read_stripe`], but fills the pages that the disk cannot read, so that the parity restores them.
+fn read_damaged_stripe(file: &File, number: u64) -> io::Result<Vec<u8>> {
+    read_stripe(file, number).or_else(|_| {
+        let start = number * STRIPE_BYTES as u64;
+        let mut stripe = vec![0; file.metadata()?.len().saturating_sub(start).min(STRIPE_BYTES as u64) as usize];
+        for (at, page) in (start..).step_by(PAGE_BYTES).zip(stripe.chunks_mut(PAGE_BYTES)) {
+            if file.read_exact_at(page, at).is_err() {
+                page.fill(UNREADABLE);
+            }
+        }
+        Ok(stripe)
+    })
 }
 
 fn read_record(parity: &File, number: u64) -> Option<Record> {

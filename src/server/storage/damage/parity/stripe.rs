@@ -3,7 +3,7 @@
 //! A record has the number of covered bytes (4), the CRC-32 of each page (64 × 4), the XOR of all pages (4096), and the
 //! CRC-32 of those fields (4). Numbers are little endian.
 
-const PAGE_BYTES: usize = 4_096;
+pub(super) const PAGE_BYTES: usize = 4_096;
 const PAGES: usize = 64;
 pub(super) const STRIPE_BYTES: usize = PAGES * PAGE_BYTES;
 const PARITY_AT: usize = 4 + 4 * PAGES;

@@ -223,9 +223,13 @@ impl StateDb {
 
     /// Returns whether the record at `id` must be an outline.
     pub(crate) fn is_offloaded(&self, id: BatchId) -> Result<bool, StorageError> {
-        let record = self.shard_record(id.shard)?;
+        Ok(self.offloaded(id.shard)?.contains(id.base))
+    }
+
+    pub(crate) fn offloaded(&self, shard: crate::model::ShardId) -> Result<pb::Offloaded, StorageError> {
+        let record = self.shard_record(shard)?;
         let offloaded = record.and_then(|(_, raw)| pb::ShardRecord::decode(raw).ok()?.offloaded);
-        Ok(offloaded.is_some_and(|range| range.contains(id.base)))
+        Ok(offloaded.unwrap_or_default())
     }
 
     /// Durably replaces a lost outline with one marker for each batch that the index refers to, because each of those needs

@@ -12,8 +12,10 @@ use crate::error::StorageError;
 use crate::format::envelope;
 use crate::format::record::take_varint;
 use crate::keys::Key;
+use crate::model::StoredBatch;
 use crate::model::{Sequence, ShardId};
 use crate::state::StateDb;
+use crate::wire::outline::generation;
 
 /// Converts a bound from a table's index, which may be a shortened key.
 fn bound(key: &[u8]) -> BatchId {
@@ -108,9 +110,16 @@ impl StateDb {
             && let Ok(Some(current)) = self.stored_batch(BatchId { base, ..id })
             && current.end() > id.base
         {
-            // Every rewrite makes a batch smaller.
+            let is_newer = match body.outline() {
+                Some(bytes) => {
+                    let batch = bytes::Bytes::copy_from_slice(bytes);
+                    generation(&StoredBatch { batch, ..head.clone() }) > generation(&current)
+                }
+                // Every rewrite makes a batch smaller.
+                None => body.bytes() < current.batch.len(),
+            };
             let is_same = (base, current.end(), current.append_time) == (id.base, head.end(), head.append_time);
-            if !is_same || current.batch.len() <= body.bytes() {
+            if !is_same || !is_newer {
                 return Ok(());
             }
         }

@@ -1,5 +1,6 @@
 //! Creates and edits streams.
 
+use mainstem_protocol::wire::losses::{Loss, of_edit};
 use maud::{Markup, html};
 
 use super::fields;
@@ -117,30 +118,24 @@ pub async fn edit(call: &Call) -> Outcome {
 
 /// Describes the data that an edit can delete.
 fn losses(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
-    let lowered = |limit: fn(&StreamSpec) -> Option<u64>| {
-        limit(new).filter(|value| (1..limit(old).unwrap_or(u64::MAX)).contains(value))
-    };
     let newest = |count, scope| {
         format!(
             "all but the newest {} of each {scope}",
             format::plural(count, "message")
         )
     };
-    let rejects = |spec: &StreamSpec| spec.limits.unwrap_or_default().discard() == v1::DiscardPolicy::New;
-    let losses = [
-        lowered(|s| s.limits?.max_age_us).map(|age| format!("messages older than {}", format::exact_duration(age))),
-        lowered(|s| s.limits?.max_bytes)
-            .map(|size| format!("all but the newest {} of each shard", format::bytes(size))),
-        lowered(|s| s.limits?.max_messages).map(|count| newest(count, "shard")),
-        lowered(|s| (s.max_per_subject > 0).then_some(s.max_per_subject.into())).map(|count| newest(count, "subject")),
-        lowered(|s| Some(s.replicas.into()))
-            .map(|count| format!("all but {} of each shard", format::plural(count, "replica"))),
-        (rejects(old) && !rejects(new)).then(|| "the oldest messages whenever a limit is reached".to_owned()),
-        (new.allow_ttl && !old.allow_ttl).then(|| "stored messages whose TTL has expired".to_owned()),
-    ];
-    losses
-        .into_iter()
-        .flatten()
+    let messages = of_edit(old, new).into_iter().map(|loss| match loss {
+        Loss::OlderThan(age) => format!("messages older than {}", format::exact_duration(age)),
+        Loss::BeyondBytes(size) => format!("all but the newest {} of each shard", format::bytes(size)),
+        Loss::BeyondMessages(count) => newest(count, "shard"),
+        Loss::BeyondHistory(count) => newest(count.into(), "subject"),
+        Loss::Compacted => "replaced messages and delete markers sooner".to_owned(),
+        Loss::Expired => "stored messages whose TTL has expired".to_owned(),
+    });
+    let replicas = format::plural(new.replicas.into(), "replica");
+    let replicas = (new.replicas < old.replicas).then(|| format!("all but {replicas} of each shard"));
+    messages
+        .chain(replicas)
         .map(|loss| format!("This permanently deletes {loss}."))
         .collect()
 }

@@ -1,5 +1,7 @@
 //! `mainstem extract`: exports the readable messages from the data directory of a node that cannot start.
 
+mod log;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -11,6 +13,7 @@ use prost::Message as _;
 
 use super::run::Exit;
 use super::terminal::{print_error, print_line};
+use crate::control::quarantine::offloaded::Offloaded;
 use crate::control::quarantine::read::read_page;
 use crate::machine::port::MetaKind;
 use crate::model::{Sequence, ShardId};
@@ -31,6 +34,9 @@ pub struct ExtractArgs {
 /// Formats a message as one line of JSON.
 pub type Encode = fn(v1::StoredMessage) -> String;
 
+/// The file name and the index of each shard.
+type Names = BTreeMap<ShardId, (String, u32)>;
+
 #[derive(Debug, thiserror::Error)]
 enum ExtractError {
     #[error(transparent)]
@@ -39,6 +45,15 @@ enum ExtractError {
     Shards(#[from] StorageError),
     #[error("cannot write {}: {error}", path.display())]
     Write { path: PathBuf, error: io::Error },
+    #[error("cannot start the runtime: {0}")]
+    Runtime(io::Error),
+}
+
+impl ExtractError {
+    fn writing(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = path.to_owned();
+        move |error| Self::Write { path, error }
+    }
 }
 
 /// Runs `mainstem extract`. Exits with [`Exit::Damaged`] if any stored message is unreadable.
@@ -54,16 +69,13 @@ pub fn extract(args: &ExtractArgs, encode: Encode) -> Exit {
 }
 
 fn run(args: &ExtractArgs, encode: Encode) -> Result<bool, ExtractError> {
-    let failed = |path: &Path| {
-        let path = path.to_owned();
-        move |error| ExtractError::Write { path, error }
-    };
     let state = StateDb::open_read_only(&args.data_dir)?;
     let (names, shards, mut is_complete) = (shard_names(&state), state.shards()?, true);
-    fs::create_dir(&args.to).map_err(failed(&args.to))?;
+    fs::create_dir(&args.to).map_err(ExtractError::writing(&args.to))?;
+    let runtime = tokio::runtime::Runtime::new().map_err(ExtractError::Runtime)?;
+    let offloaded = Offloaded::new(cluster_record(&state), runtime.handle().clone());
     for (shard, _, record) in shards {
-        let unknown = (format!("shard-{}", shard.get()), 0);
-        let (name, index) = names.get(&shard).unwrap_or(&unknown);
+        let (name, index) = name_of(&names, shard);
         let Ok(record) = pb::ShardRecord::decode(record) else {
             print_line(format!("{name}: the whole shard is unreadable"));
             is_complete = false;
@@ -71,13 +83,14 @@ fn run(args: &ExtractArgs, encode: Encode) -> Result<bool, ExtractError> {
         };
         let copy = v1::QuarantinedShard {
             shard_id: shard.get(),
-            index: *index,
+            index,
             floor: record.floor,
             tail: record.tail,
             ..Default::default()
         };
         let path = args.to.join(format!("{name}.jsonl"));
-        let (count, missing) = export(&state, &copy, &path, encode).map_err(failed(&path))?;
+        let (count, missing) =
+            export(&state, &offloaded, &copy, &path, encode).map_err(ExtractError::writing(&path))?;
         let last = record.tail.saturating_sub(1);
         print_line(format!("{}: {count} messages, up to sequence {last}", path.display()));
         for gap in &missing {
@@ -85,12 +98,22 @@ fn run(args: &ExtractArgs, encode: Encode) -> Result<bool, ExtractError> {
         }
         is_complete &= missing.is_empty();
     }
-    print_line("Later messages and newer streams may exist only in the node's log, which was not read.");
-    Ok(is_complete)
+    let has_whole_log = log::export(args, &state, names, encode)?;
+    Ok(is_complete && has_whole_log)
+}
+
+fn cluster_record(state: &StateDb) -> Option<pb::ClusterRecord> {
+    let (_, record) = state.meta_records(MetaKind::Cluster).ok()?.into_iter().next()?;
+    pb::ClusterRecord::decode(record).ok()
+}
+
+fn name_of(names: &Names, shard: ShardId) -> (String, u32) {
+    let unknown = || (format!("shard-{}", shard.get()), 0);
+    names.get(&shard).cloned().unwrap_or_else(unknown)
 }
 
 /// Returns the file name and the index of each shard in the catalog, or nothing if the catalog is unreadable.
-fn shard_names(state: &StateDb) -> BTreeMap<ShardId, (String, u32)> {
+fn shard_names(state: &StateDb) -> Names {
     let records = state.meta_records(MetaKind::Stream).unwrap_or_default();
     let streams = records
         .into_iter()
@@ -113,6 +136,7 @@ fn shard_names(state: &StateDb) -> BTreeMap<ShardId, (String, u32)> {
 /// Writes a shard's readable messages. Returns their number, and the sequences that are unreadable.
 fn export(
     state: &StateDb,
+    offloaded: &Offloaded,
     copy: &v1::QuarantinedShard,
     path: &Path,
     encode: Encode,
@@ -133,7 +157,13 @@ fn export(
             tail: end,
             ..copy.clone()
         };
-        match read_page(state, &part, next).ok().filter(|_| is_present) {
+        let page = is_present.then(|| read_page(state, offloaded, &part, next));
+        if let Some(Err(error)) = &page
+            && missing.is_empty()
+        {
+            print_error(error);
+        }
+        match page.and_then(Result::ok) {
             Some(page) => {
                 for message in page.messages {
                     writeln!(file, "{}", encode(message))?;

@@ -1,10 +1,13 @@
-//! The layout of `mainstem --help` and `mainstem dev --help`.
+//! The layout of the help pages.
 //!
 //! The layout is applied only to print help. Parsing, completions, man pages and the reference use the unchanged
 //! command tree, so they include every flag.
 
-use clap::{Arg, Command};
+mod pages;
 
+use clap::{Arg, Args as _, Command};
+
+use super::connect::Connect;
 use super::entry;
 
 /// The top-level commands, by task. The client-only build omits the first group.
@@ -74,15 +77,32 @@ pub(super) fn with_layout(tree: &Command) -> Command {
         .map(|(title, names)| group(&built, title, names))
         .collect();
     let header = tree.get_styles().get_header();
-    tree.clone()
+    let connection = connection_options();
+    pages::apply(tree.clone())
+        .mut_args(|flag| flag.hide(true))
         .help_template(format!(
-            "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{header}Options:{header:#}\n{{options}}{{after-help}}"
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{connection}{header}Options:{header:#}\n{{options}}{{after-help}}"
         ))
         .after_help(footer)
         .mut_subcommands(|command| match (command.get_name(), tree.find_subcommand("server")) {
             ("dev", Some(server)) => dev(command, server),
             _ => command,
         })
+}
+
+pub(super) fn is_connection_flag(flag: &Arg) -> bool {
+    flag.get_help_heading() == Some("Connection")
+}
+
+/// Renders the flags that all client commands share.
+fn connection_options() -> String {
+    let help = Connect::augment_args(Command::new("connection"))
+        .mut_args(|flag| flag.help_heading("Connection options, before or after the command"))
+        .disable_help_flag(true)
+        .max_term_width(110)
+        .help_template("{all-args}")
+        .render_help();
+    format!("{}\n", help.ansi())
 }
 
 /// Renders a group as the help of a command of its own, because clap supports only one heading for subcommands.

@@ -1,0 +1,250 @@
+//! `mainstem cluster tier restore`.
+
+use std::cell::Cell;
+
+use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mainstem_backup::{RestoreOptions, are_harmless_settings};
+
+use super::retrying;
+use super::stored::{Source, StoredStream};
+use crate::backup::restore::warn_of_disabled_settings;
+use crate::client::Client;
+use crate::client::proto::{
+    BeginRestoreRequest, DiscardPolicy, Limits, RestoreStoredShardRequest, RestoredShard, RetentionPolicy, Shard,
+    StoredShard, Stream, StreamSpec,
+};
+use crate::failure::{Exit, Failure};
+use crate::output;
+use crate::units::{self, show_size, show_time_s};
+
+const CONCURRENT_SHARDS: usize = 2;
+
+#[derive(Debug, Args)]
+pub(in crate::cluster) struct RestoreArgs {
+    /// Name or ID of the stream, as shown by `mainstem cluster tier ls`
+    stream: String,
+    #[command(flatten)]
+    source: Source,
+    /// Restore the stream under another name. It does not take over the original subjects
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<String>,
+    /// Number of replicas [default: as in the original]
+    #[arg(long, value_name = "N", value_parser = units::replicas())]
+    replicas: Option<u32>,
+    /// Drop the placement constraints, for a cluster with other zones or tags
+    #[arg(long)]
+    no_placement: bool,
+    /// Keep all messages on the disks, for a cluster without a tier
+    #[arg(long)]
+    no_tier: bool,
+    /// Keep the maximum age, TTLs, schedules and sources, even if they would delete or add messages immediately
+    #[arg(long)]
+    keep_settings: bool,
+    /// Skip the messages whose objects are missing or damaged
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+impl RestoreArgs {
+    pub(super) async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
+        let stored = self.source.find(client, namespace, &self.stream).await?;
+        let mut spec = self.target_spec(&stored)?;
+        let original_limits = spec.limits.unwrap_or_default();
+        let is_sealed = spec.sealed;
+        // A message whose deletion is missing must not displace a retained one.
+        if let Some(limits) = spec
+            .limits
+            .as_mut()
+            .filter(|limits| !is_sealed && limits.discard() != DiscardPolicy::New)
+        {
+            (limits.max_messages, limits.max_bytes) = (None, None);
+        }
+        let begin = async |keep_settings| {
+            let request = BeginRestoreRequest {
+                spec: Some(spec.clone()),
+                restore_key: format!("tier {} {}", stored.cluster_id, stored.shards[0].first_shard_id),
+                keep_settings,
+            };
+            client.begin_restore(request).await
+        };
+        let mut begun = begin(self.keep_settings).await?;
+        let target = begun.stream.clone().unwrap_or_default();
+        let begun_earlier = begun.resumed;
+        if begun.finished {
+            check_complete(&client.get_stream(&spec.name).await?, &stored)?;
+            output::status(format_args!("{} is already restored", spec.name));
+            return restore_limits(client, &spec.name, original_limits).await;
+        }
+        let tails = begun.tails.iter().map(|tail| RestoredShard {
+            tail: *tail,
+            messages: None,
+        });
+        let mut expected = Vec::from_iter(tails);
+        let bytes = Cell::new(0);
+        let copies = stream::iter(&stored.shards).map(|shard| self.copy(client, &target, shard, &bytes));
+        let tails: Result<Vec<u64>, Failure> = copies.buffered(CONCURRENT_SHARDS).try_collect().await;
+        let tails = tails.map_err(|mut failure| {
+            failure.outcome = "the restore is unfinished".into();
+            failure.hint("repeat the command to continue, or remove the unfinished stream")
+        })?;
+        for (shard, tail) in stored.shards.iter().zip(&tails) {
+            if let Some(expected) = expected.get_mut(shard.index as usize) {
+                expected.tail = *tail;
+            }
+        }
+        let oldest_us = stored.shards.iter().map(|shard| shard.first_time_us.unwrap_or(0)).min();
+        if are_harmless_settings(&spec, oldest_us, client.server_info().await?.time_us) {
+            begun = retrying(async || begin(true).await).await?;
+        }
+        retrying(async || client.finish_restore(&target, expected.clone()).await).await?;
+        output::line(format_args!(
+            "restored {} from {} of objects",
+            spec.name,
+            show_size(bytes.get())
+        ))?;
+        for (shard, tail) in stored.shards.iter().zip(tails) {
+            // An earlier run may have copied messages before that sweep.
+            let is_outdated = begun_earlier && shard.deletions_known_us > target.created_us;
+            output::line(describe(
+                shard,
+                tail,
+                if is_outdated { 0 } else { shard.deletions_known_us },
+            ))?;
+        }
+        output::warning("the tier has no consumers and no messages that were only on the disks");
+        if spec.replaces_messages() {
+            output::warning("a key or subject whose latest message was only on the disks has an older one, or none");
+            output::warning("a message whose deletion is missing can replace a retained message of its key or subject");
+        }
+        warn_of_disabled_settings(&spec.namespace, &spec.name, &spec, &begun.disabled_settings);
+        restore_limits(client, &spec.name, original_limits).await
+    }
+
+    fn target_spec(&self, stored: &StoredStream) -> Result<StreamSpec, Failure> {
+        if stored.spec.name.is_empty() {
+            return Err(Failure::new(
+                Exit::Unhealthy,
+                "the description of the stream is damaged",
+            ));
+        }
+        let mut options = RestoreOptions::default();
+        options.new_name.clone_from(&self.new_name);
+        options.replicas = self.replicas;
+        options.no_placement = self.no_placement;
+        options.no_tier = self.no_tier;
+        let mut spec = options.target_spec(&stored.spec);
+        let is_described = |index: &u32| stored.shards.iter().any(|shard| shard.index == *index);
+        for index in (0..spec.shards).filter(|index| !is_described(index)) {
+            let problem = format!("the description of shard {index} is missing or damaged");
+            if !self.accept_loss {
+                return Err(Failure::new(Exit::Unhealthy, problem).hint("pass --accept-loss to leave that shard empty"));
+            }
+            output::warning(format_args!("{problem}, so it stays empty"));
+        }
+        if spec.retention() == RetentionPolicy::Interest {
+            spec.set_retention(RetentionPolicy::Limits);
+            output::warning(
+                "the stream is restored with limits retention, because it has no consumers to keep its messages",
+            );
+        }
+        if stored.shards.iter().any(|shard| shard.is_shared) {
+            output::warning("several copies of the cluster have used the location, so their messages can be mixed");
+        }
+        Ok(spec)
+    }
+
+    /// Copies one shard, and returns its next sequence.
+    async fn copy(
+        &self,
+        client: &Client,
+        target: &Stream,
+        shard: &StoredShard,
+        bytes: &Cell<u64>,
+    ) -> Result<u64, Failure> {
+        let spec = target.spec.clone().unwrap_or_default();
+        let mut request = RestoreStoredShardRequest::default();
+        request.source.clone_from(&shard.id);
+        request.namespace = spec.namespace;
+        request.name = spec.name;
+        request.stream_id.clone_from(&target.stream_id);
+        request.shard = shard.index;
+        request.accept_loss = self.accept_loss;
+        loop {
+            let part = retrying(async || client.restore_stored_shard(request.clone()).await).await?;
+            bytes.set(bytes.get() + part.bytes);
+            for range in part.skipped {
+                let index = shard.index;
+                output::warning(format_args!(
+                    "shard {index}: skipped sequences {} to {}",
+                    range.first, range.last
+                ));
+            }
+            if part.done {
+                return Ok(part.tail);
+            }
+            request.after = part.after;
+            output::status(format_args!("restoring: {}", show_size(bytes.get())));
+        }
+    }
+}
+
+/// Fails if the store has messages beyond the end of a stream that an earlier command has restored.
+fn check_complete(restored: &Stream, stored: &StoredStream) -> Result<(), Failure> {
+    for shard in &stored.shards {
+        let tail = restored.shards.get(shard.index as usize).map_or(0, |shard| shard.tail);
+        if tail < shard.end {
+            let problem = format!(
+                "an earlier restore ended shard {} at sequence {}, but the store has messages up to {}",
+                shard.index,
+                tail.saturating_sub(1),
+                shard.end - 1
+            );
+            let hint = "restore the stream under another name with --as, or remove it first";
+            return Err(Failure::new(Exit::Failed, problem).hint(hint));
+        }
+    }
+    Ok(())
+}
+
+/// Gives a restored stream without size limits the `original` ones, unless a shard exceeds them.
+async fn restore_limits(client: &Client, name: &str, original: Limits) -> Result<(), Failure> {
+    let has_size_limit = |limits: Limits| limits.max_messages.or(limits.max_bytes).is_some();
+    let stream = client.get_stream(name).await?;
+    let mut spec = stream.spec.unwrap_or_default();
+    if !has_size_limit(original) || spec.limits.is_some_and(has_size_limit) {
+        return Ok(());
+    }
+    let exceeds = |shard: &Shard| {
+        original.max_messages.is_some_and(|max| shard.messages > max)
+            || original.max_bytes.is_some_and(|max| shard.bytes > max)
+    };
+    if stream.shards.iter().any(exceeds) {
+        let flags = [("messages", original.max_messages), ("bytes", original.max_bytes)];
+        let flags = flags
+            .into_iter()
+            .filter_map(|(unit, max)| Some(format!(" --max-{unit} {}", max?)));
+        output::warning(format_args!(
+            "{name} has no size limit, because it would delete the oldest restored messages; to accept that, run \
+             `mainstem stream edit {name}{}`",
+            String::from_iter(flags)
+        ));
+        return Ok(());
+    }
+    spec.limits = Some(original);
+    let paths = ["limits.max_messages", "limits.max_bytes"].map(str::to_owned);
+    client.update_stream(spec, paths.to_vec(), None).await?;
+    Ok(())
+}
+
+/// Says where a restored shard ends, and which deletions it may be missing.
+fn describe(shard: &StoredShard, tail: u64, deletions_known_us: u64) -> String {
+    let mut text = format!("shard {} ends at sequence {}", shard.index, tail.saturating_sub(1));
+    if shard.known_tail > tail {
+        text += &format!(" (the original had reached at least {})", shard.known_tail - 1);
+    }
+    match deletions_known_us {
+        0 => text + "; any deletion of an offloaded message may be missing",
+        time_us => text + &format!("; deletions after {} may be missing", show_time_s(time_us)),
+    }
+}

@@ -1,0 +1,106 @@
+"""A recovery of the writer's cluster, while another region has a mirror."""
+
+import contextlib
+import subprocess
+
+import pytest
+
+from deployment import eventually
+from servers import program
+
+GAP = 100_000
+
+
+@contextlib.contextmanager
+def missed_by_survivor(region):
+    """Stops the first node. Afterwards, it is the only one that is not lost."""
+    survivor, *lost = region.nodes
+    survivor.stop()
+    region.nodes = lost
+    yield
+    region.kill()
+    region.nodes = [survivor]
+    region.start()
+
+
+@pytest.fixture
+def outage(deployment):
+    """Two of three nodes of `eu` are lost. The survivor has missed a message that the mirror in `us` has."""
+    eu, us = deployment.add("eu", nodes=3), deployment.add("us")
+    us.protect(eu)
+    for name in ("orders", "quiet"):
+        eu.client.create_stream(name, replicas=3)
+        eu.client.publish(name, "kept")
+        eventually(lambda name=name: eu.payloads(name) == us.payloads(name) == ["kept"])
+    with missed_by_survivor(eu):
+        eu.run("pub orders missed")
+        eventually(lambda: us.payloads("orders") == ["kept", "missed"])
+    return eu, us
+
+
+def test_a_mirror_keeps_the_lost_messages_apart(outage):
+    eu, us = outage
+    eu.run("cluster recover --lost eu2,eu3 --yes")
+    for name in ("orders", "quiet"):
+        assert eu.client.publish(name, "new").sequence == GAP + 2
+    eventually(lambda: us.payloads("quiet") == ["kept", "new"])
+    eventually(lambda: "mirror rejoin" in us.run("mirror status orders", succeeds=None))
+    assert us.payloads("orders") == ["kept", "missed"]
+
+    us.run("mirror rejoin orders --yes")
+    eventually(lambda: us.payloads("orders") == ["kept", "new"])
+    [quarantined] = set(us.stream_names()) - {"orders", "quiet"}
+    assert us.payloads(quarantined) == ["kept", "missed"]
+
+
+def test_a_promoted_mirror_outranks_the_recovered_writer(outage):
+    eu, us = outage
+    us.fail_over(eu)
+    us.client.publish("orders", "promoted")
+    eu.run("cluster recover --lost eu2,eu3 --yes")
+    eu.wait_for_takeover("orders")
+    us.client.publish("orders", "later")
+    assert us.payloads("orders") == ["kept", "missed", "promoted", "later"]
+
+
+def test_a_revocation_that_the_survivor_missed_stays_in_force(deployment, tmp_path):
+    subprocess.check_output([program(), "certs", "--clusters", "eu,us", "--out", tmp_path])
+    tls = "--gateway-ca {0}/ca.pem --gateway-cert {0}/{1}.pem --gateway-key {0}/{1}-key.pem"
+    eu = deployment.add("eu", *tls.format(tmp_path, "eu").split(), nodes=3)
+    us = deployment.add("us", *tls.format(tmp_path, "us").split())
+    us.protect(eu)
+    eu.client.create_stream("orders", replicas=3)
+    us.wait_for_mirror("orders")
+    for here, there in ((eu, us), (us, eu)):
+        key_file = tmp_path / f"{here.name}-admin.key"
+        here.run(f"user create admin --role admin --key-out {key_file}")
+        here.key_file = key_file
+        here.run("access close --yes")
+        here.run(f"gateway add {there.name} --share users")
+    eu.run(f"user create app --read orders --key-out {tmp_path}/app.key")
+    key = (tmp_path / "app.key").read_text().strip()
+
+    def status(region):
+        return region.http("GET", "/v1/streams/orders/messages?consistency=local", Authorization=f"Bearer {key}")[0]
+
+    eventually(lambda: status(us) == 200)
+    with missed_by_survivor(eu):
+        eu.run(f"key revoke {key[4:10]}", succeeds=None)
+        eventually(lambda: status(us) == 401)
+    eu.run("cluster recover --lost eu2,eu3 --yes")
+    eventually(lambda: status(eu) == status(us) == 401)
+
+
+def test_a_missed_failback_names_the_command_that_restores_a_writer(deployment):
+    eu, us = deployment.add("eu", nodes=3), deployment.add("us")
+    us.protect(eu)
+    bucket = eu.client.create_bucket("locks", replicas=3)
+    bucket.put("kept", "1")
+    eventually(lambda: eu.payloads("KV_locks") == us.payloads("KV_locks") == ["1"])
+    with missed_by_survivor(eu):
+        us.run("region failover --from eu --yes")
+        eu.run("region failback --from us --yes")
+    eu.run("cluster recover --lost eu2,eu3 --yes")
+    eventually(lambda: "mirror promote KV_locks --force" in eu.run("kv put locks kept 2", succeeds=None))
+    eu.run("mirror promote KV_locks --force --yes")
+    eu.run("kv put locks kept 2")
