@@ -1,6 +1,7 @@
 """Servers with the Kafka listener, and shorthands for librdkafka."""
 
 import contextlib
+import time
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -31,10 +32,20 @@ def config(*servers, **settings):
 
 
 def admin(conf, method, *items, **options):
-    """Returns the result of an administrative call with at most one item."""
-    client = AdminClient(conf)
-    futures = getattr(client, method)(*([item] for item in items), request_timeout=TIMEOUT, **options)
-    return (next(iter(futures.values())) if isinstance(futures, dict) else futures).result(2 * TIMEOUT)
+    """Returns the result of an administrative call with at most one item.
+
+    The coordinator moves whenever the leaders are balanced. Unlike librdkafka, Java's client then repeats the call.
+    """
+    deadline = time.monotonic() + TIMEOUT
+    while True:
+        client = AdminClient(conf)
+        futures = getattr(client, method)(*([item] for item in items), request_timeout=TIMEOUT, **options)
+        try:
+            return (next(iter(futures.values())) if isinstance(futures, dict) else futures).result(2 * TIMEOUT)
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.NOT_COORDINATOR or time.monotonic() > deadline:
+                raise
+        time.sleep(0.1)
 
 
 def create(conf, name, partitions=1, settings=None):
