@@ -103,3 +103,16 @@ fn aborted_split_leaves_no_group_and_is_repeated() {
         assert_eq!(shards(&world), expected);
     }
 }
+
+#[test]
+fn dominant_shards_leave_their_group_up_to_a_limit() {
+    let mut world = with_streams(CLUSTER_VERSION, 3, 40);
+    let names = |world: &World| Vec::from_iter(world.machine.streams().flat_map(|s| s.spec.clone()).map(|s| s.name));
+    world.dominant.extend(names(&world).into_iter().take(1));
+    world.settle().unwrap();
+    world.check_converged().unwrap();
+    assert_eq!(shards(&world), [39, 1]);
+    world.dominant.extend(names(&world));
+    world.settle().unwrap();
+    assert_eq!(shards(&world)[..2], [8, 1]);
+}

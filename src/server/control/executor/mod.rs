@@ -217,6 +217,14 @@ impl Executor {
             for group in pong.groups {
                 let id = GroupId::new(group.group_id);
                 report.busy.extend(group.is_busy.then_some(id));
+                // The shard may have left the group since its load was measured.
+                if let Some(shard) = group.dominant_shard.map(ShardId::new)
+                    && self.local.view.owner_of(shard) == Some(id)
+                    && let Some(stream) = self.local.view.stream_of(shard)
+                    && stream.state == v1::StreamState::Active
+                {
+                    report.dominant.insert(id, (stream.id, shard));
+                }
                 if let Some(purged) = group.purged {
                     report.purged.insert(id, LogIndex::new(purged));
                 }

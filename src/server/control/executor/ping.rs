@@ -125,6 +125,7 @@ impl PingHandler {
                 group_id: group.id.get(),
                 replica_id: group.replica.get(),
                 is_busy: group.load.is_busy(),
+                dominant_shard: group.load.dominant_shard().map(|shard| shard.get()),
                 purged: report.purged.map(|index| index.get()),
                 current: if leads {
                     group.in_sync_replicas().into_iter().map(ReplicaId::get).collect()

@@ -44,6 +44,7 @@ pub enum Step {
         stream: StreamId,
         shard: ShardId,
         from: GroupId,
+        reason: ChangeReason,
     },
     /// Stops writes to a moving shard in its source group `from`, and reports the result to the catalog.
     SealShard {
@@ -129,10 +130,12 @@ impl Step {
                 why: why.clone(),
             })),
             Step::SplitGroup { group } => Some(Op::SplitGroup(pb::SplitGroup { group_id: group.get() })),
-            Step::SplitShard { stream, shard, .. } => Some(Op::PlanShardMove(pb::PlanShardMove {
+            Step::SplitShard {
+                stream, shard, reason, ..
+            } => Some(Op::PlanShardMove(pb::PlanShardMove {
                 shard_id: shard.get(),
                 stream_id: stream.to_string(),
-                reason: ChangeReason::Scale as i32,
+                reason: *reason as i32,
             })),
             Step::FinishMove { stream, shard, move_id } => Some(Op::ShardMoveDone(pb::ShardMoveDone {
                 shard_id: shard.get(),

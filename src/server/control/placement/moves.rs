@@ -124,6 +124,7 @@ impl Planner<'_> {
                 stream: split.stream,
                 shard: split.shard,
                 from: split.group,
+                reason: ChangeReason::Scale,
             };
             let why = if split.wanted == group.wanted && split.placement == group.placement {
                 format!("stream {} is dedicated", split.name)

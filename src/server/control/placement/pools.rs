@@ -1,15 +1,25 @@
-//! Splits a pooled group that is busy, or that leaves nodes unused.
+//! Splits a pooled group that is busy, or that leaves nodes unused. A shard that alone keeps its group busy gets a
+//! dedicated group.
 
 use mainstem_protocol::feature::Feature;
 
-use super::{GroupShape, Planner, Step};
+use super::{GroupShape, NodeReport, Planner, Step};
+use crate::wire::internal::v1::ChangeReason;
 use crate::wire::v1::Placement;
+
+/// No shard is isolated in a cluster with this many dedicated groups, because a shard never returns to its pool.
+const DEDICATED_GROUPS_MAX: usize = 32;
 
 impl Planner<'_> {
     /// Splits one group at a time, the largest first.
     pub(super) fn plan_pools(&mut self) {
         if self.has_moves || !Feature::GroupSplits.is_active(self.view.version) {
             return;
+        }
+        if let Some(step) = self.isolation() {
+            self.has_moves = true;
+            self.busy.extend(step.group());
+            return self.act(step, "it keeps its group busy".to_owned());
         }
         let groups = self.view.groups.values().filter(|group| self.may_split(group));
         let candidates = groups.filter_map(|group| Some((group, self.reason_to_split(group)?)));
@@ -22,20 +32,39 @@ impl Planner<'_> {
         }
     }
 
-    fn may_split(&self, group: &GroupShape) -> bool {
+    /// Returns the move of a shard that delays the other shards of its group.
+    fn isolation(&self) -> Option<Step> {
+        let groups = self.view.groups.values();
+        if groups.clone().filter(|group| !group.pooled).count() >= DEDICATED_GROUPS_MAX {
+            return None;
+        }
+        let mut movable = groups.filter(|group| !self.is_handled(group.id) && self.may_lose_shards(group));
+        movable.find_map(|group| {
+            let &(stream, shard) = self.leader_report(group)?.dominant.get(&group.id)?;
+            Some(Step::SplitShard {
+                stream,
+                shard,
+                from: group.id,
+                reason: ChangeReason::Balance,
+            })
+        })
+    }
+
+    fn may_lose_shards(&self, group: &GroupShape) -> bool {
         group.pooled
             && group.formed
             && group.wanted > 1
             && group.shards > 1
             && !self.held.contains(&group.id)
-            && self
-                .reports
-                .splits
-                .get(&group.id)
-                .is_none_or(|(_, before)| group.shards < *before)
-            && self.pool_has_room(group)
             && group.replicas.iter().all(|replica| self.may_lead(replica.node))
             && self.unavailable_replica(group).is_none()
+    }
+
+    fn may_split(&self, group: &GroupShape) -> bool {
+        let earlier = self.reports.splits.get(&group.id);
+        self.may_lose_shards(group)
+            && earlier.is_none_or(|(_, before)| group.shards < *before)
+            && self.pool_has_room(group)
     }
 
     /// A pool can also be filled by the shards of one stream, or by aborted splits. It then grows to at most twice its
@@ -70,12 +99,12 @@ impl Planner<'_> {
         {
             return Some("its shards can use more nodes");
         }
+        let is_busy = self.leader_report(group)?.busy.contains(&group.id);
+        is_busy.then_some("it is busy")
+    }
+
+    fn leader_report(&self, group: &GroupShape) -> Option<&NodeReport> {
         let leader = group.replica(self.reports.groups.get(&group.id)?.leader)?;
-        self.reports
-            .nodes
-            .get(&leader.node)?
-            .busy
-            .contains(&group.id)
-            .then_some("it is busy")
+        self.reports.nodes.get(&leader.node)
     }
 }

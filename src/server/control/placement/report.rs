@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, TimeUs};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, StreamId, TimeUs};
 
 /// A node is live if it has responded within this many microseconds.
 pub const LIVENESS_TIMEOUT_US: u64 = 3_000_000;
@@ -41,6 +41,8 @@ pub struct NodeReport {
     pub full: bool,
     /// Groups whose local replica has been under heavy load for some time.
     pub busy: BTreeSet<GroupId>,
+    /// The shard that causes most of a busy group's load, if other shards are also active.
+    pub dominant: BTreeMap<GroupId, (StreamId, ShardId)>,
     /// The index up to which each local replica has purged its log.
     pub purged: BTreeMap<GroupId, LogIndex>,
 }

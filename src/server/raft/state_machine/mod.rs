@@ -551,6 +551,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                         crate::bundle::unpack(proposal.0.clone()).map_err(|e| machine_error(self.group, &id, e))?;
                     for command in &commands {
                         self.log.record_feature_level(command.feature_level);
+                        self.load.record_command(command);
                     }
                     if let Some(synced) = self
                         .log

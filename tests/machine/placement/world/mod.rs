@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstem::control::placement::{Action, GroupReport, LIVENESS_TIMEOUT_US, NodeReport, Reports, Step, plan};
 use mainstem::machine::placement::MoveShape;
 use mainstem::machine::{MetaMachine, MetaOutcome, MetaRejection};
-use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, StreamId, TimeUs};
+use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, StreamId, TimeUs};
 use mainstem_core::wire::internal::v1::{self as pb, NodeState, ReplicaRole, meta_command::Op};
 use mainstem_core::wire::spec::normalise;
 use mainstem_core::wire::v1::{Placement, StreamSpec};
@@ -42,6 +42,8 @@ pub struct World {
     pub seen: BTreeMap<NodeId, u64>,
     pub damaged: BTreeSet<ReplicaId>,
     pub busy: BTreeSet<GroupId>,
+    /// The streams whose first shard dominates its group.
+    pub dominant: BTreeSet<String>,
     pub rafts: BTreeMap<GroupId, Raft>,
     pub meta_voters: BTreeSet<u64>,
     pub meta_leader: Option<u64>,
@@ -73,6 +75,7 @@ impl World {
             seen: BTreeMap::new(),
             damaged: BTreeSet::new(),
             busy: BTreeSet::new(),
+            dominant: BTreeSet::new(),
             rafts: BTreeMap::new(),
             meta_voters: BTreeSet::from([1]),
             meta_leader: Some(1),
@@ -218,6 +221,12 @@ impl World {
         self.live(group, voters) > voters.len() / 2
     }
 
+    pub fn first_shard(&self, name: &str) -> Option<(GroupId, (StreamId, ShardId))> {
+        let stream = self.machine.stream_by_name("default", name)?;
+        let (id, place) = (StreamId::parse(&stream.stream_id)?, stream.shards.first()?);
+        Some((GroupId::new(place.group_id), (id, ShardId::new(place.shard_id))))
+    }
+
     pub fn reports(&self) -> Reports {
         let mut reports = Reports {
             since: TimeUs::new(1_000 * SECOND),
@@ -227,6 +236,7 @@ impl World {
             let report = NodeReport {
                 last_seen: TimeUs::new(*seen),
                 busy: self.busy.clone(),
+                dominant: self.dominant.iter().filter_map(|name| self.first_shard(name)).collect(),
                 damaged: if self.is_up(id.get()) {
                     self.damaged.clone()
                 } else {
