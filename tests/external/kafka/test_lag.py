@@ -57,7 +57,7 @@ def test_offline_topic_does_not_hide_the_groups_of_others(nodes, is_restarted):
     create(conf, "orders")
     commit(conf, "billing", "orders", 0)
     admin(conf, "create_topics", NewTopic("scratch", 1, 1))
-    assert listed(conf) == ["billing"]
+    until(lambda: listed(conf) == ["billing"])
     [broker] = AdminClient(conf).list_topics("scratch", TIMEOUT).topics["scratch"].partitions[0].replicas
     nodes.pop(broker - 1).kill()
     # A restarted node knows neither the groups nor the address of the missing broker.
