@@ -337,6 +337,9 @@ def test_a_size_limit_deletes_no_restored_message(node):
     offload(node, "few", ["1", "2"])
     run(node, "cluster tier restore few --as within")
     assert json.loads(run(node, "stream info within --json"))["limits"]["max_messages"] == 3
+    run(node, "stream edit within --max-messages none")
+    run(node, "cluster tier restore few --as within")
+    assert not json.loads(run(node, "stream info within --json"))["limits"].get("max_messages")
 
     offload(node, "few", ["3"])
     run(node, "stream delete-message few 3 --yes")

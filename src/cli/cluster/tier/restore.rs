@@ -72,9 +72,14 @@ impl RestoreArgs {
         let target = begun.stream.clone().unwrap_or_default();
         let begun_earlier = begun.resumed;
         if begun.finished {
-            check_complete(&client.get_stream(&spec.name).await?, &stored)?;
+            let restored = client.get_stream(&spec.name).await?;
+            check_complete(&restored, &stored)?;
             output::status(format_args!("{} is already restored", spec.name));
-            return restore_limits(client, &spec.name, original_limits).await;
+            // The limit may have been removed deliberately.
+            if has_lost_size_limit(&restored, original_limits) {
+                warn_of_missing_limit(&spec.name, original_limits, "unlike the original; to set it");
+            }
+            return Ok(());
         }
         let tails = begun.tails.iter().map(|tail| RestoredShard {
             tail: *tail,
@@ -209,10 +214,8 @@ fn check_complete(restored: &Stream, stored: &StoredStream) -> Result<(), Failur
 
 /// Gives a restored stream without size limits the `original` ones, unless a shard exceeds them.
 async fn restore_limits(client: &Client, name: &str, original: Limits) -> Result<(), Failure> {
-    let has_size_limit = |limits: Limits| limits.max_messages.or(limits.max_bytes).is_some();
     let stream = client.get_stream(name).await?;
-    let mut spec = stream.spec.unwrap_or_default();
-    if !has_size_limit(original) || spec.limits.is_some_and(has_size_limit) {
+    if !has_lost_size_limit(&stream, original) {
         return Ok(());
     }
     let exceeds = |shard: &Shard| {
@@ -220,21 +223,32 @@ async fn restore_limits(client: &Client, name: &str, original: Limits) -> Result
             || original.max_bytes.is_some_and(|max| shard.bytes > max)
     };
     if stream.shards.iter().any(exceeds) {
-        let flags = [("messages", original.max_messages), ("bytes", original.max_bytes)];
-        let flags = flags
-            .into_iter()
-            .filter_map(|(unit, max)| Some(format!(" --max-{unit} {}", max?)));
-        output::warning(format_args!(
-            "{name} has no size limit, because it would delete the oldest restored messages; to accept that, run \
-             `mainstem stream edit {name}{}`",
-            String::from_iter(flags)
-        ));
+        let why = "because it would delete the oldest restored messages; to accept that";
+        warn_of_missing_limit(name, original, why);
         return Ok(());
     }
+    let mut spec = stream.spec.unwrap_or_default();
     spec.limits = Some(original);
     let paths = ["limits.max_messages", "limits.max_bytes"].map(str::to_owned);
     client.update_stream(spec, paths.to_vec(), None).await?;
     Ok(())
+}
+
+fn has_lost_size_limit(stream: &Stream, original: Limits) -> bool {
+    let has_size_limit = |limits: Limits| limits.max_messages.or(limits.max_bytes).is_some();
+    let limits = stream.spec.as_ref().and_then(|spec| spec.limits);
+    has_size_limit(original) && !limits.is_some_and(has_size_limit)
+}
+
+fn warn_of_missing_limit(name: &str, original: Limits, why: &str) {
+    let flags = [("messages", original.max_messages), ("bytes", original.max_bytes)];
+    let flags = flags
+        .into_iter()
+        .filter_map(|(unit, max)| Some(format!(" --max-{unit} {}", max?)));
+    output::warning(format_args!(
+        "{name} has no size limit, {why}, run `mainstem stream edit {name}{}`",
+        String::from_iter(flags)
+    ));
 }
 
 /// Says where a restored shard ends, and which deletions it may be missing.
