@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
@@ -225,10 +226,11 @@ def publish(client, consumer, text):
     return {payload: ack.shard for payload, ack in zip(payloads, acks, strict=True)}
 
 
-def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed(start):
+@pytest.mark.parametrize("retention", ["interest", "work-queue"])
+def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed(start, retention):
     nodes = {name: start(name) for name in ("n1", "n2", "n3", "n4", "n5")}
     await_health(nodes["n1"], 5)
-    run(nodes["n1"], "stream create s --replicas 3 --shards 4 --retention interest --partition-by key")
+    run(nodes["n1"], f"stream create s --replicas 3 --shards 4 --retention {retention} --partition-by key")
     shards = json.loads(run(nodes["n1"], "stream info s --json"))["shards"]
     holders = [[replica["node_name"] for replica in shard["replicas"]] for shard in shards]
     # Choose the survivor of the first shard so that another shard keeps its quorum.
@@ -242,7 +244,7 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
     other = next(node for name, node in nodes.items() if name not in holders[0])
     with Client(other.address) as client:
         for name in ("removed", "recreated", "edited"):
-            run(other, f"consumer create s {name} --filter s.other")
+            run(other, f"consumer create s {name} --filter s.former.{name}")
         run(nodes[survivor], "sub s --no-learn")
         nodes[survivor].stop()
         client.delete_consumer("s", "removed")
@@ -252,19 +254,28 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
         run(other, "consumer edit s late --ack-wait 1m")
         run(other, "consumer edit s edited --filter s.edited --yes")
         run(other, "consumer edit s edited --ack-wait 1m")
-        before = {name: publish(client, name, "before") for name in ("late", "recreated", "edited")}
+        run(other, "consumer create s heir --filter s.heir,s.former.edited")
+        run(other, declaration := "consumer create s declared --filter s.declared")
+        names = ("late", "recreated", "edited", "heir", "declared")
+        ids = {name: client.consumer_info("s", name).proto.id for name in names}
+        before = {name: publish(client, name, "before") for name in names}
     for name in lost:
         nodes[name].kill()
     nodes[survivor].start()
-    run(other, f"cluster recover --lost {','.join(lost)} --yes")
+    # An application declares its consumer again, as soon as the first shard responds.
+    command = [program(), "-s", other.address, *declaration.split()]
+    with ThreadPoolExecutor() as pool:
+        declared = pool.submit(until, lambda: subprocess.run(command, capture_output=True).returncode == 0)
+        run(other, f"cluster recover --lost {','.join(lost)} --yes")
+        declared.result()
 
     with Client(other.address) as client:
+        assert {name: client.consumer_info("s", name).proto.id for name in names} == ids
         after = {name: publish(client, name, "after") for name in before}
         for name, shard_of in before.items():
             kept = {payload for payload, shard in shard_of.items() if shard in intact}
             assert kept
             waiting = kept | set(after[name])
-            until(lambda name=name: f"s.{name}" in run(other, f"consumer info s {name}", code=None))
             with client.consumer("s", name) as worker:
                 while waiting:
                     messages = worker.fetch(80, wait=20)

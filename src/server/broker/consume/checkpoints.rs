@@ -190,6 +190,9 @@ impl Consumers {
         if !continues(shared, &request) {
             group.read_barrier().await.map_err(|_| ReadError::ReplicaUnavailable)?;
         }
+        if shared.collects_consumers() {
+            return Err(ReadError::Unreachable(super::COLLECTING.into()));
+        }
         self.export_local(shared, request).await
     }
 

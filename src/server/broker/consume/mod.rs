@@ -64,6 +64,9 @@ use crate::wire::internal as pb;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
 
+/// The reason why a recovered first shard names no consumers. A caller would take a missing one for deleted.
+const COLLECTING: &str = "the recovered stream is collecting its consumers, which needs every surviving shard";
+
 /// Time to wait for a leader. It is added to the time that the request itself may wait for messages.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -303,6 +306,7 @@ impl Consumers {
                 Ok(()) if shared.positions().closed => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
                 // The shard moved during the poll, and its consumers moved with it.
                 Ok(()) if shared.group() != id || shared.target().is_some() => return elsewhere(),
+                Ok(()) if shared.collects_consumers() && !look.is_collecting => return Err(rejected(COLLECTING)),
                 Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.consumer(*id).is_none()) => {
                     Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {}))
                 }

@@ -38,6 +38,7 @@ struct Role {
     /// The revision of the shard's settings.
     revision: u64,
     awaits_consumers: bool,
+    is_first: bool,
 }
 
 /// The consumers that have changed since a cursor.
@@ -58,6 +59,7 @@ fn role_of(machine: &ShardMachine) -> Role {
         follows: machine.follows(),
         revision: machine.revision().get(),
         awaits_consumers: machine.config().awaits_consumers,
+        is_first: machine.config().shard_index == 0,
     }
 }
 
@@ -266,6 +268,12 @@ impl ShardHandle {
     pub fn awaits_consumers(&self) -> Option<u64> {
         let role = self.consumers.read().role;
         (role.awaits_consumers && !role.follows).then_some(role.revision)
+    }
+
+    /// Returns whether this is a recovered first shard that has yet to receive the consumers of the other shards.
+    pub fn collects_consumers(&self) -> bool {
+        let is_first = self.consumers.read().role.is_first;
+        is_first && self.awaits_consumers().is_some()
     }
 
     pub fn has_standby(&self) -> bool {

@@ -8,7 +8,6 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use super::recovered::has_recovered_first_shard;
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
 use crate::base::{boxed, reason};
@@ -31,7 +30,7 @@ const COMPLETION_INTERVAL: Duration = Duration::from_millis(250);
 const COMPLETIONS_MAX: usize = 32;
 
 /// Returns a query for those of `consumers` that a shard does not have, or has at a lower revision.
-fn revisions_query(consumers: &[pb::ConsumerRecord]) -> pb::RelayConsumerLook {
+pub(super) fn revisions_query(consumers: &[pb::ConsumerRecord]) -> pb::RelayConsumerLook {
     pb::RelayConsumerLook {
         ids: consumers.iter().map(|consumer| consumer.id).collect(),
         revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
@@ -116,6 +115,10 @@ impl ConsumerReconciler {
         let own = shards.iter().find(|access| access.place.shard == shard);
         let (first, own) = shards.first().zip(own).ok_or_else(unexpected)?;
         if own.place.index == 0 {
+            // An older view would show the recovered shards as lost.
+            if stream.revision.get() < revision {
+                return Ok(());
+            }
             self.collect_consumers(&stream, &shards).await?;
             return self.mark_complete(own, revision).await;
         }
@@ -126,9 +129,6 @@ impl ConsumerReconciler {
         }
         // This node may have lost the shard's leadership, and would then know none of its consumers.
         let known = self.directory.records_of(own).await?;
-        if has_recovered_first_shard(&stream) {
-            self.restore_lost_changes(&stream, &shards, &known).await?;
-        }
         for record in self.directory.records_of(first).await?.values() {
             if !known.get(&record.id).is_some_and(|own| own.is_same_change(record)) {
                 self.directory.copy_to_shard(first, own, record).await?;
@@ -237,9 +237,6 @@ impl ConsumerReconciler {
             return;
         };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
-            if self.may_have_lost_changes(&stream, access).await {
-                return;
-            }
             // A failure is retried in the next round.
             let _ = self.undo_extra_changes(first, access, &shards, &consumers).await;
             return;
@@ -248,9 +245,6 @@ impl ConsumerReconciler {
         // Update the shards concurrently, so that an unreachable shard does not delay the others. Never write to the
         // first shard, because that could restore a consumer that was deleted in the meantime.
         let set = others.iter().map(async |access| {
-            if self.may_have_lost_changes(&stream, access).await {
-                return Ok(());
-            }
             let missing = self
                 .directory
                 .query_consumers(access, with_revisions.clone())

@@ -1,12 +1,14 @@
 //! Gives a recovered first shard the changes to consumers that only other shards have kept.
 //!
 //! The first shard is authoritative, so its losses would otherwise delete acks and messages in shards that have lost nothing.
+//! It therefore answers no query until it has those changes. The other shards then adopt its consumers.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 
-use super::reconcile::ConsumerReconciler;
+use super::reconcile::{ConsumerReconciler, revisions_query};
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
 use crate::broker::ShardAccess;
@@ -14,35 +16,56 @@ use crate::control::view::StreamView;
 use crate::model::{NodeId, Sequence};
 use crate::wire::internal as pb;
 use crate::wire::v1::start_position::At;
-
-/// Returns whether the stream's writer epoch began with a recovery of its first shard.
-pub(super) fn has_recovered_first_shard(stream: &StreamView) -> bool {
-    let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch).unwrap_or_default();
-    let first = stream.shards.first();
-    epoch.mark != 0 && first.is_some_and(|first| first.recovery_mark == epoch.mark)
-}
+use pb::relay_consumer_set::Conflict;
 
 impl ConsumerReconciler {
-    /// Returns whether a shard may have changes that it has yet to return to the first shard.
-    pub(super) async fn may_have_lost_changes(&self, stream: &StreamView, access: &ShardAccess) -> bool {
-        if !has_recovered_first_shard(stream) {
-            return false;
-        }
-        let summary = self.broker.consumers().consumer_summary(access, false).await;
-        access.place.updated < stream.copy_revision || !summary.is_ok_and(|summary| !summary.awaits_consumers)
-    }
-
-    /// Restores the changes of all other shards. Fails while one is unreachable, unless it is permanently lost.
+    /// Gives the first shard the creations and edits that it has lost. Fails while another shard is unreachable, unless
+    /// that shard is permanently lost.
+    ///
+    /// The first shard rejects a consumer whose removal it remembers, or that overlaps another one in a work queue.
     pub(super) async fn collect_consumers(
         &self,
         stream: &StreamView,
         shards: &[ShardAccess],
     ) -> Result<(), ServiceError> {
-        let others = shards.iter().skip(1).filter(|access| !self.is_lost(access));
-        for known in try_join_all(others.map(|access| self.directory.records_of(access))).await? {
-            self.restore_lost_changes(stream, shards, &known).await?;
+        let mut changes = self.lost_changes(shards).await?;
+        // A later edit may free the subjects that a consumer needs, so rejected changes are repeated.
+        loop {
+            let mut rejected = Vec::new();
+            for change in &changes {
+                if self.restore(stream, shards, change).await?.is_some() {
+                    rejected.push(change.clone());
+                }
+            }
+            if rejected.len() == changes.len() {
+                return Ok(());
+            }
+            changes = rejected;
         }
-        Ok(())
+    }
+
+    /// Returns the latest record of each consumer for which another shard is ahead of the first, in the order of creation.
+    async fn lost_changes(&self, shards: &[ShardAccess]) -> Result<Vec<pb::ConsumerRecord>, ServiceError> {
+        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
+        let others = others.iter().filter(|access| !self.is_lost(access));
+        let listed = try_join_all(others.map(|access| self.directory.records_of(access))).await?;
+        let mut records = Vec::from_iter(listed.into_iter().flat_map(BTreeMap::into_values));
+        records.sort_by_key(|record| (record.created_us, record.id, Reverse(record.revision)));
+        records.dedup_by_key(|record| record.id);
+        if !records.is_empty() {
+            let missing = self.query_first(first, revisions_query(&records)).await?.missing;
+            records.retain(|record| missing.contains(&record.id));
+        }
+        Ok(records)
+    }
+
+    async fn query_first(
+        &self,
+        first: &ShardAccess,
+        mut query: pb::RelayConsumerLook,
+    ) -> Result<pb::RelayConsumers, ServiceError> {
+        query.is_collecting = true;
+        self.directory.query_consumers(first, query).await
     }
 
     /// Returns whether the recovery has left a shard without a quorum.
@@ -63,37 +86,26 @@ impl ConsumerReconciler {
         })
     }
 
-    /// Gives the first shard the creations and edits among `known`, the records of another shard, that it has lost.
-    /// It rejects a consumer whose removal it remembers, or that overlaps another one in a work queue.
-    pub(super) async fn restore_lost_changes(
+    /// Gives the first shard the state `ahead` of one consumer.
+    async fn restore(
         &self,
         stream: &StreamView,
         shards: &[ShardAccess],
-        known: &BTreeMap<u64, pb::ConsumerRecord>,
-    ) -> Result<(), ServiceError> {
+        ahead: &pb::ConsumerRecord,
+    ) -> Result<Option<Conflict>, ServiceError> {
         let first = shards.first().ok_or_else(unexpected)?;
-        let listed = self.directory.records_of(first).await?;
-        let is_ahead =
-            |record: &&pb::ConsumerRecord| listed.get(&record.id).is_none_or(|own| own.revision < record.revision);
-        for ahead in known.values().filter(is_ahead) {
-            let look = query_by_name(&ahead.spec.as_ref().ok_or_else(unexpected)?.name);
-            let found = self.directory.query_consumers(first, look).await?.consumers.pop();
-            let record = match found.and_then(|found| found.consumer) {
-                Some(own) if own.id == ahead.id && own.revision < ahead.revision => edited(own, ahead),
-                Some(own) if own.id != ahead.id && own.created_us < ahead.created_us => {
-                    self.directory.remove_from(first, own.id).await?;
-                    self.created(stream, shards, ahead).await?
-                }
-                Some(_) => continue,
-                None => self.created(stream, shards, ahead).await?,
-            };
-            if self.directory.set_in_shard(first, &record).await?.is_none() {
-                // The periodic reconciliation repeats this for the shards that miss it.
-                let others = shards.iter().skip(1);
-                join_all(others.map(|access| self.directory.set_in_shard(access, &record))).await;
+        let query = query_by_name(&ahead.spec.as_ref().ok_or_else(unexpected)?.name);
+        let found = self.query_first(first, query).await?.consumers.pop();
+        let record = match found.and_then(|found| found.consumer) {
+            Some(own) if own.id == ahead.id && own.revision < ahead.revision => edited(own, ahead),
+            Some(own) if own.id != ahead.id && own.created_us < ahead.created_us => {
+                self.directory.remove_from(first, own.id).await?;
+                self.created(stream, shards, ahead).await?
             }
-        }
-        Ok(())
+            Some(_) => return Ok(None),
+            None => self.created(stream, shards, ahead).await?,
+        };
+        self.directory.set_in_shard(first, &record).await
     }
 
     /// Returns the record that creates `lost` again. Its original starts are unknown, so it skips no message after them.

@@ -291,7 +291,7 @@ impl ShardMachine {
     /// Returns whether the shard must adopt the first shard's consumers after a forced promotion. Shards import their
     /// consumers independently, so they can disagree about any recent change, and about name conflicts.
     ///
-    /// A recovered first shard must instead collect the others' consumers, if it deletes the messages that no consumer needs.
+    /// A recovered first shard must instead collect the others' consumers.
     pub(super) fn may_miss_consumers(&self, level: u32) -> bool {
         let feature = match self.config.retention() {
             RetentionPolicy::Interest => Feature::SuspendedInterest,
@@ -299,8 +299,8 @@ impl ShardMachine {
                 Feature::CompleteCopies
             }
         };
-        let collects = self.config.skipped_min > 0 && self.config.retention() == RetentionPolicy::Interest;
-        (self.config.shard_index > 0 || collects) && feature.is_active(level)
+        let is_recovered = self.config.skipped_min > 0;
+        (self.config.shard_index > 0 || is_recovered) && feature.is_active(level)
     }
 
     pub(super) fn set_awaits_consumers(&mut self, awaits: bool) {
