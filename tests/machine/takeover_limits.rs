@@ -204,6 +204,7 @@ fn unwanted_messages_displace_nothing_after_a_recovery() {
         let recovered = pb::ShardConfig {
             awaits_consumers: true,
             skipped_min: 10,
+            recovery_mark: 7,
             ..config
         };
         promote(&mut shard, recovered);

@@ -428,6 +428,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         epoch_mark: catalog.epoch_mark,
         awaits_consumers: catalog.awaits_consumers,
         skipped_min: catalog.skipped_min,
+        recovery_mark: catalog.recovery_mark,
         ..own.clone()
     }
 }

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from mainstem import Client, ExpectationFailed, MainstemError, Message, Start
-from servers import ANY_PORT, Server, cli, program, until
+from servers import ANY_PORT, Server, cli, program, split_first_shard, until
 
 GAP = 100_000
 
@@ -227,21 +227,11 @@ def publish(client, consumer, text):
 
 
 @pytest.mark.parametrize("retention", ["interest", "work-queue"])
-def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed(start, retention):
+def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed(start, retention, tmp_path):
     nodes = {name: start(name) for name in ("n1", "n2", "n3", "n4", "n5")}
     await_health(nodes["n1"], 5)
     run(nodes["n1"], f"stream create s --replicas 3 --shards 4 --retention {retention} --partition-by key")
-    shards = json.loads(run(nodes["n1"], "stream info s --json"))["shards"]
-    holders = [[replica["node_name"] for replica in shard["replicas"]] for shard in shards]
-    # Choose the survivor of the first shard so that another shard keeps its quorum.
-    survivor, lost, intact = next(
-        (name, lost, intact)
-        for name in holders[0]
-        for lost in [set(holders[0]) - {name}]
-        for intact in [[index for index, names in enumerate(holders) if len(lost & set(names)) < 2]]
-        if intact
-    )
-    other = next(node for name, node in nodes.items() if name not in holders[0])
+    survivor, lost, intact, other = split_first_shard(nodes, "s")
     with Client(other.address) as client:
         for name in ("removed", "recreated", "edited"):
             run(other, f"consumer create s {name} --filter s.former.{name}")
@@ -267,10 +257,13 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
     with ThreadPoolExecutor() as pool:
         declared = pool.submit(until, lambda: subprocess.run(command, capture_output=True).returncode == 0)
         run(other, f"cluster recover --lost {','.join(lost)} --yes")
+        run(other, f"backup run b --stream s --to {tmp_path}/backup")
         declared.result()
+    run(other, f"backup restore s --from {tmp_path}/backup --as restored --replicas 1")
 
     with Client(other.address) as client:
-        assert {name: client.consumer_info("s", name).proto.id for name in names} == ids
+        for stream in ("s", "restored"):
+            assert {name: client.consumer_info(stream, name).proto.id for name in names} == ids
         after = {name: publish(client, name, "after") for name in before}
         for name, shard_of in before.items():
             kept = {payload for payload, shard in shard_of.items() if shard in intact}

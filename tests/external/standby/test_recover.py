@@ -1,12 +1,14 @@
 """A recovery of the writer's cluster, while another region has a mirror."""
 
 import contextlib
+import json
 import subprocess
 
 import pytest
 
 from deployment import eventually
-from servers import program
+from mainstem import Message
+from servers import program, split_first_shard
 
 GAP = 100_000
 
@@ -104,3 +106,32 @@ def test_a_missed_failback_names_the_command_that_restores_a_writer(deployment):
     eventually(lambda: "mirror promote KV_locks --force" in eu.run("kv put locks kept 2", succeeds=None))
     eu.run("mirror promote KV_locks --force --yes")
     eu.run("kv put locks kept 2")
+
+
+def test_a_recovered_mirror_keeps_the_changes_to_local_consumers_that_its_first_shard_has_missed(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us", nodes=5)
+    eu.run("stream create s --shards 4 --partition-by key")
+    acks = eu.client.publish_many("s", [Message("s", str(key), key=str(key)) for key in range(40)])
+    us.run("mirror create s --from eu --replicas 3")
+    us.wait_for_mirror("s")
+    nodes = {f"us{number}": node for number, node in enumerate(us.nodes, 1)}
+    survivor, lost, intact, _ = split_first_shard(nodes, "s")
+    us.run("consumer create s rewound --from new --cluster us")
+
+    nodes[survivor].stop()
+    us.nodes = [node for name, node in nodes.items() if name != survivor]
+    us.run("consumer reset s rewound --from beginning --yes --cluster us")
+    us.run("consumer create s late --cluster us")
+    us.run("consume s late --ack --count 40 --cluster us")
+    for name in lost:
+        nodes[name].kill()
+    nodes[survivor].start()
+    us.nodes = [node for name, node in nodes.items() if name not in lost]
+    us.run(f"cluster recover --lost {','.join(lost)} --yes")
+
+    def backlogs(name):
+        info = json.loads(us.run(f"consumer info s {name} --json --cluster us"))
+        return [shard["backlog"] for shard in info["shards"]]
+
+    eventually(lambda: sum(backlogs("rewound")) == len(acks))
+    assert [backlogs("late")[index] for index in intact] == [0] * len(intact)

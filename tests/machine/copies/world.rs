@@ -446,6 +446,7 @@ impl World {
             let writer = &self.regions[WRITER];
             copy.configure(pb::ShardConfig {
                 skipped_min: SKIPPED_MIN,
+                recovery_mark: self.epoch,
                 ..writer_config(&writer.stream, shard, self.epoch)
             });
             let first = if shard > 0 {

@@ -47,6 +47,21 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(min(0.02 + 5 * (_child_cpu_seconds() - before), 0.5))
 
 
+def split_first_shard(nodes: dict[str, Server], stream: str) -> tuple[str, set[str], list[int], Server]:
+    """Chooses one survivor of a stream's first shard, so that another shard keeps its quorum.
+
+    Returns the survivor, the lost nodes, the shards with a quorum, and a node without the first shard.
+    """
+    shards = json.loads(cli(next(iter(nodes.values())).address, "stream", "info", stream, "--json"))["shards"]
+    holders = [{replica["node_name"] for replica in shard["replicas"]} for shard in shards]
+    other = next(node for name, node in nodes.items() if name not in holders[0])
+    for survivor in sorted(holders[0]):
+        lost = holders[0] - {survivor}
+        if intact := [index for index, names in enumerate(holders) if len(lost & names) < 2]:
+            return survivor, lost, intact, other
+    raise AssertionError(f"all shards have the same nodes: {holders}")
+
+
 def leaders(address: str, stream: str) -> list[int]:
     """Returns the node that leads each shard. The leaders of a new stream may not have reported yet."""
     nodes: list[int] = []

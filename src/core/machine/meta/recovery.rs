@@ -58,7 +58,7 @@ impl MetaMachine {
                 stream.rescued_revision = 0;
             }
             if stream.shards.iter().any(|place| recovered.contains(&place.group_id)) {
-                begin_epoch(&mut stream, &recovered, recover.mark);
+                mark_recovered(&mut stream, &recovered, recover.mark);
                 if stream.uses_tier() {
                     // The store may have objects that only the lost replicas listed.
                     cluster.rescued_us = time_us;
@@ -117,12 +117,25 @@ impl GroupTable {
     }
 }
 
-/// Begins a writer epoch, if this cluster writes the stream. Any other copy just follows its origin again.
-fn begin_epoch(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark: u64) {
-    let role = stream.copy.as_ref().map_or(CopyRole::Writer, pb::StreamCopy::role);
-    if stream.doomed || !matches!(role, CopyRole::Writer | CopyRole::HandingOver) {
+/// Marks the stream's shards in the `recovered` groups. A writer also begins an epoch, whereas any other copy just follows
+/// its origin again.
+fn mark_recovered(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark: u64) {
+    if stream.doomed {
         return;
     }
+    stream.revision = stream.next_revision();
+    for place in &mut stream.shards {
+        if recovered.contains(&place.group_id) {
+            place.recovery_mark = mark;
+        }
+    }
+    let role = stream.copy.as_ref().map_or(CopyRole::Writer, pb::StreamCopy::role);
+    if matches!(role, CopyRole::Writer | CopyRole::HandingOver) {
+        begin_epoch(stream, mark);
+    }
+}
+
+fn begin_epoch(stream: &mut pb::StreamRecord, mark: u64) {
     let copy = stream.copy.get_or_insert_default();
     // Every promotion of another cluster outranks this epoch: a planned one is granted, and a forced one adds 2.
     let number = copy.epoch.map_or(1, |epoch| epoch.number) + 1;
@@ -132,11 +145,5 @@ fn begin_epoch(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark: u
         mark,
         last_forced: number,
     });
-    stream.revision = stream.next_revision();
     stream.copy_revision = stream.revision;
-    for place in &mut stream.shards {
-        if recovered.contains(&place.group_id) {
-            place.recovery_mark = mark;
-        }
-    }
 }

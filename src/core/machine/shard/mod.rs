@@ -91,6 +91,8 @@ impl ShardMachine {
     /// Creates an empty shard.
     pub fn create(sink: &mut dyn ShardSink, shard: ShardId, group: GroupId, mut config: pb::ShardConfig) -> Self {
         config.awaits_consumers = false;
+        // A recovery can repeat a lost creation. Its update must then still count as new.
+        config.recovery_mark = 0;
         let mut machine = Self {
             group,
             revision: Revision::new(0),
@@ -316,6 +318,8 @@ impl ShardMachine {
                 .configure_history(&mut self.store, &self.config, &config, level);
         }
         let did_await = self.config.awaits_consumers;
+        let is_recovered = config.recovery_mark != 0 && config.recovery_mark != self.config.recovery_mark;
+        let must_collect = is_recovered && config.shard_index == 0;
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.configure_confirmation();
         let old_epoch = self.mirror.epochs().newest();
@@ -327,7 +331,7 @@ impl ShardMachine {
             self.resolve_conflicts(sink);
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
-        self.set_awaits_consumers(did_await || (is_forced && self.may_miss_consumers(level)));
+        self.set_awaits_consumers(did_await || must_collect || (is_forced && self.may_miss_consumers(level)));
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
             if self.config.shard_index > 0 {

@@ -172,7 +172,9 @@ impl Consumers {
                 let ready = self.replicas.ready(access, Consistency::Linearizable).await?;
                 matches!(&ready.source, ShardSource::Local { shared: now, .. } if Arc::ptr_eq(now, shared))
             };
-            if is_current && self.replicas.lookups().ensure_still_local(shared).is_ok() {
+            // The request to the leader is repeated while the shard collects its consumers.
+            if is_current && !shared.collects_consumers() && self.replicas.lookups().ensure_still_local(shared).is_ok()
+            {
                 return self.export_local(shared, request).await;
             }
         }
@@ -190,9 +192,6 @@ impl Consumers {
         if !continues(shared, &request) {
             group.read_barrier().await.map_err(|_| ReadError::ReplicaUnavailable)?;
         }
-        if shared.collects_consumers() {
-            return Err(ReadError::Unreachable(super::COLLECTING.into()));
-        }
         self.export_local(shared, request).await
     }
 
@@ -201,6 +200,9 @@ impl Consumers {
         shared: &ShardHandle,
         request: pb::ConsumerExportRequest,
     ) -> Result<pb::ConsumerExport, ReadError> {
+        if shared.collects_consumers() {
+            return Err(ReadError::Unreachable(super::COLLECTING.into()));
+        }
         let since = match request.scope {
             Some(Scope::Since(since)) => since,
             Some(Scope::AfterId(after)) => return self.export_page(shared, after).await,

@@ -65,7 +65,8 @@ use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
 
 /// The reason why a recovered first shard names no consumers. A caller would take a missing one for deleted.
-const COLLECTING: &str = "the recovered stream is collecting its consumers, which needs every surviving shard";
+pub(crate) const COLLECTING: &str =
+    "the recovered stream is collecting its consumers, which needs every surviving shard";
 
 /// Time to wait for a leader. It is added to the time that the request itself may wait for messages.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -281,6 +282,7 @@ impl Consumers {
         }
         let shard = shared.shard;
         let response = match what {
+            What::Consume(_) if shared.collects_consumers() => return Err(rejected(COLLECTING)),
             What::Consume(consume) if consume.pin.is_some() => {
                 return Box::pin(self.serve_pin(&group, &shared, consume))
                     .await
@@ -300,7 +302,7 @@ impl Consumers {
                 });
                 self.change_consumer(&group, shard, consumer, op).await
             }
-            What::Consume(consume) => self.claim(group, shared, consume).await,
+            What::Consume(consume) => self.claim(group.clone(), shared.clone(), consume).await,
             What::Look(look) => match group.read_barrier().await {
                 // The stream was removed, and a new stream may have taken its name.
                 Ok(()) if shared.positions().closed => Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {})),
@@ -373,6 +375,12 @@ impl Consumers {
             }
         };
         match response {
+            // A new leader may not yet have applied the entry that begins the collection.
+            Ok(ConsumerResponse::NoConsumer(_))
+                if group.read_barrier().await.is_err() || shared.collects_consumers() =>
+            {
+                elsewhere()
+            }
             Err(ProposeError::NotLeader { .. }) => elsewhere(),
             answered => answered.map_err(|error| CallFailure {
                 message: error.to_string(),

@@ -34,6 +34,10 @@ pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb
         .map_err(storage)?
         .ok_or(ReadError::ReplicaUnavailable)?;
     let record = pb::ShardRecord::decode(record).map_err(damaged)?;
+    let collects_consumers = record.config.as_ref().is_some_and(pb::ShardConfig::collects_consumers);
+    if collects_consumers && !matches!(part, Some(Part::Release(_))) {
+        return Err(ReadError::Unreachable(crate::consume::COLLECTING.into()));
+    }
     let mut excerpt = pb::ShardExcerpt {
         floor: record.floor,
         tail: record.tail,

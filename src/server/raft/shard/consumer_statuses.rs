@@ -38,7 +38,7 @@ struct Role {
     /// The revision of the shard's settings.
     revision: u64,
     awaits_consumers: bool,
-    is_first: bool,
+    collects_consumers: bool,
 }
 
 /// The consumers that have changed since a cursor.
@@ -59,7 +59,7 @@ fn role_of(machine: &ShardMachine) -> Role {
         follows: machine.follows(),
         revision: machine.revision().get(),
         awaits_consumers: machine.config().awaits_consumers,
-        is_first: machine.config().shard_index == 0,
+        collects_consumers: machine.config().collects_consumers(),
     }
 }
 
@@ -264,16 +264,15 @@ impl ShardHandle {
         self.consumer(consumer).is_some_and(|status| status.standby)
     }
 
-    /// Returns the revision of the shard's settings if the shard accepts publishes, but awaits the first shard's consumers.
+    /// Returns the revision of the shard's settings if it awaits consumers that the other shards can supply now.
     pub fn awaits_consumers(&self) -> Option<u64> {
         let role = self.consumers.read().role;
-        (role.awaits_consumers && !role.follows).then_some(role.revision)
+        (role.collects_consumers || (role.awaits_consumers && !role.follows)).then_some(role.revision)
     }
 
     /// Returns whether this is a recovered first shard that has yet to receive the consumers of the other shards.
     pub fn collects_consumers(&self) -> bool {
-        let is_first = self.consumers.read().role.is_first;
-        is_first && self.awaits_consumers().is_some()
+        self.consumers.read().role.collects_consumers
     }
 
     pub fn has_standby(&self) -> bool {

@@ -72,6 +72,15 @@ impl ConsumerDirectory {
 
     /// Asks a shard's leader for all of its consumers, by ID. The records have no start positions.
     pub async fn records_of(&self, access: &ShardAccess) -> Result<BTreeMap<u64, pb::ConsumerRecord>, ServiceError> {
+        self.records_where(access, |_| true).await
+    }
+
+    /// Like [`records_of`](Self::records_of), but only for the consumers whose report `is_wanted`.
+    pub async fn records_where(
+        &self,
+        access: &ShardAccess,
+        is_wanted: fn(&pb::ConsumerFigures) -> bool,
+    ) -> Result<BTreeMap<u64, pb::ConsumerRecord>, ServiceError> {
         let mut all = BTreeMap::new();
         let mut query = pb::RelayConsumerLook {
             max: RECORDS_PER_QUERY,
@@ -83,11 +92,12 @@ impl ConsumerDirectory {
                 return Ok(all);
             }
             for report in page {
+                let is_wanted = is_wanted(&report);
                 let record = report.consumer.ok_or_else(unexpected)?;
                 query
                     .after
                     .clone_from(&record.spec.as_ref().ok_or_else(unexpected)?.name);
-                all.insert(record.id, record);
+                all.extend(is_wanted.then_some((record.id, record)));
             }
         }
     }

@@ -277,6 +277,8 @@ impl ConsumerReconciler {
         let Some(mut record) = record.filter(|record| record.id == ahead.id && record.revision < ahead.revision) else {
             return Ok(());
         };
+        let is_present = |access: &&ShardAccess| access.place.index == 0 || !self.is_lost(access);
+        let shards = &Vec::from_iter(shards.iter().filter(is_present).cloned());
         // The first shard accepts only consecutive revisions, and rejects the record of a deleted consumer.
         for _ in 0..REVISION_STEPS_MAX {
             self.directory.next_revision(&mut record);

@@ -48,7 +48,9 @@ impl ConsumerReconciler {
     async fn lost_changes(&self, shards: &[ShardAccess]) -> Result<Vec<pb::ConsumerRecord>, ServiceError> {
         let (first, others) = shards.split_first().ok_or_else(unexpected)?;
         let others = others.iter().filter(|access| !self.is_lost(access));
-        let listed = try_join_all(others.map(|access| self.directory.records_of(access))).await?;
+        // Each shard of a mirror imports its standby consumers again.
+        let local = others.map(|access| self.directory.records_where(access, |report| !report.standby));
+        let listed = try_join_all(local).await?;
         let mut records = Vec::from_iter(listed.into_iter().flat_map(BTreeMap::into_values));
         records.sort_by_key(|record| (record.created_us, record.id, Reverse(record.revision)));
         records.dedup_by_key(|record| record.id);
@@ -69,7 +71,7 @@ impl ConsumerReconciler {
     }
 
     /// Returns whether the recovery has left a shard without a quorum.
-    fn is_lost(&self, access: &ShardAccess) -> bool {
+    pub(super) fn is_lost(&self, access: &ShardAccess) -> bool {
         let view = self.broker.view();
         let is_present = |replica: &&pb::ReplicaRecord| {
             let node = view.node(NodeId::new(replica.node_id));
@@ -96,7 +98,13 @@ impl ConsumerReconciler {
         let first = shards.first().ok_or_else(unexpected)?;
         let query = query_by_name(&ahead.spec.as_ref().ok_or_else(unexpected)?.name);
         let found = self.query_first(first, query).await?.consumers.pop();
+        if found.as_ref().is_some_and(|found| found.standby) {
+            return Ok(None);
+        }
         let record = match found.and_then(|found| found.consumer) {
+            Some(own) if own.id == ahead.id && own.reset_revision < ahead.reset_revision => {
+                reset(own, self.created(stream, shards, ahead).await?)
+            }
             Some(own) if own.id == ahead.id && own.revision < ahead.revision => edited(own, ahead),
             Some(own) if own.id != ahead.id && own.created_us < ahead.created_us => {
                 self.directory.remove_from(first, own.id).await?;
@@ -116,21 +124,31 @@ impl ConsumerReconciler {
         lost: &pb::ConsumerRecord,
     ) -> Result<pb::ConsumerRecord, ServiceError> {
         let spec = lost.spec.as_ref().ok_or_else(unexpected)?;
-        let is_new = matches!(
-            spec.start.as_ref().and_then(|start| start.at.as_ref()),
-            Some(At::New(_))
-        );
+        let start = lost.reset_start.as_ref().or(spec.start.as_ref());
+        let is_new = matches!(start.and_then(|start| start.at.as_ref()), Some(At::New(_)));
+        let is_at_tail = is_new || (spec.last_per_subject && lost.reset_start.is_none());
+        // Only a writer begins an epoch. A mirror's tails have moved on since the recovery.
+        let mark = shards.first().ok_or_else(unexpected)?.place.recovery_mark;
+        let epoch = stream
+            .copy
+            .as_ref()
+            .and_then(|copy| copy.epoch)
+            .filter(|epoch| epoch.mark == mark);
         let mut starts = vec![Sequence::FIRST.get(); shards.len()];
         // `starts_before_epoch` lowers the tails to the beginning of the epoch. A shard without a survivor has none.
-        if (is_new || spec.last_per_subject)
-            && let Ok(tails) = self.directory.starts_of(stream, &mut shards.to_vec(), spec, None).await
+        if is_at_tail
+            && epoch.is_some()
+            && let Ok(tails) = self
+                .directory
+                .starts_of(stream, &mut shards.to_vec(), spec, lost.reset_start.clone())
+                .await
         {
             starts = tails;
         }
         Ok(pb::ConsumerRecord {
             revision: 1,
             starts,
-            starts_before_epoch: stream.shards.first().ok_or_else(unexpected)?.recovery_mark,
+            starts_before_epoch: epoch.map_or(0, |epoch| epoch.mark),
             starts_in_epoch: None,
             ..lost.clone()
         })
@@ -144,5 +162,15 @@ fn edited(own: pb::ConsumerRecord, ahead: &pb::ConsumerRecord) -> pb::ConsumerRe
         starts: own.starts,
         created_starts: own.created_starts,
         ..ahead.clone()
+    }
+}
+
+/// Returns the first shard's next revision, with the settings and the starts of `created`.
+fn reset(own: pb::ConsumerRecord, created: pb::ConsumerRecord) -> pb::ConsumerRecord {
+    let was_reset = !own.created_starts.is_empty();
+    pb::ConsumerRecord {
+        revision: own.revision + 1,
+        created_starts: if was_reset { own.created_starts } else { own.starts },
+        ..created
     }
 }

@@ -32,6 +32,14 @@ fn is_current(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord, set: &pb::SetC
     own.revision > new.revision || (own.revision == new.revision && !is_other_change)
 }
 
+impl pb::ShardConfig {
+    /// Returns whether this is a recovered first shard that has yet to receive the consumers of the other shards. Its own
+    /// list must not be reported, because a missing consumer would count as deleted.
+    pub fn collects_consumers(&self) -> bool {
+        self.awaits_consumers && self.shard_index == 0
+    }
+}
+
 /// Where a consumer continues if its position is invalid under a new record.
 enum Restart {
     /// At the record's start position.
@@ -290,8 +298,6 @@ impl ShardMachine {
 
     /// Returns whether the shard must adopt the first shard's consumers after a forced promotion. Shards import their
     /// consumers independently, so they can disagree about any recent change, and about name conflicts.
-    ///
-    /// A recovered first shard must instead collect the others' consumers.
     pub(super) fn may_miss_consumers(&self, level: u32) -> bool {
         let feature = match self.config.retention() {
             RetentionPolicy::Interest => Feature::SuspendedInterest,
@@ -299,8 +305,7 @@ impl ShardMachine {
                 Feature::CompleteCopies
             }
         };
-        let is_recovered = self.config.skipped_min > 0;
-        (self.config.shard_index > 0 || is_recovered) && feature.is_active(level)
+        self.config.shard_index > 0 && feature.is_active(level)
     }
 
     pub(super) fn set_awaits_consumers(&mut self, awaits: bool) {
@@ -310,10 +315,11 @@ impl ShardMachine {
 
     /// Resumes the deletions that a forced promotion has suspended.
     fn resume_deletions(&mut self, sink: &mut dyn ShardSink, revision: u64) {
-        if !self.config.awaits_consumers || self.config.follows || revision != self.revision.get() {
+        let can_complete = self.config.collects_consumers() || (self.config.awaits_consumers && !self.config.follows);
+        if !can_complete || revision != self.revision.get() {
             return;
         }
-        if self.config.retention() == RetentionPolicy::Interest {
+        if self.config.retention() == RetentionPolicy::Interest && !self.config.follows {
             let epoch_start = self.mirror.epoch_start();
             // Replacing a scan of the inherited messages would enforce the size limits too early.
             let level = Feature::SuspendedInterest.version();
