@@ -135,3 +135,33 @@ def test_a_recovered_mirror_keeps_the_changes_to_local_consumers_that_its_first_
 
     eventually(lambda: sum(backlogs("rewound")) == len(acks))
     assert [backlogs("late")[index] for index in intact] == [0] * len(intact)
+
+
+def test_a_recovered_standby_keeps_the_consumers_that_its_first_shard_has_missed(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us", nodes=5)
+    eu.run("stream create s --shards 4 --partition-by key --retention interest")
+    us.run("mirror create s --from eu --replicas 3")
+    us.protect(eu)
+    us.wait_for_mirror("s")
+    nodes = {f"us{number}": node for number, node in enumerate(us.nodes, 1)}
+    survivor, lost, intact, other = split_first_shard(nodes, "s")
+    nodes[survivor].stop()
+    us.nodes = [other, *(node for name, node in nodes.items() if name != survivor and node is not other)]
+    eu.client.create_consumer("s", "late")
+    acks = eu.client.publish_many("s", [Message("s", str(key), key=str(key)) for key in range(40)])
+
+    def backlogs():
+        info = us.run("consumer info s late --json --cluster us", succeeds=None)
+        return [shard["backlog"] for shard in json.loads(info)["shards"]] if info.startswith("{") else []
+
+    eventually(lambda: sum(backlogs()) == len(acks))
+    before = backlogs()
+    deployment.lose(eu)
+    for name in lost:
+        nodes[name].kill()
+    nodes[survivor].start()
+    us.nodes = [node for name, node in nodes.items() if name not in lost]
+    us.run(f"cluster recover --lost {','.join(lost)} --yes")
+    us.run("region failover --from eu --force --yes")
+    after = backlogs()
+    assert after and all(after[index] == before[index] for index in intact), (before, after)

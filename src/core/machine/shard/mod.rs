@@ -318,8 +318,7 @@ impl ShardMachine {
                 .configure_history(&mut self.store, &self.config, &config, level);
         }
         let did_await = self.config.awaits_consumers;
-        let is_recovered = config.recovery_mark != 0 && config.recovery_mark != self.config.recovery_mark;
-        let must_collect = is_recovered && config.shard_index == 0;
+        let is_new_recovery = config.recovery_mark != self.config.recovery_mark;
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.configure_confirmation();
         let old_epoch = self.mirror.epochs().newest();
@@ -331,6 +330,9 @@ impl ShardMachine {
             self.resolve_conflicts(sink);
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
+        // A recovered mirror may not have imported its standby consumers again before a forced promotion.
+        let is_recovered_first = self.config.shard_index == 0 && self.config.recovery_mark != 0;
+        let must_collect = is_recovered_first && (is_new_recovery || (is_promoted && is_forced));
         self.set_awaits_consumers(did_await || must_collect || (is_forced && self.may_miss_consumers(level)));
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {

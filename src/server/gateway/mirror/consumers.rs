@@ -12,6 +12,8 @@ use crate::wire::{internal as pb, v1};
 
 /// Minimum interval between queries for the shard's standby consumers and name conflicts.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which an import checks whether a recovered shard has collected its local consumers.
+const COLLECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which a feed continues to copy messages after the shard has rejected a checkpoint. The feed is then
 /// reopened, which sends all consumers again.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -105,6 +107,10 @@ impl<'a> ConsumerImport<'a> {
         } = self.writer;
         loop {
             let revision = self.writer.wait_for_settings().await?;
+            if shard.collects_consumers() {
+                tokio::time::sleep(COLLECTION_POLL_INTERVAL).await;
+                continue;
+            }
             let import = pb::ImportConsumers {
                 shard_id: shard.shard.get(),
                 revision: revision.get(),

@@ -11,6 +11,7 @@ use futures_util::future::try_join_all;
 use super::reconcile::{ConsumerReconciler, revisions_query};
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
+use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::model::{NodeId, Sequence};
@@ -48,8 +49,15 @@ impl ConsumerReconciler {
     async fn lost_changes(&self, shards: &[ShardAccess]) -> Result<Vec<pb::ConsumerRecord>, ServiceError> {
         let (first, others) = shards.split_first().ok_or_else(unexpected)?;
         let others = others.iter().filter(|access| !self.is_lost(access));
-        // Each shard of a mirror imports its standby consumers again.
-        let local = others.map(|access| self.directory.records_where(access, |report| !report.standby));
+        let follows = self.follows(first).await?;
+        let local = others.map(async |access| {
+            if self.follows(access).await? != follows {
+                let why = format!("shard {} has not applied the stream's role yet", access.place.index);
+                return Err(ServiceError::new(reason::NOT_SETTLED, why));
+            }
+            // A mirror imports its standby consumers again, or collects them after a forced promotion.
+            self.directory.records_where(access, |report| !report.standby).await
+        });
         let listed = try_join_all(local).await?;
         let mut records = Vec::from_iter(listed.into_iter().flat_map(BTreeMap::into_values));
         records.sort_by_key(|record| (record.created_us, record.id, Reverse(record.revision)));
@@ -59,6 +67,10 @@ impl ConsumerReconciler {
             records.retain(|record| missing.contains(&record.id));
         }
         Ok(records)
+    }
+
+    async fn follows(&self, access: &ShardAccess) -> Result<bool, ServiceError> {
+        Ok(self.broker.consumers().consumer_summary(access, false).await?.follows)
     }
 
     async fn query_first(
