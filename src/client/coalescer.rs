@@ -1,6 +1,6 @@
 //! Coalesces concurrent small calls into shared requests.
 //!
-//! Calls that arrive while two requests are in flight are queued and sent together in the next request.
+//! Calls that arrive while the window of requests is full are queued and sent together in the next request.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -14,15 +14,31 @@ use tokio::time::Instant;
 use super::error::ClientError;
 
 /// Maximum number of requests in flight.
-///
-/// A request costs one quorum round trip regardless of its size, so normally at most `IN_FLIGHT_USUAL` are in flight. A call
-/// that has been queued for `QUEUE_DELAY_LIMIT` starts another request, which helps on high-latency connections.
 const IN_FLIGHT_MAX: usize = 16;
-const IN_FLIGHT_USUAL: usize = 2;
+/// A read that has been queued for this long starts another request, which helps on high-latency connections.
 const QUEUE_DELAY_LIMIT: Duration = Duration::from_millis(10);
 /// Maximum number of times the sending task yields before it builds a request. Yielding lets callers that have just
 /// received a result queue their next call in time for that request.
 const YIELDS_MAX: usize = 8;
+
+/// The kind of the calls in a queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CallKind {
+    /// A request costs one round of heartbeats regardless of its size, so reads wait for each other.
+    Read,
+    /// The leader combines writes, so waiting here would only add a round.
+    Write,
+}
+
+impl CallKind {
+    /// Returns the number of requests in flight from which a new call is queued.
+    fn window(self) -> usize {
+        match self {
+            Self::Read => 2,
+            Self::Write => IN_FLIGHT_MAX,
+        }
+    }
+}
 
 struct QueuedCall<Q, A> {
     call: Q,
@@ -59,6 +75,7 @@ pub(crate) struct Coalescer<Q, A> {
     calls: Arc<Mutex<Calls<Q, A>>>,
     /// Maximum number of calls and bytes per request.
     limits: (usize, usize),
+    kind: CallKind,
 }
 
 impl<Q, A> std::fmt::Debug for Coalescer<Q, A> {
@@ -68,7 +85,7 @@ impl<Q, A> std::fmt::Debug for Coalescer<Q, A> {
 }
 
 impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
-    pub fn new(calls: usize, bytes: usize) -> Self {
+    pub fn new(kind: CallKind, calls: usize, bytes: usize) -> Self {
         let none = Calls {
             waiting: VecDeque::new(),
             in_flight: 0,
@@ -76,6 +93,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
         Self {
             calls: Arc::new(Mutex::new(none)),
             limits: (calls, bytes),
+            kind,
         }
     }
 
@@ -99,7 +117,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
                 since,
                 reply,
             });
-            calls.try_reserve_slot(|calls| calls.in_flight < IN_FLIGHT_USUAL)
+            calls.try_reserve_slot(|calls| calls.in_flight < self.kind.window())
         };
         let lost = |_| ClientError::bad_response("the request returned no result for this call");
         if !may_send {
@@ -175,7 +193,7 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_call_is_not_sent() {
-        let coalescer = Coalescer::new(4, 100);
+        let coalescer = Coalescer::new(CallKind::Read, 4, 100);
         let (sent, release) = (Arc::new(Mutex::new(Vec::new())), Arc::new(tokio::sync::Notify::new()));
         let call = |number: usize| {
             let (sent, release) = (sent.clone(), release.clone());
@@ -194,7 +212,7 @@ mod tests {
             while sent.lock().is_empty() {
                 tokio::task::yield_now().await;
             }
-            coalescer.calls.lock().in_flight = IN_FLIGHT_USUAL;
+            coalescer.calls.lock().in_flight = CallKind::Read.window();
             for number in 0..1_000 {
                 assert!(call(number).now_or_never().is_none());
             }
@@ -208,8 +226,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn write_waits_for_no_earlier_one() {
+        const ROUND: Duration = Duration::from_millis(8);
+        let coalescer = Coalescer::new(CallKind::Write, 4, 100);
+        let send = |numbers: Vec<u64>| tokio::time::sleep(ROUND).map(|()| numbers.into_iter().map(Ok).collect());
+        let write = async |number: u64| {
+            tokio::time::sleep(Duration::from_millis(number)).await;
+            let started = Instant::now();
+            coalescer.call(number, 1, send).await.expect("the call succeeds");
+            started.elapsed()
+        };
+        assert_eq!(join_all((0..6).map(write)).await, [ROUND; 6]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn concurrent_calls_share_requests() {
-        let coalescer = Coalescer::new(4, 100);
+        let coalescer = Coalescer::new(CallKind::Read, 4, 100);
         let sent = Arc::new(Mutex::new(Vec::new()));
         let call = async |number: usize, bytes: usize| {
             let sent = sent.clone();

@@ -23,7 +23,7 @@ use super::error::{ClientError, RetryClass, reason};
 use super::message::{Expect, Message, StoredMessage};
 use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
-use crate::coalescer::Coalescer;
+use crate::coalescer::{CallKind, Coalescer};
 use crate::connection::Channel;
 use crate::current::proto::get_request::By;
 use crate::current::{Client, Purge, proto};
@@ -86,8 +86,8 @@ impl Client {
             name: name.to_owned(),
             stream: BucketName::new(name).stream(),
             ttl: None,
-            gets: Arc::new(Coalescer::new(GET_BATCH_MAX, usize::MAX)),
-            puts: Arc::new(Coalescer::new(PUT_BATCH_MAX, PUT_BATCH_BYTES_MAX)),
+            gets: Arc::new(Coalescer::new(CallKind::Read, GET_BATCH_MAX, usize::MAX)),
+            puts: Arc::new(Coalescer::new(CallKind::Write, PUT_BATCH_MAX, PUT_BATCH_BYTES_MAX)),
         }
     }
 }
