@@ -1,4 +1,4 @@
-//! Decides when small batches wait briefly (linger) so that more of them share one round.
+//! Decides when small batches wait briefly (linger) at the leader, so that more of them share one round.
 //!
 //! A round costs each replica about as much as a hundred small messages. With many concurrent callers, fewer and
 //! larger rounds therefore lower the latency for all. A single caller never waits.

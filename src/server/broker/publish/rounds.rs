@@ -175,7 +175,8 @@ impl Rounds {
             if !queues.is_empty() && self.router.waits_for_disk(group) {
                 wake_at = Some(Instant::now() + DISK_POLL_INTERVAL);
             } else if !queues.is_empty() {
-                let mut sending = std::pin::pin!(self.send(group, std::mem::take(&mut queues), &mut users));
+                let route = self.router.route(group);
+                let mut sending = std::pin::pin!(self.send(group, &route, std::mem::take(&mut queues), &mut users));
                 let (round, outcomes) = loop {
                     tokio::select! {
                         biased;
@@ -185,7 +186,10 @@ impl Rounds {
                     }
                 };
                 was_used = true;
-                linger.sent(round);
+                // A forwarding node does not linger, because the leader does.
+                if matches!(route, Route::Local(_)) {
+                    linger.sent(round);
+                }
                 in_flight.push(outcomes.map(move |()| round));
                 tokio::task::consume_budget().await;
                 continue;
@@ -213,8 +217,13 @@ impl Rounds {
     }
 
     /// Starts a round. The returned future passes its outcomes to the queues.
-    async fn send(&self, group: GroupId, queues: Queues, users: &mut Users) -> (Round, BoxFuture<'static, ()>) {
-        let route = self.router.route(group);
+    async fn send(
+        &self,
+        group: GroupId,
+        route: &Route,
+        queues: Queues,
+        users: &mut Users,
+    ) -> (Round, BoxFuture<'static, ()>) {
         if matches!(route, Route::Local(_)) {
             self.clock.settled().await;
         }
@@ -224,7 +233,7 @@ impl Rounds {
                 let queue = queue.upgrade()?;
                 let mut queue = queue.lock();
                 let has_neighbours = users.record(queue.shard);
-                queue.take_entry(group, &route, has_neighbours)
+                queue.take_entry(group, route, has_neighbours)
             })
             .collect();
         let items = || entries.iter().flat_map(|entry| &entry.items);
@@ -233,7 +242,7 @@ impl Rounds {
             batches: items().count(),
             bytes: items().map(|item| item.batch.len()).sum(),
         };
-        let outcomes = match (&route, &self.router.peers) {
+        let outcomes = match (route, &self.router.peers) {
             (Route::Local(replica), _) => propose(self, replica, entries).await,
             (Route::Remote(node), Some(peers)) => forward(self.router.clone(), peers, *node, group, entries).await,
             (Route::Remote(_) | Route::NoLeader, _) => std::future::ready(()).boxed(),
