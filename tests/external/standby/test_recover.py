@@ -8,7 +8,7 @@ import pytest
 
 from deployment import eventually
 from mainstem import Message
-from servers import program, split_first_shard
+from servers import cli, program, split_first_shard
 
 GAP = 100_000
 
@@ -142,9 +142,12 @@ def test_a_recovered_standby_keeps_the_consumers_that_its_first_shard_has_missed
     eu.run("stream create s --shards 4 --partition-by key --retention interest")
     us.run("mirror create s --from eu --replicas 3")
     us.protect(eu)
+    eu.client.create_consumer("s", "known", filters=["s.other"])
     us.wait_for_mirror("s")
     nodes = {f"us{number}": node for number, node in enumerate(us.nodes, 1)}
     survivor, lost, intact, other = split_first_shard(nodes, "s")
+    eventually(lambda: "known" in us.run("consumer ls s --cluster us"))
+    cli(nodes[survivor].address, "sub", "s", "--no-learn")
     nodes[survivor].stop()
     us.nodes = [other, *(node for name, node in nodes.items() if name != survivor and node is not other)]
     eu.client.create_consumer("s", "late")
