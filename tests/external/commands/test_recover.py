@@ -226,6 +226,11 @@ def publish(client, consumer, text):
     return {payload: ack.shard for payload, ack in zip(payloads, acks, strict=True)}
 
 
+def version_of(client, stream, consumer):
+    info = client.consumer_info(stream, consumer).proto
+    return info.id, info.revision
+
+
 @pytest.mark.parametrize("retention", ["interest", "work-queue"])
 def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed(start, retention, tmp_path):
     nodes = {name: start(name) for name in ("n1", "n2", "n3", "n4", "n5")}
@@ -235,8 +240,12 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
     with Client(other.address) as client:
         for name in ("removed", "recreated", "edited"):
             run(other, f"consumer create s {name} --filter s.former.{name}")
+        start_position = "--from new" if retention == "interest" else ""
+        run(other, f"consumer create s reset --filter s.reset {start_position}")
+        unacknowledged = publish(client, "reset", "before")
         run(nodes[survivor], "sub s --no-learn")
         nodes[survivor].stop()
+        run(other, "consumer reset s reset --yes")
         client.delete_consumer("s", "removed")
         client.delete_consumer("s", "recreated")
         for name in ("late", "recreated"):
@@ -247,7 +256,7 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
         run(other, "consumer create s heir --filter s.heir,s.former.edited")
         run(other, declaration := "consumer create s declared --filter s.declared")
         names = ("late", "recreated", "edited", "heir", "declared")
-        ids = {name: client.consumer_info("s", name).proto.id for name in names}
+        versions = [version_of(client, "s", name) for name in names]
         before = {name: publish(client, name, "before") for name in names}
     for name in lost:
         nodes[name].kill()
@@ -263,7 +272,8 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
 
     with Client(other.address) as client:
         for stream in ("s", "restored"):
-            assert {name: client.consumer_info(stream, name).proto.id for name in names} == ids
+            assert [version_of(client, stream, name) for name in names] == versions
+        assert client.consumer_info("s", "reset").proto.shards[0].backlog == list(unacknowledged.values()).count(0)
         after = {name: publish(client, name, "after") for name in before}
         for name, shard_of in before.items():
             kept = {payload for payload, shard in shard_of.items() if shard in intact}

@@ -16,6 +16,7 @@ use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::model::{NodeId, Sequence};
 use crate::wire::internal as pb;
+use crate::wire::v1::StartPosition;
 use crate::wire::v1::start_position::At;
 use pb::relay_consumer_set::Conflict;
 
@@ -63,7 +64,7 @@ impl ConsumerReconciler {
         records.sort_by_key(|record| (record.created_us, record.id, Reverse(record.revision)));
         records.dedup_by_key(|record| record.id);
         if !records.is_empty() {
-            let missing = self.query_first(first, revisions_query(&records)).await?.missing;
+            let missing = self.query(first, revisions_query(&records)).await?.missing;
             records.retain(|record| missing.contains(&record.id));
         }
         Ok(records)
@@ -73,13 +74,14 @@ impl ConsumerReconciler {
         Ok(self.broker.consumers().consumer_summary(access, false).await?.follows)
     }
 
-    async fn query_first(
+    /// Queries a shard, even if it is the collecting one.
+    async fn query(
         &self,
-        first: &ShardAccess,
+        access: &ShardAccess,
         mut query: pb::RelayConsumerLook,
     ) -> Result<pb::RelayConsumers, ServiceError> {
         query.is_collecting = true;
-        self.directory.query_consumers(first, query).await
+        self.directory.query_consumers(access, query).await
     }
 
     /// Returns whether the recovery has left a shard without a quorum.
@@ -100,7 +102,7 @@ impl ConsumerReconciler {
         })
     }
 
-    /// Gives the first shard the state `ahead` of one consumer.
+    /// Gives the first shard the record `ahead`, with the starts that only the first shard stores.
     async fn restore(
         &self,
         stream: &StreamView,
@@ -108,81 +110,94 @@ impl ConsumerReconciler {
         ahead: &pb::ConsumerRecord,
     ) -> Result<Option<Conflict>, ServiceError> {
         let first = shards.first().ok_or_else(unexpected)?;
-        let query = query_by_name(&ahead.spec.as_ref().ok_or_else(unexpected)?.name);
-        let found = self.query_first(first, query).await?.consumers.pop();
+        let found = self.namesake(first, ahead).await?;
         if found.as_ref().is_some_and(|found| found.standby) {
             return Ok(None);
         }
-        let record = match found.and_then(|found| found.consumer) {
-            Some(own) if own.id == ahead.id && own.reset_revision < ahead.reset_revision => {
-                reset(own, self.created(stream, shards, ahead).await?)
+        let own = match found.and_then(|found| found.consumer) {
+            Some(own) if own.id == ahead.id => Some(own),
+            Some(other) if other.created_us >= ahead.created_us => return Ok(None),
+            Some(replaced) => {
+                self.directory.remove_from(first, replaced.id).await?;
+                None
             }
-            Some(own) if own.id == ahead.id && own.revision < ahead.revision => edited(own, ahead),
-            Some(own) if own.id != ahead.id && own.created_us < ahead.created_us => {
-                self.directory.remove_from(first, own.id).await?;
-                self.created(stream, shards, ahead).await?
-            }
-            Some(_) => return Ok(None),
-            None => self.created(stream, shards, ahead).await?,
+            None => None,
         };
+        let mut record = ahead.clone();
+        match own {
+            Some(own) if own.reset_revision == ahead.reset_revision => {
+                (record.starts, record.created_starts) = (own.starts, own.created_starts);
+            }
+            own @ (Some(_) | None) => {
+                record.created_starts = match own {
+                    Some(own) if own.created_starts.is_empty() => own.starts,
+                    Some(own) => own.created_starts,
+                    None => earliest_starts(shards),
+                };
+                self.choose_lost_starts(stream, shards, &mut record).await?;
+            }
+        }
         self.directory.set_in_shard(first, &record).await
     }
 
-    /// Returns the record that creates `lost` again. Its original starts are unknown, so it skips no message after them.
-    async fn created(
+    /// Returns a shard's consumer that has the name of `record`.
+    async fn namesake(
+        &self,
+        access: &ShardAccess,
+        record: &pb::ConsumerRecord,
+    ) -> Result<Option<pb::ConsumerFigures>, ServiceError> {
+        let query = query_by_name(&record.spec.as_ref().ok_or_else(unexpected)?.name);
+        Ok(self.query(access, query).await?.consumers.pop())
+    }
+
+    /// Sets the starts of a lost creation or reset. The real ones are unknown, so these are never later.
+    async fn choose_lost_starts(
         &self,
         stream: &StreamView,
         shards: &[ShardAccess],
-        lost: &pb::ConsumerRecord,
-    ) -> Result<pb::ConsumerRecord, ServiceError> {
-        let spec = lost.spec.as_ref().ok_or_else(unexpected)?;
-        let start = lost.reset_start.as_ref().or(spec.start.as_ref());
-        let is_new = matches!(start.and_then(|start| start.at.as_ref()), Some(At::New(_)));
-        let is_at_tail = is_new || (spec.last_per_subject && lost.reset_start.is_none());
-        // Only a writer begins an epoch. A mirror's tails have moved on since the recovery.
+        record: &mut pb::ConsumerRecord,
+    ) -> Result<(), ServiceError> {
+        let spec = record.spec.clone().ok_or_else(unexpected)?;
+        let is_new = |start: &StartPosition| matches!(start.at, Some(At::New(_)));
+        let is_at_tail = match &record.reset_start {
+            Some(start) => is_new(start),
+            None => spec.last_per_subject || (record.reset_revision == 0 && spec.start.as_ref().is_some_and(is_new)),
+        };
+        if !is_at_tail {
+            record.starts = match record.reset_start {
+                Some(_) => earliest_starts(shards),
+                None => record.created_starts.clone(),
+            };
+            return Ok(());
+        }
+        record.starts = earliest_starts(shards);
+        (record.starts_before_epoch, record.starts_in_epoch) = (0, None);
+        // `starts_before_epoch` lowers the tails to those of the recovery. A mirror has no such epoch, and a shard without a
+        // survivor has no tail.
         let mark = shards.first().ok_or_else(unexpected)?.place.recovery_mark;
-        let epoch = stream
-            .copy
-            .as_ref()
-            .and_then(|copy| copy.epoch)
-            .filter(|epoch| epoch.mark == mark);
-        let mut starts = vec![Sequence::FIRST.get(); shards.len()];
-        // `starts_before_epoch` lowers the tails to the beginning of the epoch. A shard without a survivor has none.
-        if is_at_tail
-            && epoch.is_some()
+        let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
+        let start = record.reset_start.clone();
+        if epoch.is_some_and(|epoch| epoch.mark == mark)
             && let Ok(tails) = self
                 .directory
-                .starts_of(stream, &mut shards.to_vec(), spec, lost.reset_start.clone())
+                .starts_of(stream, &mut shards.to_vec(), &spec, start)
                 .await
         {
-            starts = tails;
+            (record.starts, record.starts_before_epoch) = (tails, mark);
         }
-        Ok(pb::ConsumerRecord {
-            revision: 1,
-            starts,
-            starts_before_epoch: epoch.map_or(0, |epoch| epoch.mark),
-            starts_in_epoch: None,
-            ..lost.clone()
-        })
+        // A shard that has missed a reset may have received messages after it, so it keeps its position.
+        for (index, access) in shards.iter().enumerate().filter(|(_, access)| !self.is_lost(access)) {
+            if let Some(found) = self.namesake(access, record).await?
+                && found.consumer.is_some_and(|own| own.id == record.id)
+                && let Some((start, shard)) = record.starts.get_mut(index).zip(found.shard)
+            {
+                *start = shard.ack_floor.max(Sequence::FIRST.get());
+            }
+        }
+        Ok(())
     }
 }
 
-/// Returns the first shard's next revision, with the settings of `ahead`. Only the first shard has the starts.
-fn edited(own: pb::ConsumerRecord, ahead: &pb::ConsumerRecord) -> pb::ConsumerRecord {
-    pb::ConsumerRecord {
-        revision: own.revision + 1,
-        starts: own.starts,
-        created_starts: own.created_starts,
-        ..ahead.clone()
-    }
-}
-
-/// Returns the first shard's next revision, with the settings and the starts of `created`.
-fn reset(own: pb::ConsumerRecord, created: pb::ConsumerRecord) -> pb::ConsumerRecord {
-    let was_reset = !own.created_starts.is_empty();
-    pb::ConsumerRecord {
-        revision: own.revision + 1,
-        created_starts: if was_reset { own.created_starts } else { own.starts },
-        ..created
-    }
+fn earliest_starts(shards: &[ShardAccess]) -> Vec<u64> {
+    vec![Sequence::FIRST.get(); shards.len()]
 }

@@ -108,6 +108,13 @@ impl ShardMachine {
         if self.consumers.was_removed(consumer.id) {
             return Ok(Err(ConsumerConflict::Removed));
         }
+        // A collected record keeps its revision, because its edits refer to it.
+        if self.config.shard_index == 0
+            && !self.config.collects_consumers()
+            && let Some(conflict) = self.consumers.revision_conflict(&consumer)
+        {
+            return Ok(Err(conflict));
+        }
         if self.config.shard_index == 0
             && let Some(conflict) = self.consumers.conflict_of(&consumer, self.config.retention())
         {

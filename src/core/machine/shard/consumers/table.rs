@@ -142,21 +142,23 @@ impl ConsumerTable {
         self.get(first?)
     }
 
-    /// Returns the reason why `consumer` cannot be created or updated in a stream with this retention policy.
-    pub fn conflict_of(&self, consumer: &pb::ConsumerRecord, retention: RetentionPolicy) -> Option<ConsumerConflict> {
+    /// Returns a conflict unless `consumer` is the current or the next revision.
+    pub fn revision_conflict(&self, consumer: &pb::ConsumerRecord) -> Option<ConsumerConflict> {
         let known = self.get(consumer.id).map(ConsumerState::consumer);
         if let Some(known) = known.filter(|known| known.revision + 1 != consumer.revision && *known != consumer) {
             return Some(ConsumerConflict::Revision {
                 revision: known.revision,
             });
         }
-        if known.is_none() && consumer.revision > 1 {
-            return Some(ConsumerConflict::Removed);
-        }
+        (known.is_none() && consumer.revision > 1).then_some(ConsumerConflict::Removed)
+    }
+
+    /// Returns the reason why `consumer` cannot exist beside the others in a stream with this retention policy.
+    pub fn conflict_of(&self, consumer: &pb::ConsumerRecord, retention: RetentionPolicy) -> Option<ConsumerConflict> {
         if let Some(other) = self.same_name(consumer) {
             return Some(ConsumerConflict::Exists(Box::new(other.clone())));
         }
-        if known.is_none() && self.len() >= CONSUMERS_MAX {
+        if self.get(consumer.id).is_none() && self.len() >= CONSUMERS_MAX {
             return Some(ConsumerConflict::TooMany);
         }
         if retention != RetentionPolicy::WorkQueue {
