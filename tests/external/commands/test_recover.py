@@ -1,5 +1,6 @@
 """`cluster recover` continues from the survivors, and no client mistakes a new message for a lost one."""
 
+import contextlib
 import json
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -224,6 +225,27 @@ def publish(client, consumer, text):
     payloads = [f"{text} {key}".encode() for key in range(40)]
     acks = client.publish_many("s", [Message(f"s.{consumer}", payload, key=payload) for payload in payloads])
     return {payload: ack.shard for payload, ack in zip(payloads, acks, strict=True)}
+
+
+def test_a_kafka_group_whose_first_commit_was_lost_skips_nothing(start):
+    nodes = {name: start(name) for name in ("n1", "n2", "n3", "n4", "n5")}
+    await_health(nodes["n1"], 5)
+    run(nodes["n1"], "stream create s --replicas 3 --shards 4 --partition-by key")
+    survivor, lost, intact, other = split_first_shard(nodes, "s")
+    settings = {"bootstrap.servers": other.kafka, "group.id": "late", "enable.auto.commit": False}
+    with Client(other.address) as client:
+        publish(client, "late", "before")
+    run(nodes[survivor], "sub s --no-learn")
+    nodes[survivor].stop()
+    with contextlib.closing(Consumer(settings)) as group:
+        group.commit(offsets=[TopicPartition("s", index, 1) for index in range(4)], asynchronous=False)
+    for name in lost:
+        nodes[name].kill()
+    nodes[survivor].start()
+    run(other, f"cluster recover --lost {','.join(lost)} --yes")
+    with contextlib.closing(Consumer(settings)) as group:
+        found = group.committed([TopicPartition("s", index) for index in (0, intact[0])], timeout=30)
+    assert [partition.offset for partition in found] == [0, 1]
 
 
 def version_of(client, stream, consumer):

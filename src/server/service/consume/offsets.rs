@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{ConsumerHandler, not_found, query_by_name, unexpected};
 use crate::base::boxed;
 use crate::base::reason;
+use crate::broker::Consistency;
 use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::internal::{self as pb, relay_consumer::What, relay_consumer_answer::Result as ConsumerResponse};
 use crate::wire::kafka::consumer_name;
@@ -123,6 +124,20 @@ impl GroupOffsets<'_> {
                 .as_ref()
                 .is_some_and(|record| record.id == self.record.id)
         });
+        if let Some(committed) = found.and_then(|found| found.committed) {
+            return Ok(Some(committed));
+        }
+        // A recovery may have lost the group's first commit in this shard.
+        let mark = access.place.recovery_mark;
+        let is_recovered = mark != 0 && self.handler.directory.current_epoch(&self.stream) == Some(mark);
+        if is_recovered && self.record.starts_in_epoch != Some(mark) {
+            let replicas = self.handler.broker.replicas();
+            let access = replicas.ready(&access, Consistency::Linearizable).await?;
+            return Ok(Some(pb::CommittedOffset {
+                next: access.positions().floor.get(),
+                ..Default::default()
+            }));
+        }
         // Without an offset in a shard that is newer than the group, `auto.offset.reset=latest` would skip its first records.
         // After a promotion, the group's record can list a shard that was lost and has been added again.
         let is_newer = shard as usize >= self.record.starts.len() || self.record.starts_before_epoch != 0;
@@ -130,7 +145,7 @@ impl GroupOffsets<'_> {
             next: self.stream.spec.first_sequence.max(1),
             ..Default::default()
         });
-        Ok(found.and_then(|found| found.committed).or(start))
+        Ok(start)
     }
 
     #[boxed]
