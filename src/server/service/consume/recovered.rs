@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
 
+use super::directory::ConsumerDirectory;
 use super::reconcile::{ConsumerReconciler, revisions_query};
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
@@ -19,6 +20,34 @@ use crate::wire::internal as pb;
 use crate::wire::v1::StartPosition;
 use crate::wire::v1::start_position::At;
 use pb::relay_consumer_set::Conflict;
+
+impl ConsumerDirectory {
+    /// Rejects the name of a standby consumer that a mirror's recovered first shard has yet to import again. A local
+    /// consumer of that name would replace it at a promotion.
+    pub async fn check_not_awaited(
+        &self,
+        stream: &StreamView,
+        shards: &[ShardAccess],
+        name: &str,
+    ) -> Result<(), ServiceError> {
+        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
+        if first.place.recovery_mark == 0 || stream.written_elsewhere().is_none() {
+            return Ok(());
+        }
+        let queries = others
+            .iter()
+            .map(|access| self.query_consumers(access, query_by_name(name)));
+        let mut found = try_join_all(queries)
+            .await?
+            .into_iter()
+            .flat_map(|found| found.consumers);
+        if found.any(|found| found.standby) {
+            let why = format!("consumer {name:?} exists, but the recovered mirror has not copied it again yet");
+            return Err(ServiceError::new(reason::NOT_READY, why));
+        }
+        Ok(())
+    }
+}
 
 impl ConsumerReconciler {
     /// Gives the first shard the creations and edits that it has lost. Fails while another shard is unreachable, unless
