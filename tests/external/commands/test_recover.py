@@ -246,6 +246,9 @@ def test_a_kafka_group_whose_first_commit_was_lost_skips_nothing(start):
     with contextlib.closing(Consumer(settings)) as group:
         found = group.committed([TopicPartition("s", index) for index in (0, intact[0])], timeout=30)
     assert [partition.offset for partition in found] == [0, 1]
+    # The offset is stored, so that it also reaches mirrors and backups.
+    with Client(other.address) as client:
+        assert client.consumer_info("s", "late").proto.shards[0].next == 1
 
 
 def version_of(client, stream, consumer):

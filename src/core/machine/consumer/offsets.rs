@@ -30,6 +30,15 @@ impl ConsumerState {
             ..Consumed::default()
         }
     }
+
+    /// Commits `floor` for a Kafka group without an offset. Returns whether the state has changed.
+    pub fn commit_if_missing(&mut self, floor: Sequence) -> bool {
+        let is_missing = self.committed.is_none() && !super::spec_of(&self.consumer).kafka_group.is_empty();
+        if is_missing {
+            (self.next, self.committed) = (floor.get(), Some(at(floor)));
+        }
+        is_missing
+    }
 }
 
 /// Returns the offset of a new state. A reset commits its position, but a creation commits nothing.

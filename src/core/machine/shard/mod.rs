@@ -318,7 +318,7 @@ impl ShardMachine {
                 .configure_history(&mut self.store, &self.config, &config, level);
         }
         let did_await = self.config.awaits_consumers;
-        let is_new_recovery = config.recovery_mark != self.config.recovery_mark;
+        let is_new_recovery = config.recovery_mark != 0 && config.recovery_mark != self.config.recovery_mark;
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.configure_confirmation();
         let old_epoch = self.mirror.epochs().newest();
@@ -330,9 +330,10 @@ impl ShardMachine {
             self.resolve_conflicts(sink);
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
-        // A recovered mirror may not have imported its standby consumers again before a forced promotion.
-        let is_recovered_first = self.config.shard_index == 0 && self.config.recovery_mark != 0;
-        let must_collect = is_recovered_first && (is_new_recovery || (is_promoted && is_forced));
+        if is_new_recovery {
+            self.commit_lost_offsets(sink);
+        }
+        let must_collect = is_new_recovery && self.config.shard_index == 0;
         self.set_awaits_consumers(did_await || must_collect || (is_forced && self.may_miss_consumers(level)));
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {

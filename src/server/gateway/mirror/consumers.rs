@@ -107,6 +107,7 @@ impl<'a> ConsumerImport<'a> {
         } = self.writer;
         loop {
             let revision = self.writer.wait_for_settings().await?;
+            // An original must not take the name of a local consumer that the shard has yet to collect.
             if shard.collects_consumers() {
                 tokio::time::sleep(COLLECTION_POLL_INTERVAL).await;
                 continue;

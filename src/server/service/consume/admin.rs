@@ -82,9 +82,6 @@ impl ConsumerHandler {
         if found.is_empty() && stream.copy.as_ref().is_some_and(is_sealed) {
             self.resolver.check_writes(&stream)?;
         }
-        if found.is_empty() {
-            self.directory.check_not_awaited(&stream, &shards, &spec.name).await?;
-        }
         // Resolve the start position only for a new consumer.
         let mut found = found.into_iter().next().and_then(|found| found.consumer);
         let mut tries = 0..CREATE_RETRIES_MAX;

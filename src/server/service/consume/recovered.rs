@@ -5,10 +5,10 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use super::directory::ConsumerDirectory;
 use super::reconcile::{ConsumerReconciler, revisions_query};
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
@@ -20,34 +20,6 @@ use crate::wire::internal as pb;
 use crate::wire::v1::StartPosition;
 use crate::wire::v1::start_position::At;
 use pb::relay_consumer_set::Conflict;
-
-impl ConsumerDirectory {
-    /// Rejects the name of a standby consumer that a mirror's recovered first shard has yet to import again. A local
-    /// consumer of that name would replace it at a promotion.
-    pub async fn check_not_awaited(
-        &self,
-        stream: &StreamView,
-        shards: &[ShardAccess],
-        name: &str,
-    ) -> Result<(), ServiceError> {
-        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
-        if first.place.recovery_mark == 0 || stream.written_elsewhere().is_none() {
-            return Ok(());
-        }
-        let queries = others
-            .iter()
-            .map(|access| self.query_consumers(access, query_by_name(name)));
-        let mut found = try_join_all(queries)
-            .await?
-            .into_iter()
-            .flat_map(|found| found.consumers);
-        if found.any(|found| found.standby) {
-            let why = format!("consumer {name:?} exists, but the recovered mirror has not copied it again yet");
-            return Err(ServiceError::new(reason::NOT_READY, why));
-        }
-        Ok(())
-    }
-}
 
 impl ConsumerReconciler {
     /// Gives the first shard the creations and edits that it has lost. Fails while another shard is unreachable, unless
@@ -69,10 +41,65 @@ impl ConsumerReconciler {
                 }
             }
             if rejected.len() == changes.len() {
-                return Ok(());
+                break;
             }
             changes = rejected;
         }
+        if self.follows(shards.first().ok_or_else(unexpected)?).await? {
+            self.collect_originals(shards).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives a mirror's first shard the origin's consumers that it has lost, because the origin may never send them again.
+    async fn collect_originals(&self, shards: &[ShardAccess]) -> Result<(), ServiceError> {
+        let consumers = self.broker.consumers();
+        for access in shards.iter().skip(1).filter(|access| !self.is_lost(access)) {
+            let mut cursor = Some(pb::ConsumerCursor::default());
+            while let Some(since) = cursor {
+                let export = consumers.changed_consumers(access, since, Duration::ZERO).await?;
+                cursor = export.cursor.filter(|_| export.more);
+                let parts = export.changes.into_iter().flat_map(|changes| changes.checkpoints);
+                for original in parts.filter(|part| part.from == 0).filter_map(|part| part.consumer) {
+                    self.restore_original(shards, original).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Imports the settings of `original`, unless the first shard has later ones.
+    async fn restore_original(
+        &self,
+        shards: &[ShardAccess],
+        mut original: pb::ConsumerRecord,
+    ) -> Result<(), ServiceError> {
+        let first = shards.first().ok_or_else(unexpected)?;
+        let own = self.namesake(first, &original).await?.filter(|found| found.standby);
+        let age = |record: &pb::ConsumerRecord| (record.created_us, record.revision);
+        if own
+            .and_then(|own| own.consumer)
+            .is_some_and(|own| age(&own) >= age(&original))
+        {
+            return Ok(());
+        }
+        (original.starts, original.created_starts) = (earliest_starts(shards), earliest_starts(shards));
+        let checkpoint = pb::ConsumerCheckpoint {
+            consumer: Some(original),
+            next: Sequence::FIRST.get(),
+            ..pb::ConsumerCheckpoint::default()
+        };
+        let import = pb::ImportConsumers {
+            changes: Some(pb::ConsumerChanges {
+                existing: None,
+                checkpoints: vec![checkpoint],
+                settings_only: true,
+            }),
+            ..pb::ImportConsumers::default()
+        };
+        // After a promotion, the import is rejected, and the collection is repeated for the new revision.
+        self.broker.consumers().import_consumers(first, import).await?;
+        Ok(())
     }
 
     /// Returns the latest record of each consumer for which another shard is ahead of the first, in the order of creation.
@@ -85,7 +112,6 @@ impl ConsumerReconciler {
                 let why = format!("shard {} has not applied the stream's role yet", access.place.index);
                 return Err(ServiceError::new(reason::NOT_SETTLED, why));
             }
-            // A mirror imports its standby consumers again, or collects them after a forced promotion.
             self.directory.records_where(access, |report| !report.standby).await
         });
         let listed = try_join_all(local).await?;

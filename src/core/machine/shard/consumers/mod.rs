@@ -341,9 +341,27 @@ impl ShardMachine {
             };
             self.retention.schedule_scan_from(&self.store, first);
         }
+        if self.config.collects_consumers() || self.config.skipped_min > 0 {
+            self.commit_lost_offsets(sink);
+        }
         self.set_awaits_consumers(false);
         self.retention.resume_limits_if_clean();
         self.write(sink);
+    }
+
+    /// Starts the Kafka groups without an offset at the first message. A recovery may have lost their first commit, and
+    /// `auto.offset.reset=latest` would then skip messages.
+    pub(super) fn commit_lost_offsets(&mut self, sink: &mut dyn ShardSink) {
+        let floor = self.store.floor();
+        for id in Vec::from_iter(self.consumers().map(|(id, _)| id)) {
+            if self
+                .consumers
+                .get_mut(id)
+                .is_some_and(|state| state.commit_if_missing(floor))
+            {
+                self.write_consumer(sink, id);
+            }
+        }
     }
 
     pub(super) fn write_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) {

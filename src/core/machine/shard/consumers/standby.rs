@@ -94,8 +94,7 @@ impl ShardMachine {
         import: &pb::ImportConsumers,
     ) -> pb::ConsumersImported {
         let is_current = import.revision == 0 || import.revision == self.revision.get();
-        // An original must not take the name of a local consumer that the shard has yet to collect.
-        if !self.config.follows || self.config.closed || !is_current || self.config.collects_consumers() {
+        if !self.config.follows || self.config.closed || !is_current {
             return with_status(ImportStatus::NotFollowing);
         }
         let mut outcome = with_status(ImportStatus::Stored);
