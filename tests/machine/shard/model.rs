@@ -51,7 +51,7 @@ enum Op {
         filter: &'static str,
     },
     Update {
-        config: pb::ShardConfig,
+        config: Box<pb::ShardConfig>,
     },
 }
 
@@ -60,10 +60,10 @@ impl Op {
     fn with_batches(self, change: impl Fn(Option<u32>) -> Option<u32>) -> Self {
         match self {
             Op::Update { config } => Op::Update {
-                config: pb::ShardConfig {
+                config: Box::new(pb::ShardConfig {
                     trim_batches_max: change(config.trim_batches_max),
-                    ..config
-                },
+                    ..*config
+                }),
             },
             other => other,
         }
@@ -177,7 +177,7 @@ fn op() -> impl Strategy<Value = Op> {
             prop::option::of(0u64..6),
             prop::sample::select(&FILTERS[..]),
         ).prop_map(|(before, keep, filter)| Op::Purge { before, keep, filter }),
-        1 => config().prop_map(|config| Op::Update { config }),
+        1 => config().prop_map(|config| Op::Update { config: config.into() }),
     ]
 }
 
@@ -265,6 +265,7 @@ impl Trio {
                 prop_assert_eq!(messages, self.naive.purge(before, *keep, filter));
             }
             Op::Update { config } => {
+                let config = pb::ShardConfig::clone(config);
                 self.revision += 1;
                 let revision = Revision::new(self.revision);
                 let outcome = self.all(|m, v, s| m.apply_update(v, s, level, revision, config.clone()).unwrap())?;
