@@ -165,7 +165,7 @@ def test_a_recovered_standby_keeps_the_consumers_that_its_first_shard_has_missed
     nodes[survivor].start()
     us.nodes = [node for name, node in nodes.items() if name not in lost]
     us.run(f"cluster recover --lost {','.join(lost)} --yes")
-    assert "standby" in us.run("consumer info s late --cluster us")
+    assert backlogs(), "the recovery itself must restore the consumer"
     us.run("region failover --from eu --force --yes")
     after = backlogs()
     assert after and all(after[index] == before[index] for index in intact), (before, after)
