@@ -298,6 +298,7 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
     with Client(other.address) as client:
         for stream in ("s", "restored"):
             assert [version_of(client, stream, name) for name in names] == versions
+            assert "removed" not in run(other, f"consumer ls {stream}")
         assert client.consumer_info("s", "reset").proto.shards[0].backlog == list(unacknowledged.values()).count(0)
         after = {name: publish(client, name, "after") for name in before}
         for name, shard_of in before.items():

@@ -112,15 +112,27 @@ def test_a_recovered_mirror_keeps_the_changes_to_local_consumers_that_its_first_
     eu, us = deployment.add("eu"), deployment.add("us", nodes=5)
     eu.run("stream create s --shards 4 --partition-by key")
     acks = eu.client.publish_many("s", [Message("s", str(key), key=str(key)) for key in range(40)])
+    eu.client.create_consumer("s", "late")
     us.run("mirror create s --from eu --replicas 3")
     us.wait_for_mirror("s")
     nodes = {f"us{number}": node for number, node in enumerate(us.nodes, 1)}
     survivor, lost, intact, _ = split_first_shard(nodes, "s")
     us.run("consumer create s rewound --from new --cluster us")
+    us.run("consumer create s replaced --filter s.other --cluster us")
+    eventually(lambda: "late" in us.run("consumer ls s --cluster us"))
+    cli(nodes[survivor].address, "sub", "s", "--no-learn")
+
+    def backlogs(name):
+        info = us.run(f"consumer info s {name} --json --cluster us", succeeds=None)
+        return [shard["backlog"] for shard in json.loads(info)["shards"]] if info.startswith("{") else []
 
     nodes[survivor].stop()
     us.nodes = [node for name, node in nodes.items() if name != survivor]
     us.run("consumer reset s rewound --from beginning --yes --cluster us")
+    us.run("consumer rm s replaced --yes --cluster us")
+    eu.client.create_consumer("s", "replaced")
+    eu.client.delete_consumer("s", "late")
+    eventually(lambda: not backlogs("late") and sum(backlogs("replaced")) == len(acks))
     us.run("consumer create s late --cluster us")
     us.run("consume s late --ack --count 40 --cluster us")
     for name in lost:
@@ -129,11 +141,7 @@ def test_a_recovered_mirror_keeps_the_changes_to_local_consumers_that_its_first_
     us.nodes = [node for name, node in nodes.items() if name not in lost]
     us.run(f"cluster recover --lost {','.join(lost)} --yes")
 
-    def backlogs(name):
-        info = json.loads(us.run(f"consumer info s {name} --json --cluster us"))
-        return [shard["backlog"] for shard in info["shards"]]
-
-    eventually(lambda: sum(backlogs("rewound")) == len(acks))
+    eventually(lambda: sum(backlogs("rewound")) == sum(backlogs("replaced")) == len(acks))
     assert [backlogs("late")[index] for index in intact] == [0] * len(intact)
 
 

@@ -22,6 +22,7 @@ mod expiry;
 mod import;
 mod link;
 mod model;
+mod recovered_consumers;
 mod schedules;
 mod shard;
 pub mod tier;

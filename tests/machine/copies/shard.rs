@@ -149,6 +149,7 @@ impl Copy {
         let shard = self.machine.config().shard_index as usize;
         let set = pb::SetConsumer {
             next: record.starts.get(shard).copied().unwrap_or(1),
+            replaces: record.id,
             consumer: Some(record),
             undoes_lost_changes: true,
             ..Default::default()

@@ -47,7 +47,7 @@ use schedules::Schedules;
 use store::{MessageStore, first_sequence};
 
 pub use confirmation::Confirmations;
-pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX, yielding_consumers};
+pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX, ListedConsumers, LostChanges, yielding_consumers};
 pub use epochs::Epochs;
 pub use expire::ExpiryDeadlines;
 pub use ids::deleted::{dedup_page, is_valid_id_page, select_ids};
@@ -337,10 +337,6 @@ impl ShardMachine {
         self.set_awaits_consumers(did_await || must_collect || (is_forced && self.may_miss_consumers(level)));
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
-            if self.config.shard_index > 0 {
-                // The first shard may have imported a removed consumer, or have lost its removal in a recovery.
-                self.consumers.forget_removals();
-            }
             self.retention.suspend_limits();
         }
         self.switch_consumers(sink, level, did_follow, new_epoch);

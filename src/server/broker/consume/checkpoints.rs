@@ -137,6 +137,7 @@ impl Consumers {
                 consumer.edits.clear();
                 consumer.starts_in_epoch = None;
                 consumer.change_token = 0;
+                consumer.changed_us = 0;
             }
         }
         let op = pb::group_command::Op::ImportConsumers(import);

@@ -283,6 +283,9 @@ impl Consumers {
         let shard = shared.shard;
         let response = match what {
             What::Consume(_) if shared.collects_consumers() => return Err(rejected(COLLECTING)),
+            What::Set(set) if shared.collects_consumers() && set.consumer.is_some() && !set.is_collected => {
+                return Err(rejected(COLLECTING));
+            }
             What::Consume(consume) if consume.pin.is_some() => {
                 return Box::pin(self.serve_pin(&group, &shared, consume))
                     .await

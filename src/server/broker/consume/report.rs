@@ -43,15 +43,19 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
             .filter(|d| d.first.get() + d.count > look.dead_from)
     });
     let dead = dead.into_iter().flatten();
-    let is_list = look.name.is_empty();
     pb::RelayConsumers {
         dead: Claimed::to_numbers(dead),
         reasons,
         tail: at.tail.get(),
         missing: Vec::new(),
+        removed: if look.is_collecting {
+            shared.removed_consumers()
+        } else {
+            Vec::new()
+        },
         consumers: found
             .iter()
-            .map(|status| consumer_report(shared, status, &at, is_list))
+            .map(|status| consumer_report(shared, status, &at, look))
             .collect(),
     }
 }
@@ -62,11 +66,11 @@ fn consumer_report(
     shared: &ShardHandle,
     status: &ConsumerStatus,
     at: &Positions,
-    is_list: bool,
+    look: &pb::RelayConsumerLook,
 ) -> pb::ConsumerFigures {
     let mut consumer = status.consumer.clone();
     let mut oldest_pending = status.oldest_pending.clone();
-    if is_list {
+    if look.name.is_empty() {
         consumer.starts.clear();
         oldest_pending.truncate(1);
         oldest_pending.iter_mut().for_each(|message| message.last_error.clear());
@@ -101,5 +105,6 @@ fn consumer_report(
         unused_us: 0,
         standby: status.standby,
         committed: status.committed.clone(),
+        original: look.is_collecting.then(|| shared.original_behind(status)).flatten(),
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct ConsumerStatuses {
     cursor: pb::ConsumerCursor,
     /// The position of the latest removal.
     last_removal: u64,
+    /// The IDs of the most recently removed consumers.
+    removed: Vec<u64>,
     role: Role,
     advisory_counters: pb::AdvisoryCounters,
     first_advisories: Vec<Bytes>,
@@ -70,6 +72,7 @@ impl ConsumerStatuses {
                 history: rand::random_range(1..=u64::MAX),
                 position: 0,
             },
+            removed: machine.removed_consumers().to_vec(),
             role: role_of(machine),
             ..Self::default()
         };
@@ -115,6 +118,7 @@ impl ConsumerStatuses {
     /// active consumer became a standby consumer.
     fn update(&mut self, machine: &ShardMachine, changed: &[u64]) -> bool {
         self.role = role_of(machine);
+        machine.removed_consumers().clone_into(&mut self.removed);
         let mut is_deactivated = false;
         for id in changed {
             match machine.consumer(*id) {
@@ -198,14 +202,15 @@ impl ConsumerStatuses {
 impl ShardHandle {
     /// Makes the status of the `changed` consumers visible to readers.
     pub(crate) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
-        let (is_loaded, was_indexed, role) = {
+        let (is_loaded, was_indexed, is_current) = {
             let statuses = self.consumers.read();
-            (statuses.is_loaded(), statuses.is_indexed(), statuses.role)
+            let is_current = statuses.role == role_of(machine) && statuses.removed == machine.removed_consumers();
+            (statuses.is_loaded(), statuses.is_indexed(), is_current)
         };
         if !is_loaded {
             return self.publish_all_consumers(machine);
         }
-        if changed.is_empty() && role == role_of(machine) {
+        if changed.is_empty() && is_current {
             return;
         }
         if changed.contains(&ADVISORY_QUEUE_ID) {
@@ -273,6 +278,17 @@ impl ShardHandle {
     /// Returns whether this is a recovered first shard that has yet to receive the consumers of the other shards.
     pub fn collects_consumers(&self) -> bool {
         self.consumers.read().role.collects_consumers
+    }
+
+    /// Returns the IDs of the most recently removed consumers.
+    pub fn removed_consumers(&self) -> Vec<u64> {
+        self.consumers.read().removed.clone()
+    }
+
+    /// Returns the record of the origin's consumer that a mirror's local consumer hides.
+    pub fn original_behind(&self, local: &ConsumerStatus) -> Option<pb::ConsumerRecord> {
+        self.consumers.read().original_of(local)?;
+        local.shadowed.as_ref()?.record.clone()
     }
 
     pub fn has_standby(&self) -> bool {

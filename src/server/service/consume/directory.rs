@@ -72,33 +72,29 @@ impl ConsumerDirectory {
 
     /// Asks a shard's leader for all of its consumers, by ID. The records have no start positions.
     pub async fn records_of(&self, access: &ShardAccess) -> Result<BTreeMap<u64, pb::ConsumerRecord>, ServiceError> {
-        self.records_where(access, |_| true).await
+        let pages = self.list_shard(access, pb::RelayConsumerLook::default()).await?;
+        let reports = pages.into_iter().flat_map(|page| page.consumers);
+        let records = reports.filter_map(|report| report.consumer);
+        Ok(records.map(|record| (record.id, record)).collect())
     }
 
-    /// Like [`records_of`](Self::records_of), but only for the consumers whose report `is_wanted`.
-    pub async fn records_where(
+    /// Returns all pages of a shard's consumers. The last page is empty.
+    pub async fn list_shard(
         &self,
         access: &ShardAccess,
-        is_wanted: fn(&pb::ConsumerFigures) -> bool,
-    ) -> Result<BTreeMap<u64, pb::ConsumerRecord>, ServiceError> {
-        let mut all = BTreeMap::new();
-        let mut query = pb::RelayConsumerLook {
-            max: RECORDS_PER_QUERY,
-            ..pb::RelayConsumerLook::default()
-        };
+        mut query: pb::RelayConsumerLook,
+    ) -> Result<Vec<pb::RelayConsumers>, ServiceError> {
+        query.max = RECORDS_PER_QUERY;
+        let mut pages = Vec::new();
         loop {
-            let page = self.query_consumers(access, query.clone()).await?.consumers;
-            if page.is_empty() {
-                return Ok(all);
-            }
-            for report in page {
-                let is_wanted = is_wanted(&report);
-                let record = report.consumer.ok_or_else(unexpected)?;
-                query
-                    .after
-                    .clone_from(&record.spec.as_ref().ok_or_else(unexpected)?.name);
-                all.extend(is_wanted.then_some((record.id, record)));
-            }
+            let page = self.query_consumers(access, query.clone()).await?;
+            let Some(last) = page.consumers.last() else {
+                pages.push(page);
+                return Ok(pages);
+            };
+            let spec = last.consumer.as_ref().and_then(|record| record.spec.as_ref());
+            query.after.clone_from(&spec.ok_or_else(unexpected)?.name);
+            pages.push(page);
         }
     }
 
@@ -210,6 +206,7 @@ impl ConsumerDirectory {
         record.revision += 1;
         if Feature::CompleteCopies.is_active(self.broker.view().feature_level()) {
             record.change_token = rand::random_range(1..=u64::MAX);
+            record.changed_us = self.broker.clock().now_us();
         }
     }
 
@@ -219,6 +216,15 @@ impl ConsumerDirectory {
         access: &ShardAccess,
         consumer: &pb::ConsumerRecord,
     ) -> Result<Option<Conflict>, ServiceError> {
+        self.send_set(access, self.set_command(access, consumer).await?).await
+    }
+
+    /// Returns the command that writes a consumer's record to a shard.
+    pub async fn set_command(
+        &self,
+        access: &ShardAccess,
+        consumer: &pb::ConsumerRecord,
+    ) -> Result<pb::SetConsumer, ServiceError> {
         let spec = consumer.spec.clone().unwrap_or_default();
         let next = consumer.starts.get(access.place.index as usize);
         // All messages of a shard that was added after the starts were chosen are newer than those.
@@ -233,8 +239,7 @@ impl ConsumerDirectory {
             consumer.starts.clear();
             consumer.created_starts.clear();
         }
-        let id = consumer.id;
-        let mut set = pb::SetConsumer {
+        Ok(pb::SetConsumer {
             shard_id: access.place.shard.get(),
             consumer: Some(consumer),
             next,
@@ -242,7 +247,16 @@ impl ConsumerDirectory {
             earlier_keys,
             undoes_lost_changes: Feature::CompleteCopies.is_active(self.broker.view().feature_level()),
             ..pb::SetConsumer::default()
-        };
+        })
+    }
+
+    /// Proposes `set`. The first shard decides the conflicts that another shard reports.
+    pub async fn send_set(
+        &self,
+        access: &ShardAccess,
+        mut set: pb::SetConsumer,
+    ) -> Result<Option<Conflict>, ServiceError> {
+        let id = set.consumer.as_ref().ok_or_else(unexpected)?.id;
         loop {
             let conflict = match self
                 .broker
@@ -261,16 +275,17 @@ impl ConsumerDirectory {
                     return Err(unexpected());
                 }
             };
-            let other = match conflict {
-                Some(Conflict::Exists(other)) if access.place.index > 0 => other,
+            let replaces = match conflict {
+                // The first shard has seen both namesakes, and kept at most one.
+                Some(Conflict::Exists(other)) if access.place.index > 0 => other.id,
+                // A forced promotion, a recovery or a restore can discard a removal that this shard has applied.
+                Some(Conflict::Removed(_)) if access.place.index > 0 && set.undoes_lost_changes => id,
                 conflict @ (Some(_) | None) => return Ok(conflict),
             };
-            // This shard has another consumer with the same name. The first shard has seen both consumers and kept at
-            // most one, so ask it whether this consumer still exists.
             if self.is_removed(access, id).await? {
                 return Ok(Some(Conflict::Removed(true)));
             }
-            set.replaces = other.id;
+            set.replaces = replaces;
         }
     }
 

@@ -30,7 +30,7 @@ const COMPLETION_INTERVAL: Duration = Duration::from_millis(250);
 const COMPLETIONS_MAX: usize = 32;
 
 /// Returns a query for those of `consumers` that a shard does not have, or has at a lower revision.
-pub(super) fn revisions_query(consumers: &[pb::ConsumerRecord]) -> pb::RelayConsumerLook {
+fn revisions_query(consumers: &[pb::ConsumerRecord]) -> pb::RelayConsumerLook {
     pb::RelayConsumerLook {
         ids: consumers.iter().map(|consumer| consumer.id).collect(),
         revisions: consumers.iter().map(|consumer| consumer.revision).collect(),

@@ -3,98 +3,76 @@
 //! The first shard is authoritative, so its losses would otherwise delete acks and messages in shards that have lost nothing.
 //! It therefore answers no query until it has those changes. The other shards then adopt its consumers.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use futures_util::future::try_join_all;
 
-use super::reconcile::{ConsumerReconciler, revisions_query};
+use super::reconcile::ConsumerReconciler;
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
+use crate::machine::shard::ListedConsumers;
 use crate::model::{NodeId, Sequence};
 use crate::wire::internal as pb;
 use crate::wire::v1::StartPosition;
 use crate::wire::v1::start_position::At;
-use pb::relay_consumer_set::Conflict;
 
 impl ConsumerReconciler {
-    /// Gives the first shard the creations and edits that it has lost. Fails while another shard is unreachable, unless
-    /// that shard is permanently lost.
-    ///
-    /// The first shard rejects a consumer whose removal it remembers, or that overlaps another one in a work queue.
+    /// Gives the first shard the changes that it has lost. Fails while another shard is unreachable, unless that shard is
+    /// permanently lost.
     pub(super) async fn collect_consumers(
         &self,
         stream: &StreamView,
         shards: &[ShardAccess],
     ) -> Result<(), ServiceError> {
-        let mut changes = self.lost_changes(shards).await?;
-        // A later edit may free the subjects that a consumer needs, so rejected changes are repeated.
-        loop {
-            let mut rejected = Vec::new();
-            for change in &changes {
-                if self.restore(stream, shards, change).await?.is_some() {
-                    rejected.push(change.clone());
-                }
-            }
-            if rejected.len() == changes.len() {
-                break;
-            }
-            changes = rejected;
+        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
+        let follows = self.follows(first).await?;
+        let others = others.iter().filter(|access| !self.is_lost(access));
+        let others = try_join_all(others.map(|access| self.list(access, follows))).await?;
+        let lost = self
+            .list(first, follows)
+            .await?
+            .lost_changes(others, stream.spec.retention());
+        for id in lost.removed {
+            self.directory.remove_from(first, id).await?;
         }
-        if self.follows(shards.first().ok_or_else(unexpected)?).await? {
-            self.collect_originals(shards).await?;
+        if let Some(ids) = lost.remaining_originals {
+            let changes = pb::ConsumerChanges {
+                existing: Some(pb::ConsumerIds { ids }),
+                ..pb::ConsumerChanges::default()
+            };
+            self.import(first, changes).await?;
         }
-        Ok(())
-    }
-
-    /// Gives a mirror's first shard the origin's consumers that it has lost, because the origin may never send them again.
-    async fn collect_originals(&self, shards: &[ShardAccess]) -> Result<(), ServiceError> {
-        let consumers = self.broker.consumers();
-        for access in shards.iter().skip(1).filter(|access| !self.is_lost(access)) {
-            let mut cursor = Some(pb::ConsumerCursor::default());
-            while let Some(since) = cursor {
-                let export = consumers.changed_consumers(access, since, Duration::ZERO).await?;
-                cursor = export.cursor.filter(|_| export.more);
-                let parts = export.changes.into_iter().flat_map(|changes| changes.checkpoints);
-                for original in parts.filter(|part| part.from == 0).filter_map(|part| part.consumer) {
-                    self.restore_original(shards, original).await?;
-                }
-            }
+        for record in &lost.own {
+            self.restore(stream, shards, record).await?;
+        }
+        // The origin may never send these again.
+        for original in lost.originals {
+            self.import(first, settings_of(original, shards)).await?;
         }
         Ok(())
     }
 
-    /// Imports the settings of `original`, unless the first shard has later ones.
-    async fn restore_original(
-        &self,
-        shards: &[ShardAccess],
-        mut original: pb::ConsumerRecord,
-    ) -> Result<(), ServiceError> {
-        let first = shards.first().ok_or_else(unexpected)?;
-        let own = self.namesake(first, &original).await?.filter(|found| found.standby);
-        let age = |record: &pb::ConsumerRecord| (record.created_us, record.revision);
-        if own
-            .and_then(|own| own.consumer)
-            .is_some_and(|own| age(&own) >= age(&original))
-        {
-            return Ok(());
+    /// Lists a shard's consumers. Fails unless the shard's role is `follows`, because a change of role converts them.
+    async fn list(&self, access: &ShardAccess, follows: bool) -> Result<ListedConsumers, ServiceError> {
+        if self.follows(access).await? != follows {
+            let why = format!("shard {} has not applied the stream's role yet", access.place.index);
+            return Err(ServiceError::new(reason::NOT_SETTLED, why));
         }
-        (original.starts, original.created_starts) = (earliest_starts(shards), earliest_starts(shards));
-        let checkpoint = pb::ConsumerCheckpoint {
-            consumer: Some(original),
-            next: Sequence::FIRST.get(),
-            ..pb::ConsumerCheckpoint::default()
+        let query = pb::RelayConsumerLook {
+            is_collecting: true,
+            ..pb::RelayConsumerLook::default()
         };
+        let mut listed = ListedConsumers::default();
+        for page in self.directory.list_shard(access, query).await? {
+            listed.add(page);
+        }
+        Ok(listed)
+    }
+
+    async fn import(&self, first: &ShardAccess, changes: pb::ConsumerChanges) -> Result<(), ServiceError> {
         let import = pb::ImportConsumers {
-            changes: Some(pb::ConsumerChanges {
-                existing: None,
-                checkpoints: vec![checkpoint],
-                settings_only: true,
-            }),
+            changes: Some(changes),
             ..pb::ImportConsumers::default()
         };
         // After a promotion, the import is rejected, and the collection is repeated for the new revision.
@@ -102,41 +80,8 @@ impl ConsumerReconciler {
         Ok(())
     }
 
-    /// Returns the latest record of each consumer for which another shard is ahead of the first, in the order of creation.
-    async fn lost_changes(&self, shards: &[ShardAccess]) -> Result<Vec<pb::ConsumerRecord>, ServiceError> {
-        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
-        let others = others.iter().filter(|access| !self.is_lost(access));
-        let follows = self.follows(first).await?;
-        let local = others.map(async |access| {
-            if self.follows(access).await? != follows {
-                let why = format!("shard {} has not applied the stream's role yet", access.place.index);
-                return Err(ServiceError::new(reason::NOT_SETTLED, why));
-            }
-            self.directory.records_where(access, |report| !report.standby).await
-        });
-        let listed = try_join_all(local).await?;
-        let mut records = Vec::from_iter(listed.into_iter().flat_map(BTreeMap::into_values));
-        records.sort_by_key(|record| (record.created_us, record.id, Reverse(record.revision)));
-        records.dedup_by_key(|record| record.id);
-        if !records.is_empty() {
-            let missing = self.query(first, revisions_query(&records)).await?.missing;
-            records.retain(|record| missing.contains(&record.id));
-        }
-        Ok(records)
-    }
-
     async fn follows(&self, access: &ShardAccess) -> Result<bool, ServiceError> {
         Ok(self.broker.consumers().consumer_summary(access, false).await?.follows)
-    }
-
-    /// Queries a shard, even if it is the collecting one.
-    async fn query(
-        &self,
-        access: &ShardAccess,
-        mut query: pb::RelayConsumerLook,
-    ) -> Result<pb::RelayConsumers, ServiceError> {
-        query.is_collecting = true;
-        self.directory.query_consumers(access, query).await
     }
 
     /// Returns whether the recovery has left a shard without a quorum.
@@ -163,21 +108,10 @@ impl ConsumerReconciler {
         stream: &StreamView,
         shards: &[ShardAccess],
         ahead: &pb::ConsumerRecord,
-    ) -> Result<Option<Conflict>, ServiceError> {
+    ) -> Result<(), ServiceError> {
         let first = shards.first().ok_or_else(unexpected)?;
         let found = self.namesake(first, ahead).await?;
-        if found.as_ref().is_some_and(|found| found.standby) {
-            return Ok(None);
-        }
-        let own = match found.and_then(|found| found.consumer) {
-            Some(own) if own.id == ahead.id => Some(own),
-            Some(other) if other.created_us >= ahead.created_us => return Ok(None),
-            Some(replaced) => {
-                self.directory.remove_from(first, replaced.id).await?;
-                None
-            }
-            None => None,
-        };
+        let own = found.and_then(|found| found.consumer).filter(|own| own.id == ahead.id);
         let mut record = ahead.clone();
         match own {
             Some(own) if own.reset_revision == ahead.reset_revision => {
@@ -192,17 +126,26 @@ impl ConsumerReconciler {
                 self.choose_lost_starts(stream, shards, &mut record).await?;
             }
         }
-        self.directory.set_in_shard(first, &record).await
+        let set = pb::SetConsumer {
+            is_collected: true,
+            ..self.directory.set_command(first, &record).await?
+        };
+        // The only conflict is a removal that the first shard has applied in the meantime.
+        self.directory.send_set(first, set).await?;
+        Ok(())
     }
 
-    /// Returns a shard's consumer that has the name of `record`.
+    /// Returns a shard's consumer that has the name of `record`, even if the shard is the collecting one.
     async fn namesake(
         &self,
         access: &ShardAccess,
         record: &pb::ConsumerRecord,
     ) -> Result<Option<pb::ConsumerFigures>, ServiceError> {
-        let query = query_by_name(&record.spec.as_ref().ok_or_else(unexpected)?.name);
-        Ok(self.query(access, query).await?.consumers.pop())
+        let query = pb::RelayConsumerLook {
+            is_collecting: true,
+            ..query_by_name(&record.spec.as_ref().ok_or_else(unexpected)?.name)
+        };
+        Ok(self.directory.query_consumers(access, query).await?.consumers.pop())
     }
 
     /// Sets the starts of a lost creation or reset. The real ones are unknown, so these are never later.
@@ -250,6 +193,21 @@ impl ConsumerReconciler {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns an import of only the settings of `original`.
+fn settings_of(mut original: pb::ConsumerRecord, shards: &[ShardAccess]) -> pb::ConsumerChanges {
+    (original.starts, original.created_starts) = (earliest_starts(shards), earliest_starts(shards));
+    let checkpoint = pb::ConsumerCheckpoint {
+        consumer: Some(original),
+        next: Sequence::FIRST.get(),
+        ..pb::ConsumerCheckpoint::default()
+    };
+    pb::ConsumerChanges {
+        existing: None,
+        checkpoints: vec![checkpoint],
+        settings_only: true,
     }
 }
 

@@ -98,7 +98,7 @@ impl ShardMachine {
             }
             for id in ids {
                 let original = self.original_behind(id);
-                self.drop_standby(sink, id);
+                self.drop_consumer(sink, id);
                 self.restore_original(sink, original);
             }
         }
@@ -127,8 +127,6 @@ impl ShardMachine {
         let id = original.consumer().id;
         self.consumers.insert(original);
         self.write_consumer(sink, id);
-        if self.consumers.forget_removal(id) {
-            self.write(sink);
-        }
+        self.forget_removal(sink, id);
     }
 }

@@ -4,6 +4,7 @@
 
 mod conflicts;
 mod finished;
+mod recovery;
 mod standby;
 pub(crate) mod table;
 
@@ -22,6 +23,7 @@ use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
 pub use conflicts::yielding_consumers;
+pub use recovery::{ListedConsumers, LostChanges};
 pub use standby::IMPORT_PARTS_MAX;
 pub use table::ConsumerConflict;
 
@@ -93,6 +95,11 @@ impl ShardMachine {
         self.consumers.get(id)
     }
 
+    /// Returns the IDs of the most recently removed consumers.
+    pub fn removed_consumers(&self) -> &[u64] {
+        self.consumers.removed()
+    }
+
     /// Creates or updates a consumer.
     pub fn apply_set_consumer(
         &mut self,
@@ -105,18 +112,18 @@ impl ShardMachine {
             return Ok(Ok(()));
         }
         let mut consumer = set.consumer.clone().unwrap_or_default();
+        // Only cluster version 6 sets `undoes_lost_changes`.
+        if set.undoes_lost_changes && set.replaces == consumer.id {
+            self.forget_removal(sink, consumer.id);
+        }
         if self.consumers.was_removed(consumer.id) {
             return Ok(Err(ConsumerConflict::Removed));
         }
         // A collected record keeps its revision, because its edits refer to it.
+        let is_collected = set.is_collected && self.config.collects_consumers();
         if self.config.shard_index == 0
-            && !self.config.collects_consumers()
-            && let Some(conflict) = self.consumers.revision_conflict(&consumer)
-        {
-            return Ok(Err(conflict));
-        }
-        if self.config.shard_index == 0
-            && let Some(conflict) = self.consumers.conflict_of(&consumer, self.config.retention())
+            && !is_collected
+            && let Some(conflict) = self.consumers.first_shard_conflict(&consumer, self.config.retention())
         {
             return Ok(Err(conflict));
         }
@@ -127,14 +134,17 @@ impl ShardMachine {
         let mut may_free = same_name.is_some();
         let mut hidden = None;
         if let Some(other) = same_name.cloned() {
-            if other.id != set.replaces {
+            if other.id != set.replaces && !is_collected {
                 return Ok(Err(ConsumerConflict::Exists(Box::new(other))));
             }
-            // Only cluster version 6 sets this flag.
             if set.undoes_lost_changes && self.config.follows {
                 hidden = self.hidden_by_replacing(other.id);
             }
-            self.drop_consumer(sink, other.id);
+            if hidden.as_ref().is_some_and(|hidden| hidden.id == other.id) {
+                self.drop_state(sink, other.id);
+            } else {
+                self.drop_consumer(sink, other.id);
+            }
         }
         let (id, shard) = (consumer.id, self.store.shard());
         let latest = self.latest_start(&consumer, set);
@@ -231,11 +241,23 @@ impl ShardMachine {
         if self.consumers.record_removal(id) {
             self.write(sink);
         }
+        self.drop_state(sink, id)
+    }
+
+    /// Deletes a consumer's state without remembering a removal. Returns whether the consumer existed.
+    fn drop_state(&mut self, sink: &mut dyn ShardSink, id: u64) -> bool {
         let existed = self.consumers.remove(id);
         if existed {
             sink.drop_consumer(self.store.shard(), id);
         }
         existed
+    }
+
+    /// Records that a consumer exists again, because a forced promotion or a recovery has discarded its removal.
+    fn forget_removal(&mut self, sink: &mut dyn ShardSink, id: u64) {
+        if self.consumers.forget_removal(id) {
+            self.write(sink);
+        }
     }
 
     /// Applies a consumer's acks and assigns messages to the sessions that request them. Returns `None` if the consumer

@@ -112,7 +112,7 @@ impl ShardMachine {
             return invalid("the consumer checkpoints are too large for one log entry");
         }
         if let Some(existing) = &changes.existing {
-            self.retain_standby(sink, &existing.ids.iter().copied().collect());
+            self.retain_standby(sink, level, &existing.ids.iter().copied().collect());
         }
         let settings_only = changes.settings_only && Feature::CompleteCopies.is_active(level);
         for part in &parts {
@@ -129,27 +129,30 @@ impl ShardMachine {
     }
 
     /// Removes the standby consumers and name conflicts whose IDs are not in `existing`.
-    fn retain_standby(&mut self, sink: &mut dyn ShardSink, existing: &HashSet<u64>) {
+    fn retain_standby(&mut self, sink: &mut dyn ShardSink, level: u32, existing: &HashSet<u64>) {
         let (mut removed, mut resolved) = (Vec::new(), Vec::new());
         for (id, state) in self.consumers() {
             if state.is_standby() && !existing.contains(&id) {
                 removed.push(id);
-            } else if state.shadowed().is_some_and(|other| !existing.contains(&other.id)) {
+            } else if let Some(original) = state.shadowed().filter(|other| !existing.contains(&other.id)) {
+                removed.push(original.id);
                 resolved.push(id);
             }
-        }
-        for id in removed {
-            self.drop_standby(sink, id);
         }
         for id in resolved {
             self.set_shadowed(sink, id, None);
         }
+        for id in removed {
+            self.drop_original(sink, level, id);
+        }
     }
 
-    /// Deletes a consumer without remembering its removal, because a later import may bring it back.
-    pub(super) fn drop_standby(&mut self, sink: &mut dyn ShardSink, id: u64) {
-        if self.consumers.remove(id) {
-            sink.drop_consumer(self.store.shard(), id);
+    /// Deletes a consumer that the origin has removed.
+    fn drop_original(&mut self, sink: &mut dyn ShardSink, level: u32, id: u64) {
+        if Feature::CompleteCopies.is_active(level) {
+            self.drop_consumer(sink, id);
+        } else {
+            self.drop_state(sink, id);
         }
     }
 
@@ -172,6 +175,9 @@ impl ShardMachine {
         let namesake = self.consumers.same_name(part.consumer).map(|other| other.id);
         if let Some(local) = namesake.filter(|other| !self.is_standby(*other)) {
             self.set_shadowed(sink, local, Some(hidden_from(part.encoded, level, settings_only)));
+            if Feature::CompleteCopies.is_active(level) {
+                self.forget_removal(sink, id);
+            }
             return Some(false);
         }
         let known = self.consumers.get(id);
@@ -181,20 +187,17 @@ impl ShardMachine {
         }
         if known.is_none() {
             if let Some(replaced) = namesake {
-                self.drop_standby(sink, replaced);
+                self.drop_original(sink, level, replaced);
             }
             if let Some(state) = self.consumers.get(id) {
                 let successor = state.successor(part.consumer.clone());
-                self.drop_standby(sink, id);
+                self.drop_state(sink, id);
                 self.consumers.insert(successor);
             } else {
                 self.consumers
                     .insert(ConsumerState::new(part.consumer.clone(), Sequence::FIRST));
             }
-            // This cluster may have removed the consumer before a forced promotion discarded that removal.
-            if self.consumers.forget_removal(id) {
-                self.write(sink);
-            }
+            self.forget_removal(sink, id);
         }
         let state = self.consumers.get_mut(id)?;
         let capped = if settings_only {

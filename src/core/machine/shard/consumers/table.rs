@@ -27,8 +27,8 @@ pub enum ConsumerConflict {
     Removed,
 }
 
-/// Maximum number of removed consumer IDs that a shard remembers, so that a delayed command cannot recreate those
-/// consumers.
+/// Maximum number of removed consumer IDs that a shard remembers, so that neither a delayed command nor a recovery
+/// recreates those consumers.
 const REMOVED_MAX: usize = 16;
 
 fn name_of(consumer: &pb::ConsumerRecord) -> &str {
@@ -74,10 +74,6 @@ impl ConsumerTable {
         let excess = self.removed.len().saturating_sub(REMOVED_MAX);
         self.removed.drain(..excess);
         true
-    }
-
-    pub fn forget_removals(&mut self) {
-        self.removed.clear();
     }
 
     /// Forgets that a consumer was removed. Returns whether its removal was known.
@@ -142,8 +138,18 @@ impl ConsumerTable {
         self.get(first?)
     }
 
+    /// Returns the reason why a stream's first shard must reject `consumer`.
+    pub fn first_shard_conflict(
+        &self,
+        consumer: &pb::ConsumerRecord,
+        retention: RetentionPolicy,
+    ) -> Option<ConsumerConflict> {
+        self.revision_conflict(consumer)
+            .or_else(|| self.conflict_of(consumer, retention))
+    }
+
     /// Returns a conflict unless `consumer` is the current or the next revision.
-    pub fn revision_conflict(&self, consumer: &pb::ConsumerRecord) -> Option<ConsumerConflict> {
+    fn revision_conflict(&self, consumer: &pb::ConsumerRecord) -> Option<ConsumerConflict> {
         let known = self.get(consumer.id).map(ConsumerState::consumer);
         if let Some(known) = known.filter(|known| known.revision + 1 != consumer.revision && *known != consumer) {
             return Some(ConsumerConflict::Revision {
@@ -154,7 +160,7 @@ impl ConsumerTable {
     }
 
     /// Returns the reason why `consumer` cannot exist beside the others in a stream with this retention policy.
-    pub fn conflict_of(&self, consumer: &pb::ConsumerRecord, retention: RetentionPolicy) -> Option<ConsumerConflict> {
+    fn conflict_of(&self, consumer: &pb::ConsumerRecord, retention: RetentionPolicy) -> Option<ConsumerConflict> {
         if let Some(other) = self.same_name(consumer) {
             return Some(ConsumerConflict::Exists(Box::new(other.clone())));
         }

@@ -1,0 +1,117 @@
+//! Determines the changes to consumers that a recovered first shard has lost, from the consumers of all surviving shards.
+//!
+//! Any shard can have missed any change, so a consumer's absence proves nothing. A consumer is dropped only if a shard remembers
+//! its removal, or if it cannot coexist with one that was changed later.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::table::ConsumerTable;
+use crate::machine::consumer::ConsumerState;
+use crate::model::Sequence;
+use crate::wire::internal::v1 as pb;
+use crate::wire::v1::RetentionPolicy;
+
+/// Consumer records by ID.
+type Records = BTreeMap<u64, pb::ConsumerRecord>;
+
+/// The consumers of one or more shards.
+#[derive(Debug, Clone, Default)]
+pub struct ListedConsumers {
+    /// The consumers that serve this cluster's clients.
+    own: Records,
+    /// A mirror's standby consumers, and the originals that its own consumers hide.
+    originals: Records,
+    removed: BTreeSet<u64>,
+}
+
+/// The steps that bring a first shard up to date, in the order in which they must be applied.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct LostChanges {
+    /// The IDs of the own consumers to remove.
+    pub removed: Vec<u64>,
+    /// The IDs of all originals that remain, if any must be removed.
+    pub remaining_originals: Option<Vec<u64>>,
+    /// The own consumers to create or update.
+    pub own: Vec<pb::ConsumerRecord>,
+    /// The originals to import.
+    pub originals: Vec<pb::ConsumerRecord>,
+}
+
+impl ListedConsumers {
+    /// Adds a page of a shard's list.
+    pub fn add(&mut self, page: pb::RelayConsumers) {
+        self.removed.extend(page.removed);
+        for report in page.consumers {
+            keep_latest(&mut self.originals, report.original);
+            let records = if report.standby {
+                &mut self.originals
+            } else {
+                &mut self.own
+            };
+            keep_latest(records, report.consumer);
+        }
+    }
+
+    /// Returns the changes that this first shard has lost and that the `others` prove.
+    pub fn lost_changes(&self, others: Vec<Self>, retention: RetentionPolicy) -> LostChanges {
+        let mut all = self.clone();
+        for other in others {
+            keep_latest(&mut all.own, other.own.into_values());
+            keep_latest(&mut all.originals, other.originals.into_values());
+            all.removed.extend(other.removed);
+        }
+        // A promotion and a later demotion turn a local consumer into an original.
+        all.own.retain(|id, _| !all.originals.contains_key(id));
+        let own = surviving(all.own, &self.own, &all.removed, retention);
+        let originals = surviving(all.originals, &self.originals, &all.removed, retention);
+
+        let is_removed = |id: &u64| !own.contains_key(id) && !originals.contains_key(id);
+        let is_original_removed = self.originals.keys().any(is_removed);
+        LostChanges {
+            removed: self.own.keys().copied().filter(is_removed).collect(),
+            remaining_originals: is_original_removed.then(|| originals.keys().copied().collect()),
+            own: own.into_values().filter(|new| is_lost(new, &self.own)).collect(),
+            originals: originals
+                .into_values()
+                .filter(|new| is_lost(new, &self.originals))
+                .collect(),
+        }
+    }
+}
+
+fn keep_latest(records: &mut Records, others: impl IntoIterator<Item = pb::ConsumerRecord>) {
+    for other in others {
+        if is_lost(&other, records) {
+            records.insert(other.id, other);
+        }
+    }
+}
+
+/// Returns whether `known` has neither `record` nor a later revision of it.
+fn is_lost(record: &pb::ConsumerRecord, known: &Records) -> bool {
+    known.get(&record.id).is_none_or(|own| own.revision < record.revision)
+}
+
+/// Returns the `candidates` that still exist. `first` has the records of the first shard, which never displace each other.
+fn surviving(candidates: Records, first: &Records, removed: &BTreeSet<u64>, retention: RetentionPolicy) -> Records {
+    let mut candidates = Vec::from_iter(candidates.into_values().filter(|record| !removed.contains(&record.id)));
+    candidates.sort_by_key(|record| Reverse(record.created_us.max(record.changed_us)));
+    let (mut known, mut lost) = (ConsumerTable::default(), ConsumerTable::default());
+    let mut kept = Records::new();
+    for record in candidates {
+        let conflicts_in = |table: &ConsumerTable| {
+            let overlaps = retention == RetentionPolicy::WorkQueue && table.first_overlap(&record).is_some();
+            overlaps || table.same_name(&record).is_some()
+        };
+        let was_lost = is_lost(&record, first);
+        if conflicts_in(&lost) || (was_lost && conflicts_in(&known)) {
+            continue;
+        }
+        let table = if was_lost { &mut lost } else { &mut known };
+        table.insert(ConsumerState::new(record.clone(), Sequence::FIRST));
+        kept.insert(record.id, record);
+    }
+    kept
+}

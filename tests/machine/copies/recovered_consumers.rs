@@ -1,0 +1,230 @@
+//! A first shard that is recovered from an earlier state regains the consumers of a shard that has lost nothing, even beside
+//! another outdated shard.
+
+use std::collections::BTreeMap;
+
+use mainstem::machine::shard::ListedConsumers;
+use mainstem_core::wire::internal::v1 as pb;
+use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy};
+use rand::prelude::*;
+
+use crate::support::copies::Copy;
+
+/// The number of removals that a shard remembers.
+const REMEMBERED: usize = 16;
+
+#[derive(Debug, Clone, std::marker::Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Owner {
+    Local,
+    Origin,
+}
+
+/// The revision of each consumer, including the hidden originals.
+type Revisions = BTreeMap<(Owner, u64), u64>;
+
+struct History {
+    rng: StdRng,
+    time_us: u64,
+    /// The first shard of the writer, if the stream is a mirror.
+    origin: Option<Copy>,
+    shards: [Copy; 3],
+    removals: usize,
+}
+
+fn shard(retention: RetentionPolicy, shard_index: u32, follows: bool) -> Copy {
+    Copy::new(pb::ShardConfig {
+        retention: retention.into(),
+        shard_index,
+        follows,
+        consumers_follow: true,
+        ..Default::default()
+    })
+}
+
+/// Returns whether the shard has accepted the record.
+fn set(copy: &mut Copy, record: &pb::ConsumerRecord, is_collected: bool) -> bool {
+    let set = pb::SetConsumer {
+        consumer: Some(record.clone()),
+        undoes_lost_changes: true,
+        is_collected,
+        ..Default::default()
+    };
+    copy.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().is_ok())
+}
+
+fn remove(copy: &mut Copy, id: u64) {
+    copy.apply(|m, v, s| m.apply_remove_consumer(v, s, id).unwrap());
+}
+
+fn page(copy: &Copy) -> pb::RelayConsumers {
+    let reports = copy.statuses().into_iter().map(|status| pb::ConsumerFigures {
+        consumer: Some(status.consumer.clone()),
+        standby: status.standby,
+        original: status.shadowed.as_ref().and_then(|hidden| hidden.record.clone()),
+        ..Default::default()
+    });
+    pb::RelayConsumers {
+        consumers: reports.collect(),
+        removed: copy.machine.removed_consumers().to_vec(),
+        ..Default::default()
+    }
+}
+
+fn list(copy: &Copy) -> ListedConsumers {
+    let mut listed = ListedConsumers::default();
+    listed.add(page(copy));
+    listed
+}
+
+fn records(copy: &Copy) -> Vec<(Owner, pb::ConsumerRecord)> {
+    let mut records = Vec::new();
+    for report in page(copy).consumers {
+        let owner = if report.standby { Owner::Origin } else { Owner::Local };
+        records.push((owner, report.consumer.unwrap()));
+        records.extend(report.original.map(|original| (Owner::Origin, original)));
+    }
+    records
+}
+
+fn revisions(copy: &Copy) -> Revisions {
+    let entry = |(owner, record): (_, pb::ConsumerRecord)| ((owner, record.id), record.revision);
+    records(copy).into_iter().map(entry).collect()
+}
+
+impl History {
+    /// Creates, edits or removes a consumer. Names and filters are few, so that they conflict often.
+    fn change(&mut self) {
+        self.time_us += 1;
+        let is_in_origin = self.origin.is_some() && self.rng.random_bool(0.5);
+        let shards = match &mut self.origin {
+            Some(origin) if is_in_origin => std::slice::from_mut(origin),
+            _ => &mut self.shards[..],
+        };
+        let active = shards[0].statuses().into_iter().filter(|status| !status.standby);
+        let existing = active.choose(&mut self.rng).map(|status| status.consumer.clone());
+        let created = pb::ConsumerRecord {
+            id: self.time_us,
+            revision: 1,
+            created_us: self.time_us,
+            spec: Some(ConsumerSpec {
+                name: format!("c{}", self.rng.random_range(0..4)),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let changed = match (self.rng.random_range(0..4), existing) {
+            (0, Some(record)) => {
+                shards.iter_mut().for_each(|copy| remove(copy, record.id));
+                self.removals += 1;
+                None
+            }
+            (1, Some(record)) => Some(pb::ConsumerRecord {
+                revision: record.revision + 1,
+                filter_revision: record.revision + 1,
+                changed_us: self.time_us,
+                ..record
+            }),
+            _ => Some(created),
+        };
+        if let Some(mut record) = changed {
+            record.spec.as_mut().unwrap().filters = vec![format!("s.{}", self.rng.random_range(0..5))];
+            if set(&mut shards[0], &record, false) {
+                assert!(shards[1..].iter_mut().all(|copy| set(copy, &record, false)));
+            }
+        }
+        if let Some(origin) = &self.origin {
+            self.shards.iter_mut().for_each(|copy| copy.import_consumers_of(origin));
+        }
+    }
+
+    fn run(&mut self, changes_max: usize) {
+        for _ in 0..self.rng.random_range(0..changes_max) {
+            self.change();
+        }
+    }
+}
+
+/// Applies the steps of the collection, as the reconciler does.
+fn collect(first: &mut Copy, others: &[&Copy], retention: RetentionPolicy) {
+    let lost = list(first).lost_changes(others.iter().copied().map(list).collect(), retention);
+    for id in lost.removed {
+        remove(first, id);
+    }
+    if let Some(ids) = lost.remaining_originals {
+        first.import_consumers(pb::ConsumerChanges {
+            existing: Some(pb::ConsumerIds { ids }),
+            ..Default::default()
+        });
+    }
+    for record in &lost.own {
+        assert!(set(first, record, true));
+    }
+    for original in lost.originals {
+        let checkpoint = pb::ConsumerCheckpoint {
+            consumer: Some(original),
+            next: 1,
+            ..Default::default()
+        };
+        first.import_consumers(pb::ConsumerChanges {
+            existing: None,
+            checkpoints: vec![checkpoint],
+            settings_only: true,
+        });
+    }
+}
+
+fn check(seed: u64) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let retentions = [RetentionPolicy::Interest, RetentionPolicy::WorkQueue];
+    let retention = *retentions.choose(&mut rng).unwrap();
+    let follows = rng.random_bool(0.7);
+    let changes_max = *[10, 200].choose(&mut rng).unwrap();
+    let mut history = History {
+        rng,
+        time_us: 0,
+        origin: follows.then(|| shard(retention, 0, false)),
+        shards: [0, 1, 2].map(|index| shard(retention, index, follows)),
+        removals: 0,
+    };
+    history.run(10);
+    let mut outdated = history.shards[2].snapshot();
+    history.run(changes_max);
+    let mut first = history.shards[0].snapshot();
+    history.run(changes_max);
+    if history.rng.random_bool(0.5) {
+        outdated = history.shards[2].snapshot();
+    }
+    history.run(10);
+
+    first.is_checked = true;
+    first.configure(pb::ShardConfig {
+        recovery_mark: 7,
+        ..first.machine.config().clone()
+    });
+    let intact = &history.shards[1];
+    collect(&mut first, &[intact, &outdated], retention);
+    let (found, expected) = (revisions(&first), revisions(intact));
+    if history.removals <= REMEMBERED {
+        assert_eq!(found, expected, "seed {seed}");
+    }
+    // A consumer whose removal is forgotten can return, but it neither displaces another one nor shares its jobs.
+    for (consumer, revision) in &expected {
+        assert_eq!(found.get(consumer), Some(revision), "seed {seed}: {consumer:?}");
+    }
+    let filters = records(&first).into_iter();
+    let mut filters = Vec::from_iter(filters.map(|(owner, record)| (owner, record.spec.unwrap().filters)));
+    filters.sort();
+    let overlaps = filters.windows(2).any(|pair| pair[0] == pair[1]);
+    assert!(
+        retention != RetentionPolicy::WorkQueue || !overlaps,
+        "seed {seed}: {filters:?}"
+    );
+
+    collect(&mut first, &[intact, &outdated], retention);
+    assert_eq!(revisions(&first), found, "seed {seed}: a repetition changes the result");
+}
+
+#[test]
+fn first_shard_regains_creations_edits_and_removals() {
+    crate::support::seeds(150).for_each(check);
+}
