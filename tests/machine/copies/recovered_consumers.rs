@@ -228,3 +228,34 @@ fn check(seed: u64) {
 fn first_shard_regains_creations_edits_and_removals() {
     crate::support::seeds(150).for_each(check);
 }
+
+#[test]
+fn kafka_group_that_a_recovered_mirror_has_missed_gets_an_offset_at_the_promotion() {
+    let mut other = shard(RetentionPolicy::Limits, 1, true);
+    other.configure(pb::ShardConfig {
+        recovery_mark: 7,
+        ..other.machine.config().clone()
+    });
+    other.configure(pb::ShardConfig {
+        follows: false,
+        epoch_mark: 8,
+        awaits_consumers: true,
+        ..other.machine.config().clone()
+    });
+    let mut first = shard(RetentionPolicy::Limits, 0, false);
+    let group = pb::ConsumerRecord {
+        id: 1,
+        revision: 1,
+        spec: Some(ConsumerSpec {
+            kafka_group: "g".into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    assert!(set(&mut first, &group, false));
+    other.reconcile(&first.statuses());
+    assert_eq!(
+        other.statuses()[0].committed.as_ref().map(|offset| offset.next),
+        Some(1)
+    );
+}

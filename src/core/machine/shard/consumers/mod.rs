@@ -363,7 +363,7 @@ impl ShardMachine {
             };
             self.retention.schedule_scan_from(&self.store, first);
         }
-        if self.config.collects_consumers() || self.config.skipped_min > 0 {
+        if self.config.recovery_mark != 0 {
             self.commit_lost_offsets(sink);
         }
         self.set_awaits_consumers(false);
