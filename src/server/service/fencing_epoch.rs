@@ -32,9 +32,8 @@ pub(crate) fn of(stream: &StreamView) -> u64 {
     }
     // A counter in the backup would not do, because one backup can be restored more than once.
     let created_ms = fencing::marked_time_ms(stream.id).unwrap_or(0);
-    epoch += created_ms
-        .max(stream.fenced_from_us / 1_000)
-        .saturating_sub(TIME_ORIGIN_MS);
     let writer = stream.copy.as_ref().and_then(|copy| copy.epoch).unwrap_or_default();
+    let fenced_ms = stream.fenced_from_us.max(writer.fenced_from_us) / 1_000;
+    epoch += created_ms.max(fenced_ms).saturating_sub(TIME_ORIGIN_MS);
     epoch.saturating_add(writer.last_forced.saturating_mul(WRITER_EPOCH_STEP))
 }

@@ -61,6 +61,7 @@ def test_three_nodes_continue_from_one_that_lags(start, tmp_path):
         client.create_stream("orders", replicas=3, max_age="7d")
         client.create_stream("idle", replicas=3)
         client.create_consumer("orders", "billing")
+        client.create_bucket("recreated", replicas=3)
         keys = client.create_bucket("keys", replicas=3)
         keys.put("colour", "red")
         for name in ("a", "b"):
@@ -82,6 +83,9 @@ def test_three_nodes_continue_from_one_that_lags(start, tmp_path):
             lost_token = lock.token
         with client.create_bucket("forgotten", replicas=3).lock("job") as lock:
             forgotten_token = lock.token
+        run(n2, "stream rm KV_recreated --now --yes")
+        with client.create_bucket("recreated", replicas=3).lock("job") as lock:
+            recreated_token = lock.token
     n2.kill()
     n3.kill()
     n1.start()
@@ -119,6 +123,8 @@ def test_three_nodes_continue_from_one_that_lags(start, tmp_path):
             assert lock.token > lost_token
         with client.create_bucket("forgotten").lock("job") as lock:
             assert lock.token > forgotten_token
+        with client.bucket("recreated").lock("job") as lock:
+            assert lock.token > recreated_token
 
     # These Kafka clients have read the lost messages.
     consumer = Consumer({"bootstrap.servers": n1.kafka, "group.id": "g", "auto.offset.reset": "error"})

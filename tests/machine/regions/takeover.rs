@@ -11,7 +11,7 @@ fn granted(number: u64, mark: u64) -> Option<WriterEpoch> {
         number,
         granted: true,
         mark,
-        last_forced: 0,
+        ..WriterEpoch::default()
     })
 }
 
@@ -95,6 +95,7 @@ fn promotion_request_waits_only_while_grant_is_possible() {
                 granted: false,
                 mark: 1,
                 last_forced: 2,
+                ..WriterEpoch::default()
             }))
         ),
         None

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::kv::BucketName;
 
 use super::commit::{Applied, Commit};
 use super::group_table::GroupTable;
 use super::node_table::NodeTable;
-use super::{MetaMachine, accepts_publishes};
+use super::{MetaMachine, accepts_publishes, spec_of};
 use crate::machine::port::ShardSink;
 use crate::wire::internal::v1::{self as pb, CopyRole, ReplicaRole};
 
@@ -50,6 +51,9 @@ impl MetaMachine {
                 recovered.insert(choice.group_id);
             }
         }
+        // A rescue can lose the recreation of a bucket, whose tokens derive from the time. Tokens that also do would outrank
+        // those of a mirror that was promoted earlier, so they need a cluster without gateways.
+        let raises_tokens = !cluster.skipped.is_empty() && cluster.remotes.is_empty();
         let edited = BTreeSet::from_iter(&recover.edited_streams);
         for known in Vec::from_iter(self.streams.iter().cloned()) {
             let mut stream = pb::StreamRecord::clone(&known);
@@ -59,6 +63,9 @@ impl MetaMachine {
             }
             if stream.shards.iter().any(|place| recovered.contains(&place.group_id)) {
                 mark_recovered(&mut stream, &recovered, recover.mark);
+                if raises_tokens {
+                    raise_fencing_tokens(&mut stream, recover.mark, time_us);
+                }
                 if stream.uses_tier() {
                     // The store may have objects that only the lost replicas listed.
                     cluster.rescued_us = time_us;
@@ -144,6 +151,16 @@ fn begin_epoch(stream: &mut pb::StreamRecord, mark: u64) {
         granted: false,
         mark,
         last_forced: number,
+        ..copy.epoch.unwrap_or_default()
     });
     stream.copy_revision = stream.revision;
+}
+
+/// Makes a bucket's tokens continue from `time_us`, if it has begun the epoch `mark`.
+fn raise_fencing_tokens(stream: &mut pb::StreamRecord, mark: u64, time_us: u64) {
+    let is_bucket = BucketName::with_history(spec_of(stream)).is_some();
+    let epoch = stream.copy.as_mut().and_then(|copy| copy.epoch.as_mut());
+    if let Some(epoch) = epoch.filter(|epoch| is_bucket && epoch.mark == mark) {
+        epoch.fenced_from_us = epoch.fenced_from_us.max(time_us);
+    }
 }

@@ -33,6 +33,7 @@ const FIRST_EPOCH: WriterEpoch = WriterEpoch {
     granted: false,
     mark: 0,
     last_forced: 0,
+    fenced_from_us: 0,
 };
 
 /// The reason why this cluster's role for a stream, such as writer or mirror, does not allow an operation.
@@ -98,9 +99,12 @@ pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
 
 /// Clears the fields that some nodes cannot store at this feature level.
 pub(crate) fn at_level(mut copy: StreamCopy, level: u32) -> StreamCopy {
-    if !Feature::FencingEpoch.is_active(level) {
-        for epoch in copy.epoch.iter_mut().chain(&mut copy.granted) {
+    for epoch in copy.epoch.iter_mut().chain(&mut copy.granted) {
+        if !Feature::FencingEpoch.is_active(level) {
             epoch.last_forced = 0;
+        }
+        if !Feature::Recovery.is_active(level) {
+            epoch.fenced_from_us = 0;
         }
     }
     copy
@@ -206,9 +210,9 @@ pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, Fai
             Ok(Some(StreamCopy {
                 cluster: cluster.to_owned(),
                 epoch: Some(WriterEpoch {
-                    number: epoch_of(own.epoch).number,
-                    last_forced: epoch_of(own.epoch).last_forced,
-                    ..FIRST_EPOCH
+                    granted: FIRST_EPOCH.granted,
+                    mark: FIRST_EPOCH.mark,
+                    ..epoch_of(own.epoch)
                 }),
                 ..own.clone()
             }))
@@ -230,6 +234,7 @@ pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, Failov
                 last_forced: epoch_of(own.epoch).number + 2,
                 granted: false,
                 mark,
+                ..epoch_of(own.epoch)
             }),
             hand_over: 0,
             ..own.clone()
@@ -356,7 +361,7 @@ pub fn grant(own: &StreamCopy) -> (StreamCopy, WriterEpoch) {
         number: epoch_of(own.epoch).number + 1,
         granted: true,
         mark: own.hand_over,
-        last_forced: epoch_of(own.epoch).last_forced,
+        ..epoch_of(own.epoch)
     };
     let copy = StreamCopy {
         role: CopyRole::Mirror.into(),
