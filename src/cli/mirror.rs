@@ -563,8 +563,11 @@ impl MirrorArgs {
                 ignore_standby,
                 format,
             } => {
-                if force {
-                    let mirror = find_mirror(&client, &stream).await?;
+                // The server rejects the promotion of a writer.
+                if force
+                    && let mirror = find_mirror(&client, &stream).await?
+                    && mirror.role() != MirrorRole::Writer
+                {
                     output::status(forced_promotion_warning(&mirror));
                     if client
                         .get_stream(&stream)

@@ -177,3 +177,19 @@ def test_a_recovered_standby_keeps_the_consumers_that_its_first_shard_has_missed
     us.run("region failover --from eu --force --yes")
     after = backlogs()
     assert after and all(after[index] == before[index] for index in intact), (before, after)
+
+
+def test_a_promotion_names_the_shard_that_has_not_applied_it(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us", nodes=3)
+    eu.run("stream create s --shards 3 --dedicated")
+    us.run("mirror create s --from eu --replicas 1")
+    us.wait_for_mirror("s")
+    us.nodes.pop().kill()
+    deployment.lose(eu)
+    command = [program(), "-s", us.nodes[0].address, "mirror", "promote", "s", "--force", "--yes"]
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as promotion:
+        eventually(lambda: "written here" in us.run("mirror status s", succeeds=None))
+        promotion.kill()
+    output = us.run("mirror promote s --force --yes", succeeds=False)
+    assert "has not applied that yet" in output
+    assert "will not be contacted" not in output

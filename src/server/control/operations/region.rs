@@ -335,7 +335,9 @@ fn describe_copy(
         State::Pending
     } else if role == pb::CopyRole::Writer && local.is_copy_settled() {
         State::WrittenHere
-    } else if matches!(role, pb::CopyRole::Writer | pb::CopyRole::HandingOver) {
+    } else if let Some(reason) = local.unapplied_promotion() {
+        return (State::Switching, reason);
+    } else if role == pb::CopyRole::HandingOver {
         State::Switching
     } else if copy.cluster != cluster {
         let reason = if copy.cluster.is_empty() {

@@ -268,6 +268,18 @@ impl StreamView {
         self.shards.iter().all(|place| place.updated >= self.copy_revision)
     }
 
+    /// Explains why a committed promotion is not in force yet, if that is so.
+    pub fn unapplied_promotion(&self) -> Option<String> {
+        if self.copy.as_ref()?.role() != pb::CopyRole::Writer {
+            return None;
+        }
+        let behind = self.shards.iter().find(|place| place.updated < self.copy_revision)?;
+        Some(format!(
+            "this cluster is the writer, but shard {} has not applied that yet; `mainstem cluster report --problems` shows why",
+            behind.index
+        ))
+    }
+
     /// Returns true if the stream is being restored from a backup, and so may be incomplete.
     pub fn is_restoring(&self) -> bool {
         self.copy.as_ref().is_some_and(|copy| copy.restoring)

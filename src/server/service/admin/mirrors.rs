@@ -251,6 +251,9 @@ impl MirrorHandler {
         context.require_manage(&stream, &[])?;
         let token = rand::random_range(1..=u64::MAX);
         let cannot = |why: &dyn Display| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
+        if let Some(why) = stream.unapplied_promotion() {
+            return Err(cannot(&why));
+        }
         let standby = &stream.spec.standby;
         if request.force
             && !request.ignore_standby
@@ -428,9 +431,13 @@ impl MirrorHandler {
         };
         let timeout = tokio::time::timeout(PROMOTION_TIMEOUT, wait).await;
         timeout.unwrap_or_else(|_| {
+            let unapplied = view.stream_by_id(stream.id).and_then(|now| now.unapplied_promotion());
+            let advice = unapplied.as_deref().unwrap_or(
+                "it continues in the background, and `mainstem mirror status` shows its progress. If the other cluster is \
+                 lost, use --force",
+            );
             let message = format!(
-                "the promotion did not take effect within {} s; it continues in the background, and `mainstem mirror \
-                 status` shows its progress. If the other cluster is lost, use --force",
+                "the promotion did not take effect within {} s; {advice}",
                 PROMOTION_TIMEOUT.as_secs()
             );
             Err(ServiceError::new(reason::NOT_SETTLED, message))
