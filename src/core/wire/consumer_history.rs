@@ -92,6 +92,11 @@ impl ConsumerRecord {
         }
     }
 
+    /// Returns when the consumer was created or last changed.
+    pub fn last_change_us(&self) -> u64 {
+        self.created_us.max(self.changed_us)
+    }
+
     /// Lists the edit that creates the next revision. Call this before changing the record.
     pub fn list_edit(&mut self, token: u64) {
         self.edits.push(ConsumerEdit {

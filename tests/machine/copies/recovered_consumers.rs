@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mainstem::machine::shard::ListedConsumers;
 use mainstem_core::wire::internal::v1 as pb;
-use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy};
+use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy, StartPosition, start_position};
 use rand::prelude::*;
 
 use crate::support::copies::Copy;
@@ -258,4 +258,50 @@ fn kafka_group_that_a_recovered_mirror_has_missed_gets_an_offset_at_the_promotio
         other.statuses()[0].committed.as_ref().map(|offset| offset.next),
         Some(1)
     );
+}
+
+#[test]
+fn local_consumer_that_a_planned_promotion_has_kept_survives_a_shard_that_missed_the_promotion() {
+    for is_original_removed in [false, true] {
+        let retention = RetentionPolicy::Interest;
+        let record = |id, start| pb::ConsumerRecord {
+            id,
+            revision: 1,
+            created_us: id,
+            spec: Some(ConsumerSpec {
+                name: "c".into(),
+                start,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let new = StartPosition {
+            at: Some(start_position::At::New(Default::default())),
+        };
+        let mut origin = shard(retention, 0, false);
+        assert!(set(&mut origin, &record(2, None), false));
+        let [mut first, mut intact] = [0, 1].map(|index| shard(retention, index, true));
+        for copy in [&mut first, &mut intact] {
+            assert!(set(copy, &record(1, Some(new.clone())), false));
+            copy.import_consumers_of(&origin);
+        }
+        if is_original_removed {
+            remove(&mut origin, 2);
+            intact.import_consumers_of(&origin);
+        }
+        intact.configure(pb::ShardConfig {
+            follows: false,
+            epoch_mark: 6,
+            ..intact.machine.config().clone()
+        });
+        first.configure(pb::ShardConfig {
+            follows: false,
+            epoch_mark: 7,
+            recovery_mark: 7,
+            awaits_consumers: true,
+            ..first.machine.config().clone()
+        });
+        collect(&mut first, &[&intact], retention);
+        assert_eq!(first.consumer_ids(), [1], "removed: {is_original_removed}");
+    }
 }

@@ -51,6 +51,14 @@ impl ConsumerState {
         Some(original)
     }
 
+    /// Makes this consumer count as changed after its original, so that it also prevails in a later recovery.
+    pub fn outrank_original(&mut self) {
+        if let Some(original) = self.shadowed().and_then(|hidden| hidden.record.as_ref()) {
+            let later_us = original.last_change_us().saturating_add(1);
+            self.consumer.changed_us = self.consumer.changed_us.max(later_us);
+        }
+    }
+
     /// Adopts the offset of the origin's group with the same ID if it is lower, so that the members of neither group skip a
     /// message. Returns whether it did.
     pub fn merge_hidden_offset(&mut self, retained: Range<Sequence>) -> bool {

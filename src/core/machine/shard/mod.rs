@@ -327,7 +327,7 @@ impl ShardMachine {
         let new_epoch = (Feature::PromotionCleanup.is_active(level) && epoch != old_epoch).then_some(epoch);
         let is_promoted = did_follow && !self.config.follows;
         if is_promoted && Feature::CompleteCopies.is_active(level) {
-            self.resolve_conflicts(sink);
+            self.resolve_conflicts(sink, is_new_recovery);
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
         if is_new_recovery {

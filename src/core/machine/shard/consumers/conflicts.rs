@@ -78,9 +78,11 @@ impl ConsumerTable {
 
 impl ShardMachine {
     /// Removes the local consumers that must yield to those of the origin at a promotion, and merges Kafka groups.
-    pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink) {
-        let hiding = self.consumers.values().filter(|state| state.shadowed().is_some());
-        for id in Vec::from_iter(hiding.map(|state| state.consumer().id)) {
+    ///
+    /// A shard that `is_recovered` with the promotion may decide from outdated consumers. It records no outcome, so that the
+    /// decisions of the other shards prevail when the first shard collects them.
+    pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink, is_recovered: bool) {
+        for id in self.hiding_consumers() {
             let retained = self.store.floor()..self.store.tail();
             if self
                 .consumers
@@ -94,14 +96,31 @@ impl ShardMachine {
         loop {
             let ids = self.consumers.yielding(self.config.retention(), is_forced);
             if ids.is_empty() {
-                return;
+                break;
             }
             for id in ids {
                 let original = self.original_behind(id);
-                self.drop_consumer(sink, id);
+                if is_recovered {
+                    self.drop_state(sink, id);
+                } else {
+                    self.drop_consumer(sink, id);
+                }
                 self.restore_original(sink, original);
             }
         }
+        if !is_recovered {
+            for id in self.hiding_consumers() {
+                if let Some(state) = self.consumers.get_mut(id) {
+                    state.outrank_original();
+                }
+                self.write_consumer(sink, id);
+            }
+        }
+    }
+
+    fn hiding_consumers(&self) -> Vec<u64> {
+        let hiding = self.consumers().filter(|(_, state)| state.shadowed().is_some());
+        hiding.map(|(id, _)| id).collect()
     }
 
     /// Returns the original that the consumer `local` hides.

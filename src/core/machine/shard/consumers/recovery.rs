@@ -82,8 +82,9 @@ impl ListedConsumers {
 }
 
 fn keep_latest(records: &mut Records, others: impl IntoIterator<Item = pb::ConsumerRecord>) {
+    let age = |record: &pb::ConsumerRecord| (record.revision, record.changed_us);
     for other in others {
-        if is_lost(&other, records) {
+        if records.get(&other.id).is_none_or(|own| age(own) < age(&other)) {
             records.insert(other.id, other);
         }
     }
@@ -97,7 +98,7 @@ fn is_lost(record: &pb::ConsumerRecord, known: &Records) -> bool {
 /// Returns the `candidates` that still exist. `first` has the records of the first shard, which never displace each other.
 fn surviving(candidates: Records, first: &Records, removed: &BTreeSet<u64>, retention: RetentionPolicy) -> Records {
     let mut candidates = Vec::from_iter(candidates.into_values().filter(|record| !removed.contains(&record.id)));
-    candidates.sort_by_key(|record| Reverse(record.created_us.max(record.changed_us)));
+    candidates.sort_by_key(|record| Reverse(record.last_change_us()));
     let (mut known, mut lost) = (ConsumerTable::default(), ConsumerTable::default());
     let mut kept = Records::new();
     for record in candidates {
