@@ -13,8 +13,6 @@ use crate::wire::fencing;
 
 /// The start of 2025. Tokens fit in 63 bits for 69 years from then.
 const TIME_ORIGIN_MS: u64 = 1_735_689_600_000;
-/// A forced promotion raises the writer epoch by at least 2, which leaves room for 2^31 lost revisions.
-const WRITER_EPOCH_STEP: u64 = 256;
 
 /// Marks a new ID as that of a restored stream.
 pub(crate) fn mark_restored(id: StreamId, feature_level: u32) -> StreamId {
@@ -35,5 +33,5 @@ pub(crate) fn of(stream: &StreamView) -> u64 {
     let writer = stream.copy.as_ref().and_then(|copy| copy.epoch).unwrap_or_default();
     let fenced_ms = stream.fenced_from_us.max(writer.fenced_from_us) / 1_000;
     epoch += created_ms.max(fenced_ms).saturating_sub(TIME_ORIGIN_MS);
-    epoch.saturating_add(writer.last_forced.saturating_mul(WRITER_EPOCH_STEP))
+    epoch.saturating_add(writer.takeover_rank())
 }

@@ -4,6 +4,7 @@ mod directory;
 mod membership;
 mod node_removal;
 mod pools;
+mod recovery;
 mod republish;
 mod rescue;
 mod reuse;

@@ -54,6 +54,8 @@ impl MetaMachine {
         // A rescue can lose the recreation of a bucket, whose tokens derive from the time. Tokens that also do would outrank
         // those of a mirror that was promoted earlier, so they need a cluster without gateways.
         let raises_tokens = !cluster.skipped.is_empty() && cluster.remotes.is_empty();
+        let places = self.streams.iter().flat_map(|stream| &stream.shards);
+        let mark = places.fold(time_us, |mark, place| mark.max(place.recovery_mark + 1));
         let edited = BTreeSet::from_iter(&recover.edited_streams);
         for known in Vec::from_iter(self.streams.iter().cloned()) {
             let mut stream = pb::StreamRecord::clone(&known);
@@ -62,9 +64,9 @@ impl MetaMachine {
                 stream.rescued_revision = 0;
             }
             if stream.shards.iter().any(|place| recovered.contains(&place.group_id)) {
-                mark_recovered(&mut stream, &recovered, recover.mark);
+                mark_recovered(&mut stream, &recovered, mark);
                 if raises_tokens {
-                    raise_fencing_tokens(&mut stream, recover.mark, time_us);
+                    raise_fencing_tokens(&mut stream, mark, time_us);
                 }
                 if stream.uses_tier() {
                     // The store may have objects that only the lost replicas listed.
@@ -131,27 +133,35 @@ fn mark_recovered(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark
         return;
     }
     stream.revision = stream.next_revision();
+    let role = stream.copy.as_ref().map_or(CopyRole::Writer, pb::StreamCopy::role);
+    if matches!(role, CopyRole::Writer | CopyRole::HandingOver) {
+        begin_epoch(stream, mark);
+    }
     for place in &mut stream.shards {
         if recovered.contains(&place.group_id) {
             place.recovery_mark = mark;
         }
     }
-    let role = stream.copy.as_ref().map_or(CopyRole::Writer, pb::StreamCopy::role);
-    if matches!(role, CopyRole::Writer | CopyRole::HandingOver) {
-        begin_epoch(stream, mark);
-    }
 }
 
+/// Begins an epoch that every promotion of another cluster outranks: a planned one is granted, and a forced one adds 2 to the
+/// number. Consecutive recoveries therefore share a number, and their rising marks order them.
 fn begin_epoch(stream: &mut pb::StreamRecord, mark: u64) {
     let copy = stream.copy.get_or_insert_default();
-    // Every promotion of another cluster outranks this epoch: a planned one is granted, and a forced one adds 2.
-    let number = copy.epoch.map_or(1, |epoch| epoch.number) + 1;
+    let last = copy.epoch.unwrap_or_default();
+    let is_from_recovery = last.mark != 0 && stream.shards.iter().any(|place| place.recovery_mark == last.mark);
+    let (number, repeats) = if is_from_recovery && last.can_repeat() {
+        (last.number, last.repeats + 1)
+    } else {
+        (last.number.max(1) + 1, 0)
+    };
     copy.epoch = Some(pb::WriterEpoch {
         number,
         granted: false,
         mark,
         last_forced: number,
-        ..copy.epoch.unwrap_or_default()
+        repeats,
+        ..last
     });
     stream.copy_revision = stream.revision;
 }

@@ -61,7 +61,7 @@ impl Confirmations {
         let has_missed_forced = self
             .check
             .zip(epoch)
-            .is_some_and(|(check, epoch)| check.last_forced != epoch.last_forced);
+            .is_some_and(|(check, epoch)| check.takeover_rank != epoch.takeover_rank());
         if !Feature::CompleteCopies.is_active(level) {
             CopyCompleteness::Unspecified
         } else if self.check.is_some_and(|check| {

@@ -34,6 +34,7 @@ const FIRST_EPOCH: WriterEpoch = WriterEpoch {
     mark: 0,
     last_forced: 0,
     fenced_from_us: 0,
+    repeats: 0,
 };
 
 /// The reason why this cluster's role for a stream, such as writer or mirror, does not allow an operation.
@@ -105,6 +106,7 @@ pub(crate) fn at_level(mut copy: StreamCopy, level: u32) -> StreamCopy {
         }
         if !Feature::Recovery.is_active(level) {
             epoch.fenced_from_us = 0;
+            epoch.repeats = 0;
         }
     }
     copy
@@ -232,6 +234,7 @@ pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, Failov
                 // received the grant yet.
                 number: epoch_of(own.epoch).number + 2,
                 last_forced: epoch_of(own.epoch).number + 2,
+                repeats: 0,
                 granted: false,
                 mark,
                 ..epoch_of(own.epoch)

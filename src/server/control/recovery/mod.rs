@@ -169,8 +169,7 @@ impl Control {
                 catalog_voter: 0,
             };
             self.commit(Op::RemoveLostNodes(removal), origin).await?;
-        } else if let Some(mut command) = command {
-            command.mark = rand::random::<u64>().max(1);
+        } else if let Some(command) = command {
             self.commit(Op::RecoverGroups(command), origin).await?;
         }
         Ok(response)

@@ -190,7 +190,7 @@ impl Repair<'_> {
             tail: 0,
             check: Some(pb::CopyCheck {
                 epoch_mark: origin.epoch.unwrap_or_default().mark,
-                last_forced: origin.epoch.unwrap_or_default().last_forced,
+                takeover_rank: origin.epoch.unwrap_or_default().takeover_rank(),
                 verdict: verdict.into(),
             }),
         });
