@@ -93,6 +93,22 @@ def test_a_revocation_that_the_survivor_missed_stays_in_force(deployment, tmp_pa
     eventually(lambda: status(eu) == status(us) == 401)
 
 
+def test_a_promoted_mirror_has_the_higher_tokens_even_if_the_survivor_missed_its_gateway(deployment):
+    eu = deployment.add("eu", nodes=3)
+    eu.client.create_bucket("locks", replicas=3)
+    cli(eu.nodes[0].address, "sub", "KV_locks", "--no-learn")
+    with missed_by_survivor(eu):
+        us = deployment.add("us")
+        us.protect(eu)
+        us.wait_for_mirror("KV_locks")
+    eu.run("cluster recover --lost eu2,eu3 --yes")
+    with eu.client.bucket("locks").lock("job") as lock:
+        recovered = lock.token
+    us.run("mirror promote KV_locks --force --yes")
+    with us.client.bucket("locks").lock("other") as lock:
+        assert lock.token > recovered
+
+
 def test_a_missed_failback_names_the_command_that_restores_a_writer(deployment):
     eu, us = deployment.add("eu", nodes=3), deployment.add("us")
     us.protect(eu)

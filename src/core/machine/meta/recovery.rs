@@ -52,8 +52,10 @@ impl MetaMachine {
             }
         }
         // A rescue can lose the recreation of a bucket, whose tokens derive from the time. Tokens that also do would outrank
-        // those of a mirror that was promoted earlier, so they need a cluster without gateways.
-        let raises_tokens = !cluster.skipped.is_empty() && cluster.remotes.is_empty();
+        // those of a promoted mirror. The catalog may have lost a gateway too, but no mirror exists without a listener.
+        let has_gateways =
+            !cluster.remotes.is_empty() || self.nodes.iter().any(|node| !node.gateway_address.is_empty());
+        let raises_tokens = !cluster.skipped.is_empty() && !has_gateways;
         let places = self.streams.iter().flat_map(|stream| &stream.shards);
         let mark = places.fold(time_us, |mark, place| mark.max(place.recovery_mark + 1));
         let edited = BTreeSet::from_iter(&recover.edited_streams);
