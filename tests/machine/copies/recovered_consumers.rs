@@ -230,34 +230,28 @@ fn first_shard_regains_creations_edits_and_removals() {
 }
 
 #[test]
-fn kafka_group_that_a_recovered_mirror_has_missed_gets_an_offset_at_the_promotion() {
+fn recovered_shard_gives_an_offset_to_the_kafka_groups_that_it_has_missed() {
     let mut other = shard(RetentionPolicy::Limits, 1, true);
     other.configure(pb::ShardConfig {
         recovery_mark: 7,
         ..other.machine.config().clone()
     });
-    other.configure(pb::ShardConfig {
-        follows: false,
-        epoch_mark: 8,
-        awaits_consumers: true,
-        ..other.machine.config().clone()
-    });
-    let mut first = shard(RetentionPolicy::Limits, 0, false);
-    let group = pb::ConsumerRecord {
-        id: 1,
-        revision: 1,
-        spec: Some(ConsumerSpec {
-            kafka_group: "g".into(),
+    for (created_us, expected) in [(6, Some(1)), (8, None)] {
+        let group = pb::ConsumerRecord {
+            id: created_us,
+            revision: 1,
+            created_us,
+            spec: Some(ConsumerSpec {
+                name: format!("g{created_us}"),
+                kafka_group: format!("g{created_us}"),
+                ..Default::default()
+            }),
             ..Default::default()
-        }),
-        ..Default::default()
-    };
-    assert!(set(&mut first, &group, false));
-    other.reconcile(&first.statuses());
-    assert_eq!(
-        other.statuses()[0].committed.as_ref().map(|offset| offset.next),
-        Some(1)
-    );
+        };
+        assert!(set(&mut other, &group, false));
+        let committed = other.machine.consumer(group.id).unwrap().status().committed;
+        assert_eq!(committed.map(|offset| offset.next), expected);
+    }
 }
 
 #[test]

@@ -124,13 +124,12 @@ impl GroupOffsets<'_> {
                 .as_ref()
                 .is_some_and(|record| record.id == self.record.id)
         });
+        let is_known = found.is_some();
         if let Some(committed) = found.and_then(|found| found.committed) {
             return Ok(Some(committed));
         }
-        // A recovery may have lost the group's first commit in this shard.
-        let mark = access.place.recovery_mark;
-        let is_recovered = mark != 0 && self.handler.directory.current_epoch(&self.stream) == Some(mark);
-        if is_recovered && self.record.starts_in_epoch != Some(mark) {
+        // A recovery has lost the group in this shard, which stores this offset when it receives the group again.
+        if !is_known && self.record.created_us < access.place.recovery_mark {
             let replicas = self.handler.broker.replicas();
             let access = replicas.ready(&access, Consistency::Linearizable).await?;
             return Ok(Some(pb::CommittedOffset {

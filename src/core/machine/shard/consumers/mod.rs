@@ -196,6 +196,10 @@ impl ShardMachine {
                 let mut state = ConsumerState::new(consumer, begin);
                 state.add_earlier(set, self.store.floor());
                 state.set_shadowed(hidden);
+                // See `commit_lost_offsets`.
+                if state.consumer().created_us < self.config.recovery_mark {
+                    state.commit_if_missing(self.store.floor());
+                }
                 self.consumers.insert(state);
             }
         }
@@ -363,7 +367,7 @@ impl ShardMachine {
             };
             self.retention.schedule_scan_from(&self.store, first);
         }
-        if self.config.recovery_mark != 0 {
+        if self.config.collects_consumers() {
             self.commit_lost_offsets(sink);
         }
         self.set_awaits_consumers(false);
