@@ -25,6 +25,16 @@ def missed_by_survivor(region):
     region.start()
 
 
+def backlogs(region, consumer):
+    """Returns the backlog in each shard of the stream `s`, or None where the consumer is missing."""
+    info = region.run(f"consumer info s {consumer} --json --cluster {region.name}", succeeds=None)
+    return [shard["backlog"] for shard in json.loads(info)["shards"]] if info.startswith("{") else []
+
+
+def backlog(region, consumer):
+    return sum(filter(None, backlogs(region, consumer)))
+
+
 @pytest.fixture
 def outage(deployment):
     """Two of three nodes of `eu` are lost. The survivor has missed a message that the mirror in `us` has."""
@@ -138,17 +148,13 @@ def test_a_recovered_mirror_keeps_the_changes_to_local_consumers_that_its_first_
     eventually(lambda: "late" in us.run("consumer ls s --cluster us"))
     cli(nodes[survivor].address, "sub", "s", "--no-learn")
 
-    def backlogs(name):
-        info = us.run(f"consumer info s {name} --json --cluster us", succeeds=None)
-        return [shard["backlog"] for shard in json.loads(info)["shards"]] if info.startswith("{") else []
-
     nodes[survivor].stop()
     us.nodes = [node for name, node in nodes.items() if name != survivor]
     us.run("consumer reset s rewound --from beginning --yes --cluster us")
     us.run("consumer rm s replaced --yes --cluster us")
     eu.client.create_consumer("s", "replaced")
     eu.client.delete_consumer("s", "late")
-    eventually(lambda: not backlogs("late") and sum(backlogs("replaced")) == len(acks))
+    eventually(lambda: not backlogs(us, "late") and backlog(us, "replaced") == len(acks))
     us.run("consumer create s late --cluster us")
     us.run("consume s late --ack --count 40 --cluster us")
     for name in lost:
@@ -157,8 +163,8 @@ def test_a_recovered_mirror_keeps_the_changes_to_local_consumers_that_its_first_
     us.nodes = [node for name, node in nodes.items() if name not in lost]
     us.run(f"cluster recover --lost {','.join(lost)} --yes")
 
-    eventually(lambda: sum(backlogs("rewound")) == sum(backlogs("replaced")) == len(acks))
-    assert [backlogs("late")[index] for index in intact] == [0] * len(intact)
+    eventually(lambda: backlog(us, "rewound") == backlog(us, "replaced") == len(acks))
+    assert [backlogs(us, "late")[index] for index in intact] == [0] * len(intact)
 
 
 def test_a_recovered_standby_keeps_the_consumers_that_its_first_shard_has_missed(deployment):
@@ -177,21 +183,17 @@ def test_a_recovered_standby_keeps_the_consumers_that_its_first_shard_has_missed
     eu.client.create_consumer("s", "late")
     acks = eu.client.publish_many("s", [Message("s", str(key), key=str(key)) for key in range(40)])
 
-    def backlogs():
-        info = us.run("consumer info s late --json --cluster us", succeeds=None)
-        return [shard["backlog"] for shard in json.loads(info)["shards"]] if info.startswith("{") else []
-
-    eventually(lambda: sum(backlogs()) == len(acks))
-    before = backlogs()
+    eventually(lambda: backlog(us, "late") == len(acks))
+    before = backlogs(us, "late")
     deployment.lose(eu)
     for name in lost:
         nodes[name].kill()
     nodes[survivor].start()
     us.nodes = [node for name, node in nodes.items() if name not in lost]
     us.run(f"cluster recover --lost {','.join(lost)} --yes")
-    assert backlogs(), "the recovery itself must restore the consumer"
+    assert backlogs(us, "late"), "the recovery itself must restore the consumer"
     us.run("region failover --from eu --force --yes")
-    after = backlogs()
+    after = backlogs(us, "late")
     assert after and all(after[index] == before[index] for index in intact), (before, after)
 
 
