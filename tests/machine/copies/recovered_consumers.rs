@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 
 use mainstem::machine::shard::ListedConsumers;
+use mainstem::model::batch::Codec;
 use mainstem_core::wire::internal::v1 as pb;
 use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy, StartPosition, start_position};
 use rand::prelude::*;
 
 use crate::support::copies::Copy;
+use crate::support::{Record, encode};
 
 /// The number of removals that a shard remembers.
 const REMEMBERED: usize = 16;
@@ -39,6 +41,26 @@ fn shard(retention: RetentionPolicy, shard_index: u32, follows: bool) -> Copy {
         consumers_follow: true,
         ..Default::default()
     })
+}
+
+#[derive(PartialEq)]
+enum Promotion {
+    Planned,
+    /// The shard applies it with a recovery.
+    Missed,
+}
+
+fn promote(copy: &mut Copy, epoch_mark: u64, promotion: Promotion) {
+    let mut config = pb::ShardConfig {
+        follows: false,
+        epoch_mark,
+        awaits_consumers: promotion != Promotion::Planned,
+        ..copy.machine.config().clone()
+    };
+    if promotion == Promotion::Missed {
+        config.recovery_mark = epoch_mark;
+    }
+    copy.configure(config);
 }
 
 /// Returns whether the shard has accepted the record.
@@ -283,19 +305,30 @@ fn local_consumer_that_a_planned_promotion_has_kept_survives_a_shard_that_missed
             remove(&mut origin, 2);
             intact.import_consumers_of(&origin);
         }
-        intact.configure(pb::ShardConfig {
-            follows: false,
-            epoch_mark: 6,
-            ..intact.machine.config().clone()
-        });
-        first.configure(pb::ShardConfig {
-            follows: false,
-            epoch_mark: 7,
-            recovery_mark: 7,
-            awaits_consumers: true,
-            ..first.machine.config().clone()
-        });
+        promote(&mut intact, 6, Promotion::Planned);
+        promote(&mut first, 7, Promotion::Missed);
         collect(&mut first, &[&intact], retention);
         assert_eq!(first.consumer_ids(), [1], "removed: {is_original_removed}");
     }
+}
+
+#[test]
+fn recovered_shard_of_a_mirror_keeps_messages_for_lost_consumers_after_a_planned_promotion() {
+    let mut other = shard(RetentionPolicy::Interest, 1, true);
+    other.configure(pb::ShardConfig {
+        recovery_mark: 7,
+        ..other.machine.config().clone()
+    });
+    promote(&mut other, 8, Promotion::Planned);
+    let record = Record {
+        subject: "s".into(),
+        id: None,
+        payload: 1,
+    };
+    let item = pb::PublishItem {
+        batch: encode(&[record], Codec::None),
+        ..Default::default()
+    };
+    other.publish(10, vec![item]);
+    assert_eq!(other.machine.messages(), 1);
 }

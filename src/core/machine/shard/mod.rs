@@ -333,8 +333,7 @@ impl ShardMachine {
         if is_new_recovery {
             self.commit_lost_offsets(sink);
         }
-        let must_collect = is_new_recovery && self.config.shard_index == 0;
-        self.set_awaits_consumers(did_await || must_collect || (is_forced && self.may_miss_consumers(level)));
+        self.set_awaits_consumers(did_await || is_new_recovery || (is_forced && self.may_miss_consumers(level)));
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
             self.retention.suspend_limits();

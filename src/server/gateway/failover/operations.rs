@@ -163,11 +163,13 @@ impl Gateway {
         ))
     }
 
-    /// Returns whether a shard has yet to adopt the first shard's consumers after a forced promotion. The next writer
-    /// would take its consumers to be complete.
+    /// Returns whether a shard has yet to adopt the first shard's consumers after a forced promotion or a recovery.
+    /// The next writer would take its consumers to be complete.
     async fn awaits_consumers(&self, stream: &StreamView, shards: &[ShardAccess]) -> Result<bool, PromotionError> {
         let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
-        if epoch.is_none_or(|epoch| epoch.granted) || !mirrors_consumers(&self.local.broker) {
+        let is_forced = epoch.is_some_and(|epoch| !epoch.granted);
+        let was_recovered = stream.shards.iter().any(|place| place.recovery_mark != 0);
+        if !(is_forced || was_recovered) || !mirrors_consumers(&self.local.broker) {
             return Ok(false);
         }
         let consumers = self.local.broker.consumers();
