@@ -46,6 +46,7 @@ fn shard(retention: RetentionPolicy, shard_index: u32, follows: bool) -> Copy {
 #[derive(PartialEq)]
 enum Promotion {
     Planned,
+    Forced,
     /// The shard applies it with a recovery.
     Missed,
 }
@@ -88,6 +89,7 @@ fn page(copy: &Copy) -> pb::RelayConsumers {
     pb::RelayConsumers {
         consumers: reports.collect(),
         removed: copy.machine.removed_consumers().to_vec(),
+        predates_promotion: copy.machine.config().consumers_predate_promotion,
         ..Default::default()
     }
 }
@@ -331,4 +333,42 @@ fn recovered_shard_of_a_mirror_keeps_messages_for_lost_consumers_after_a_planned
     };
     other.publish(10, vec![item]);
     assert_eq!(other.machine.messages(), 1);
+}
+
+fn named_c(id: u64) -> pb::ConsumerRecord {
+    pb::ConsumerRecord {
+        id,
+        revision: 1,
+        created_us: id,
+        spec: Some(ConsumerSpec {
+            name: "c".into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn changes_that_a_forced_promotion_has_discarded_do_not_return() {
+    for promotion in [Promotion::Forced, Promotion::Missed] {
+        let retention = RetentionPolicy::Interest;
+        let mut origin = shard(retention, 0, false);
+        let [mut first, mut ahead] = [0, 1].map(|index| shard(retention, index, true));
+        assert!(set(&mut origin, &named_c(1), false));
+        first.import_consumers_of(&origin);
+        ahead.import_consumers_of(&origin);
+        remove(&mut origin, 1);
+        assert!(set(&mut origin, &named_c(2), false));
+        ahead.import_consumers_of(&origin);
+
+        promote(&mut first, 6, Promotion::Forced);
+        promote(&mut ahead, 6, promotion);
+        first.configure(pb::ShardConfig {
+            epoch_mark: 7,
+            recovery_mark: 7,
+            ..first.machine.config().clone()
+        });
+        collect(&mut first, &[&ahead], retention);
+        assert_eq!(first.consumer_ids(), [1]);
+    }
 }

@@ -47,7 +47,9 @@ use schedules::Schedules;
 use store::{MessageStore, first_sequence};
 
 pub use confirmation::Confirmations;
-pub use consumers::{ConsumerConflict, IMPORT_PARTS_MAX, ListedConsumers, LostChanges, yielding_consumers};
+pub use consumers::{
+    ConsumerConflict, ConsumerWait, IMPORT_PARTS_MAX, ListedConsumers, LostChanges, yielding_consumers,
+};
 pub use epochs::Epochs;
 pub use expire::ExpiryDeadlines;
 pub use ids::deleted::{dedup_page, is_valid_id_page, select_ids};
@@ -91,6 +93,7 @@ impl ShardMachine {
     /// Creates an empty shard.
     pub fn create(sink: &mut dyn ShardSink, shard: ShardId, group: GroupId, mut config: pb::ShardConfig) -> Self {
         config.awaits_consumers = false;
+        config.consumers_predate_promotion = false;
         // A recovery can repeat a lost creation. Its update must then still count as new.
         config.recovery_mark = 0;
         let mut machine = Self {
@@ -318,6 +321,7 @@ impl ShardMachine {
                 .configure_history(&mut self.store, &self.config, &config, level);
         }
         let did_await = self.config.awaits_consumers;
+        let did_predate = self.config.consumers_predate_promotion;
         let is_new_recovery = config.recovery_mark != 0 && config.recovery_mark != self.config.recovery_mark;
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.configure_confirmation();
@@ -327,13 +331,17 @@ impl ShardMachine {
         let new_epoch = (Feature::PromotionCleanup.is_active(level) && epoch != old_epoch).then_some(epoch);
         let is_promoted = did_follow && !self.config.follows;
         if is_promoted && Feature::CompleteCopies.is_active(level) {
-            self.resolve_conflicts(sink, is_new_recovery);
+            self.resolve_conflicts(sink, is_new_recovery || did_await);
         }
         let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
         if is_new_recovery {
             self.commit_lost_offsets(sink);
         }
         self.set_awaits_consumers(did_await || is_new_recovery || (is_forced && self.may_miss_consumers(level)));
+        self.config.consumers_predate_promotion = (is_promoted || did_predate)
+            && self.config.awaits_consumers
+            && !self.config.follows
+            && Feature::CompleteCopies.is_active(level);
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
             self.retention.suspend_limits();

@@ -48,6 +48,7 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
         reasons,
         tail: at.tail.get(),
         missing: Vec::new(),
+        predates_promotion: shared.consumers_predate_promotion(),
         removed: if look.is_collecting {
             shared.removed_consumers()
         } else {

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::ShardHandle;
 use crate::machine::advisories::ADVISORY_QUEUE_ID;
+use crate::machine::shard::ConsumerWait;
 use crate::machine::{ConsumerStatus, ShardMachine};
 use crate::wire::internal as pb;
 
@@ -39,8 +40,8 @@ struct Role {
     follows: bool,
     /// The revision of the shard's settings.
     revision: u64,
-    awaits_consumers: bool,
-    collects_consumers: bool,
+    wait: ConsumerWait,
+    predates_promotion: bool,
 }
 
 /// The consumers that have changed since a cursor.
@@ -60,8 +61,8 @@ fn role_of(machine: &ShardMachine) -> Role {
     Role {
         follows: machine.follows(),
         revision: machine.revision().get(),
-        awaits_consumers: machine.config().awaits_consumers,
-        collects_consumers: machine.config().collects_consumers(),
+        wait: machine.config().consumer_wait(),
+        predates_promotion: machine.config().consumers_predate_promotion,
     }
 }
 
@@ -83,7 +84,7 @@ impl ConsumerStatuses {
     }
 
     fn is_indexed(&self) -> bool {
-        !self.by_id.is_empty() || self.role.awaits_consumers
+        !self.by_id.is_empty() || self.role.wait.can_end()
     }
 
     fn is_loaded(&self) -> bool {
@@ -272,12 +273,17 @@ impl ShardHandle {
     /// Returns the revision of the shard's settings if it awaits consumers that the other shards can supply now.
     pub fn awaits_consumers(&self) -> Option<u64> {
         let role = self.consumers.read().role;
-        (role.collects_consumers || (role.awaits_consumers && !role.follows)).then_some(role.revision)
+        role.wait.can_end().then_some(role.revision)
     }
 
     /// Returns whether this is a recovered first shard that has yet to receive the consumers of the other shards.
     pub fn collects_consumers(&self) -> bool {
-        self.consumers.read().role.collects_consumers
+        self.consumers.read().role.wait == ConsumerWait::Collecting
+    }
+
+    /// See [`pb::ShardConfig::consumers_predate_promotion`].
+    pub fn consumers_predate_promotion(&self) -> bool {
+        self.consumers.read().role.predates_promotion
     }
 
     /// Returns the IDs of the most recently removed consumers.
@@ -324,7 +330,7 @@ impl ShardHandle {
         let (mut summary, mut followed) = (pb::ConsumerSummary::default(), Vec::new());
         let mut records = Vec::new();
         (summary.follows, summary.revision) = (statuses.role.follows, statuses.role.revision);
-        summary.awaits_consumers = statuses.role.awaits_consumers;
+        summary.awaits_consumers = statuses.role.wait != ConsumerWait::None;
         for (id, (status, _)) in &statuses.by_id {
             if statuses.is_followed(status) {
                 summary.consumers += 1;

@@ -79,9 +79,9 @@ impl ConsumerTable {
 impl ShardMachine {
     /// Removes the local consumers that must yield to those of the origin at a promotion, and merges Kafka groups.
     ///
-    /// A shard that `is_recovered` with the promotion may decide from outdated consumers. It records no outcome, so that the
+    /// A shard `is_outdated` if it still awaits consumers, as after a recovery. It then records no outcome, so that the
     /// decisions of the other shards prevail when the first shard collects them.
-    pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink, is_recovered: bool) {
+    pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink, is_outdated: bool) {
         for id in self.hiding_consumers() {
             let retained = self.store.floor()..self.store.tail();
             if self
@@ -100,7 +100,7 @@ impl ShardMachine {
             }
             for id in ids {
                 let original = self.original_behind(id);
-                if is_recovered {
+                if is_outdated {
                     self.drop_state(sink, id);
                 } else {
                     self.drop_consumer(sink, id);
@@ -108,7 +108,7 @@ impl ShardMachine {
                 self.restore_original(sink, original);
             }
         }
-        if !is_recovered {
+        if !is_outdated {
             for id in self.hiding_consumers() {
                 if let Some(state) = self.consumers.get_mut(id) {
                     state.outrank_original();

@@ -34,11 +34,44 @@ fn is_current(own: &pb::ConsumerRecord, new: &pb::ConsumerRecord, set: &pb::SetC
     own.revision > new.revision || (own.revision == new.revision && !is_other_change)
 }
 
+/// The consumers that a shard must receive after a forced promotion or a recovery.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConsumerWait {
+    #[default]
+    None,
+    /// A recovered first shard collects the changes that only the other shards have.
+    Collecting,
+    /// The shard adopts the consumers of the first shard.
+    Adopting,
+    /// A mirror's shard adopts them after its promotion.
+    Deferred,
+}
+
+impl ConsumerWait {
+    /// Returns whether the other shards can supply the consumers now.
+    pub fn can_end(self) -> bool {
+        matches!(self, Self::Collecting | Self::Adopting)
+    }
+}
+
 impl pb::ShardConfig {
+    pub fn consumer_wait(&self) -> ConsumerWait {
+        if !self.awaits_consumers {
+            ConsumerWait::None
+        } else if self.shard_index == 0 {
+            ConsumerWait::Collecting
+        } else if self.follows {
+            ConsumerWait::Deferred
+        } else {
+            ConsumerWait::Adopting
+        }
+    }
+
     /// Returns whether this is a recovered first shard that has yet to receive the consumers of the other shards. Its own
     /// list must not be reported, because a missing consumer would count as deleted.
     pub fn collects_consumers(&self) -> bool {
-        self.awaits_consumers && self.shard_index == 0
+        self.consumer_wait() == ConsumerWait::Collecting
     }
 }
 
@@ -348,8 +381,7 @@ impl ShardMachine {
 
     /// Resumes the deletions that a forced promotion has suspended.
     fn resume_deletions(&mut self, sink: &mut dyn ShardSink, revision: u64) {
-        let can_complete = self.config.collects_consumers() || (self.config.awaits_consumers && !self.config.follows);
-        if !can_complete || revision != self.revision.get() {
+        if !self.config.consumer_wait().can_end() || revision != self.revision.get() {
             return;
         }
         if self.config.retention() == RetentionPolicy::Interest && !self.config.follows {
@@ -371,6 +403,7 @@ impl ShardMachine {
             self.commit_lost_offsets(sink);
         }
         self.set_awaits_consumers(false);
+        self.config.consumers_predate_promotion = false;
         self.retention.resume_limits_if_clean();
         self.write(sink);
     }

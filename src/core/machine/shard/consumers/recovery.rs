@@ -23,6 +23,8 @@ pub struct ListedConsumers {
     /// A mirror's standby consumers, and the originals that its own consumers hide.
     originals: Records,
     removed: BTreeSet<u64>,
+    /// The shard has not taken part in the stream's last promotion, or has not adopted its outcome.
+    predates_promotion: bool,
 }
 
 /// The steps that bring a first shard up to date, in the order in which they must be applied.
@@ -43,6 +45,7 @@ impl ListedConsumers {
     /// Adds a page of a shard's list.
     pub fn add(&mut self, page: pb::RelayConsumers) {
         self.removed.extend(page.removed);
+        self.predates_promotion |= page.predates_promotion;
         for report in page.consumers {
             keep_latest(&mut self.originals, report.original);
             let records = if report.standby {
@@ -55,7 +58,11 @@ impl ListedConsumers {
     }
 
     /// Returns the changes that this first shard has lost and that the `others` prove.
-    pub fn lost_changes(&self, others: Vec<Self>, retention: RetentionPolicy) -> LostChanges {
+    pub fn lost_changes(&self, mut others: Vec<Self>, retention: RetentionPolicy) -> LostChanges {
+        // A forced promotion discards the changes that the first shard has not imported.
+        if others.iter().chain([self]).any(|listed| !listed.predates_promotion) {
+            others.retain(|listed| !listed.predates_promotion);
+        }
         let mut all = self.clone();
         for other in others {
             keep_latest(&mut all.own, other.own.into_values());
