@@ -221,10 +221,12 @@ fn check(seed: u64) {
     history.run(10);
 
     first.is_checked = true;
-    first.configure(pb::ShardConfig {
-        recovery_mark: 7,
-        ..first.machine.config().clone()
-    });
+    for copy in [&mut first, &mut outdated] {
+        copy.configure(pb::ShardConfig {
+            recovery_mark: 7,
+            ..copy.machine.config().clone()
+        });
+    }
     let intact = &history.shards[1];
     collect(&mut first, &[intact, &outdated], retention);
     let (found, expected) = (revisions(&first), revisions(intact));
@@ -370,5 +372,42 @@ fn changes_that_a_forced_promotion_has_discarded_do_not_return() {
         });
         collect(&mut first, &[&ahead], retention);
         assert_eq!(first.consumer_ids(), [1]);
+    }
+}
+
+#[test]
+fn changes_that_a_missed_failover_has_discarded_do_not_outweigh_an_intact_shard() {
+    let edited = |edits: u64, token| {
+        let mut records = vec![named_c(1)];
+        for _ in 0..edits {
+            let mut record = records.last().unwrap().clone();
+            record.list_edit(token);
+            record.revision += 1;
+            record.filter_revision = record.revision;
+            record.spec.as_mut().unwrap().filters = vec![format!("s.{token}")];
+            records.push(record);
+        }
+        records
+    };
+    for (discarded, kept, is_replaced) in [(0, 0, true), (1, 0, false), (1, 1, false), (1, 2, false)] {
+        let retention = RetentionPolicy::Interest;
+        let [mut first, mut intact] = [0, 1].map(|index| shard(retention, index, false));
+        assert!(edited(discarded, 5).iter().all(|record| set(&mut first, record, false)));
+        if is_replaced {
+            remove(&mut first, 1);
+            assert!(set(&mut first, &named_c(2), false));
+        }
+        // The other region never received those changes, and has returned the consumer with a failback.
+        assert!(edited(kept, 6).iter().all(|record| set(&mut intact, record, false)));
+        first.configure(pb::ShardConfig {
+            recovery_mark: 7,
+            recovered_after: 1,
+            ..first.machine.config().clone()
+        });
+        collect(&mut first, &[&intact], retention);
+        let [(_, found)] = &records(&first)[..] else {
+            panic!("{:?}", records(&first));
+        };
+        assert!(found.is_same_change(&records(&intact)[0].1), "{found:?}");
     }
 }

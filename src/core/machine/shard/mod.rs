@@ -300,7 +300,7 @@ impl ShardMachine {
         if revision <= self.revision {
             return Ok(UpdateOutcome::Stale);
         }
-        self.revision = revision;
+        let old_revision = std::mem::replace(&mut self.revision, revision);
         if Feature::CompleteCopies.is_active(level) {
             self.remember_replacements(&config);
             if config.epoch_mark != self.config.epoch_mark {
@@ -338,9 +338,9 @@ impl ShardMachine {
             self.commit_lost_offsets(sink);
         }
         self.set_awaits_consumers(did_await || is_new_recovery || (is_forced && self.may_miss_consumers(level)));
-        self.config.consumers_predate_promotion = (is_promoted || did_predate)
+        let has_missed_writer = is_new_recovery && old_revision.get() < self.config.recovered_after;
+        self.config.consumers_predate_promotion = (is_promoted || has_missed_writer || did_predate)
             && self.config.awaits_consumers
-            && !self.config.follows
             && Feature::CompleteCopies.is_active(level);
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {

@@ -23,8 +23,10 @@ pub struct ShardPlace {
     pub group: GroupId,
     /// The latest revision of the stream's settings that the shard is known to have applied.
     pub updated: Revision,
-    /// The token of the writer epoch that the shard's last recovery began, or 0.
+    /// See [`pb::ShardPlacement::recovery_mark`].
     pub recovery_mark: u64,
+    /// See [`pb::ShardPlacement::recovered_after`].
+    pub recovered_after: u64,
 }
 
 impl ShardPlace {
@@ -35,6 +37,7 @@ impl ShardPlace {
             group: GroupId::new(place.group_id),
             updated: Revision::new(place.updated_revision),
             recovery_mark: place.recovery_mark,
+            recovered_after: place.recovered_after,
         }
     }
 }

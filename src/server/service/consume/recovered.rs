@@ -114,6 +114,10 @@ impl ConsumerReconciler {
         let own = found.and_then(|found| found.consumer).filter(|own| own.id == ahead.id);
         let mut record = ahead.clone();
         match own {
+            // The starts may belong to a reset that a promotion has discarded.
+            Some(own) if own.first_edit_missing_in(ahead).is_some() => {
+                (record.starts, record.created_starts) = (earliest_starts(shards), earliest_starts(shards));
+            }
             Some(own) if own.reset_revision == ahead.reset_revision => {
                 (record.starts, record.created_starts) = (own.starts, own.created_starts);
             }
@@ -130,7 +134,7 @@ impl ConsumerReconciler {
             is_collected: true,
             ..self.directory.set_command(first, &record).await?
         };
-        // The only conflict is a removal that the first shard has applied in the meantime.
+        // A conflict is possible only if another leader has finished the collection.
         self.directory.send_set(first, set).await?;
         Ok(())
     }

@@ -145,15 +145,15 @@ impl ShardMachine {
             return Ok(Ok(()));
         }
         let mut consumer = set.consumer.clone().unwrap_or_default();
+        let is_collected = set.is_collected && self.config.collects_consumers();
         // Only cluster version 6 sets `undoes_lost_changes`.
-        if set.undoes_lost_changes && set.replaces == consumer.id {
+        if is_collected || (set.undoes_lost_changes && set.replaces == consumer.id) {
             self.forget_removal(sink, consumer.id);
         }
         if self.consumers.was_removed(consumer.id) {
             return Ok(Err(ConsumerConflict::Removed));
         }
         // A collected record keeps its revision, because its edits refer to it.
-        let is_collected = set.is_collected && self.config.collects_consumers();
         if self.config.shard_index == 0
             && !is_collected
             && let Some(conflict) = self.consumers.first_shard_conflict(&consumer, self.config.retention())
@@ -188,7 +188,7 @@ impl ShardMachine {
                 .clamp(self.store.floor(), self.store.tail()),
         };
         let own = self.consumers.get(id);
-        if own.is_some_and(|own| is_current(own.consumer(), &consumer, set)) {
+        if !is_collected && own.is_some_and(|own| is_current(own.consumer(), &consumer, set)) {
             return Ok(Ok(()));
         }
         let restart = own.and_then(|own| restart_for(own, set, &consumer, self.config.retention()));

@@ -2,6 +2,9 @@
 //!
 //! Any shard can have missed any change, so a consumer's absence proves nothing. A consumer is dropped only if a shard remembers
 //! its removal, or if it cannot coexist with one that was changed later.
+//!
+//! A shard that *predates* the last promotion can have changes that the promotion has discarded. Its revisions and times prove
+//! nothing against a shard that does not.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,22 +60,35 @@ impl ListedConsumers {
         }
     }
 
+    fn ids(&self) -> impl Iterator<Item = u64> {
+        self.own.keys().chain(self.originals.keys()).copied()
+    }
+
     /// Returns the changes that this first shard has lost and that the `others` prove.
     pub fn lost_changes(&self, mut others: Vec<Self>, retention: RetentionPolicy) -> LostChanges {
-        // A forced promotion discards the changes that the first shard has not imported.
         if others.iter().chain([self]).any(|listed| !listed.predates_promotion) {
             others.retain(|listed| !listed.predates_promotion);
         }
+        // The other shards alone decide these consumers.
+        let overruling = others
+            .iter()
+            .filter(|other| self.predates_promotion && !other.predates_promotion);
+        let overruled: BTreeSet<u64> = overruling.flat_map(Self::ids).collect();
         let mut all = self.clone();
+        all.own.retain(|id, _| !overruled.contains(id));
+        all.originals.retain(|id, _| !overruled.contains(id));
+        all.removed.retain(|id| !overruled.contains(id));
         for other in others {
             keep_latest(&mut all.own, other.own.into_values());
             keep_latest(&mut all.originals, other.originals.into_values());
             all.removed.extend(other.removed);
         }
+        all.originals.retain(|id, _| !all.removed.contains(id));
         // A promotion and a later demotion turn a local consumer into an original.
-        all.own.retain(|id, _| !all.originals.contains_key(id));
-        let own = surviving(all.own, &self.own, &all.removed, retention);
-        let originals = surviving(all.originals, &self.originals, &all.removed, retention);
+        all.own
+            .retain(|id, _| !all.removed.contains(id) && !all.originals.contains_key(id));
+        let own = surviving(all.own, &self.own, &overruled, retention);
+        let originals = surviving(all.originals, &self.originals, &overruled, retention);
 
         let is_removed = |id: &u64| !own.contains_key(id) && !originals.contains_key(id);
         let is_original_removed = self.originals.keys().any(is_removed);
@@ -97,15 +113,15 @@ fn keep_latest(records: &mut Records, others: impl IntoIterator<Item = pb::Consu
     }
 }
 
-/// Returns whether `known` has neither `record` nor a later revision of it.
+/// Returns whether `known` is missing the change that created `record`.
 fn is_lost(record: &pb::ConsumerRecord, known: &Records) -> bool {
-    known.get(&record.id).is_none_or(|own| own.revision < record.revision)
+    known.get(&record.id).is_none_or(|own| !own.is_same_change(record))
 }
 
-/// Returns the `candidates` that still exist. `first` has the records of the first shard, which never displace each other.
-fn surviving(candidates: Records, first: &Records, removed: &BTreeSet<u64>, retention: RetentionPolicy) -> Records {
-    let mut candidates = Vec::from_iter(candidates.into_values().filter(|record| !removed.contains(&record.id)));
-    candidates.sort_by_key(|record| Reverse(record.last_change_us()));
+/// Resolves the conflicts among `candidates`. `first` has the records of the first shard, which never displace each other.
+fn surviving(candidates: Records, first: &Records, preferred: &BTreeSet<u64>, retention: RetentionPolicy) -> Records {
+    let mut candidates = Vec::from_iter(candidates.into_values());
+    candidates.sort_by_key(|record| Reverse((preferred.contains(&record.id), record.last_change_us())));
     let (mut known, mut lost) = (ConsumerTable::default(), ConsumerTable::default());
     let mut kept = Records::new();
     for record in candidates {
