@@ -429,7 +429,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         awaits_consumers: catalog.awaits_consumers,
         skipped_min: catalog.skipped_min,
         recovery_mark: catalog.recovery_mark,
-        recovered_after: catalog.recovered_after,
+        role_revision: catalog.role_revision,
         ..own.clone()
     }
 }

@@ -23,6 +23,7 @@ fn recover(catalog: &mut Catalog, group: u64, name: &str) -> pb::WriterEpoch {
         ..Default::default()
     }));
     let stream = catalog.machine.stream_by_name("default", name).unwrap();
+    assert_eq!(stream.role_revision, 0, "a recovery is no change of the writer");
     stream.copy.as_ref().unwrap().epoch.unwrap()
 }
 

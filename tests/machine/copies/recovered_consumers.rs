@@ -401,7 +401,7 @@ fn changes_that_a_missed_failover_has_discarded_do_not_outweigh_an_intact_shard(
         assert!(edited(kept, 6).iter().all(|record| set(&mut intact, record, false)));
         first.configure(pb::ShardConfig {
             recovery_mark: 7,
-            recovered_after: 1,
+            role_revision: 1,
             ..first.machine.config().clone()
         });
         collect(&mut first, &[&intact], retention);

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::moves::moving_shard;
@@ -83,6 +85,9 @@ impl StreamTable {
             copy_revision: if is_same { stream.copy_revision } else { revision },
             ..pb::StreamRecord::clone(&stream)
         };
+        if !is_same && cluster.has(Feature::Recovery) {
+            changed.role_revision = revision;
+        }
         cluster.replace_copy(&mut changed, set.copy.clone());
         super::durability::follow_role(&mut changed, stream.copy.as_ref());
         let stream = self.put(sink, changed);

@@ -135,7 +135,6 @@ fn mark_recovered(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark
         return;
     }
     stream.revision = stream.next_revision();
-    let recovered_after = stream.copy_revision;
     let role = stream.copy.as_ref().map_or(CopyRole::Writer, pb::StreamCopy::role);
     if matches!(role, CopyRole::Writer | CopyRole::HandingOver) {
         begin_epoch(stream, mark);
@@ -143,7 +142,6 @@ fn mark_recovered(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark
     for place in &mut stream.shards {
         if recovered.contains(&place.group_id) {
             place.recovery_mark = mark;
-            place.recovered_after = recovered_after;
         }
     }
 }

@@ -338,7 +338,7 @@ impl ShardMachine {
             self.commit_lost_offsets(sink);
         }
         self.set_awaits_consumers(did_await || is_new_recovery || (is_forced && self.may_miss_consumers(level)));
-        let has_missed_writer = is_new_recovery && old_revision.get() < self.config.recovered_after;
+        let has_missed_writer = is_new_recovery && old_revision.get() < self.config.role_revision;
         self.config.consumers_predate_promotion = (is_promoted || has_missed_writer || did_predate)
             && self.config.awaits_consumers
             && Feature::CompleteCopies.is_active(level);

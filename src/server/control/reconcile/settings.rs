@@ -21,7 +21,11 @@ pub(crate) fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardCon
         epoch_mark: epoch_mark(stream.copy.as_ref()),
         skipped_min: if skips_sequences { SKIPPED_MIN } else { 0 },
         recovery_mark: place.recovery_mark,
-        recovered_after: place.recovered_after,
+        role_revision: if place.recovery_mark == 0 {
+            0
+        } else {
+            stream.role_revision
+        },
         mirrored: stream.awaits_standby(),
         awaits_consumers: epoch.is_some_and(|epoch| !epoch.granted),
         consumers_follow: stream.copy.as_ref().is_some_and(|copy| copy.consumers_follow),

@@ -25,8 +25,6 @@ pub struct ShardPlace {
     pub updated: Revision,
     /// See [`pb::ShardPlacement::recovery_mark`].
     pub recovery_mark: u64,
-    /// See [`pb::ShardPlacement::recovered_after`].
-    pub recovered_after: u64,
 }
 
 impl ShardPlace {
@@ -37,7 +35,6 @@ impl ShardPlace {
             group: GroupId::new(place.group_id),
             updated: Revision::new(place.updated_revision),
             recovery_mark: place.recovery_mark,
-            recovered_after: place.recovered_after,
         }
     }
 }
@@ -82,6 +79,8 @@ pub struct StreamView {
     /// The stream revision at which the `copy` field last changed. A shard enforces the new role, such as writer or
     /// mirror, once it has applied this revision.
     pub copy_revision: Revision,
+    /// See [`pb::StreamRecord::role_revision`].
+    pub role_revision: u64,
     /// The ID of the region failover that the stream belongs to, or 0.
     pub failover_id: u64,
     /// The revision of the stream's settings if a rescue (a forced recovery from quorum loss) may have rolled them
@@ -184,6 +183,7 @@ impl StreamView {
             copy: record.copy.clone(),
             failover_id: record.failover_id,
             copy_revision: Revision::new(record.copy_revision),
+            role_revision: record.role_revision,
             rescued_revision: record.rescued_revision,
             lowered_until_us: record.lowered_until_us,
             standby_change: record.standby_change.clone().unwrap_or_default(),
