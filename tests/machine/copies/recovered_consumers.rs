@@ -411,3 +411,22 @@ fn changes_that_a_missed_failover_has_discarded_do_not_outweigh_an_intact_shard(
         assert!(found.is_same_change(&records(&intact)[0].1), "{found:?}");
     }
 }
+
+#[test]
+fn recovered_shard_of_a_mirror_counts_again_once_it_has_adopted_the_consumers() {
+    let retention = RetentionPolicy::Limits;
+    let [mut first, mut other] = [0, 1].map(|index| shard(retention, index, true));
+    other.configure(pb::ShardConfig {
+        recovery_mark: 6,
+        role_revision: 1,
+        ..other.machine.config().clone()
+    });
+    other.reconcile(&first.statuses());
+    assert!(set(&mut other, &named_c(1), false));
+    first.configure(pb::ShardConfig {
+        recovery_mark: 7,
+        ..first.machine.config().clone()
+    });
+    collect(&mut first, &[&other], retention);
+    assert_eq!(first.consumer_ids(), [1]);
+}

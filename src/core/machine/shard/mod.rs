@@ -340,7 +340,7 @@ impl ShardMachine {
         self.set_awaits_consumers(did_await || is_new_recovery || (is_forced && self.may_miss_consumers(level)));
         let has_missed_writer = is_new_recovery && old_revision.get() < self.config.role_revision;
         self.config.consumers_predate_promotion = (is_promoted || has_missed_writer || did_predate)
-            && self.config.awaits_consumers
+            && self.config.consumer_wait().can_end()
             && Feature::CompleteCopies.is_active(level);
         let takes_over = is_promoted || (is_forced && !self.config.follows);
         if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {

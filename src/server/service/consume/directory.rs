@@ -72,8 +72,17 @@ impl ConsumerDirectory {
 
     /// Asks a shard's leader for all of its consumers, by ID. The records have no start positions.
     pub async fn records_of(&self, access: &ShardAccess) -> Result<BTreeMap<u64, pb::ConsumerRecord>, ServiceError> {
+        self.records_where(access, |_| true).await
+    }
+
+    /// Like [`records_of`](Self::records_of), but only for the consumers whose report `is_wanted`.
+    pub async fn records_where(
+        &self,
+        access: &ShardAccess,
+        is_wanted: fn(&pb::ConsumerFigures) -> bool,
+    ) -> Result<BTreeMap<u64, pb::ConsumerRecord>, ServiceError> {
         let pages = self.list_shard(access, pb::RelayConsumerLook::default()).await?;
-        let reports = pages.into_iter().flat_map(|page| page.consumers);
+        let reports = pages.into_iter().flat_map(|page| page.consumers).filter(is_wanted);
         let records = reports.filter_map(|report| report.consumer);
         Ok(records.map(|record| (record.id, record)).collect())
     }

@@ -55,7 +55,7 @@ impl ConsumerReconciler {
         token.run_until_cancelled(both).await;
     }
 
-    /// Gives promoted shards the first shard's consumers. They deliver no messages until then.
+    /// Gives promoted and recovered shards the first shard's consumers. They deliver no messages until then.
     async fn run_completions(&self) {
         let mut catalog = self.broker.view().watch();
         let mut changed_at = Instant::now();
@@ -101,7 +101,8 @@ impl ConsumerReconciler {
         }
     }
 
-    /// Gives a shard exactly the first shard's consumers after a forced promotion, and then resumes its deliveries and deletions.
+    /// Gives a shard exactly the first shard's consumers after a forced promotion or a recovery, and then resumes its deliveries
+    /// and deletions. A mirror's standby consumers are left to its feed.
     async fn complete_consumers(&self, shard: ShardId, revision: u64) -> Result<(), ServiceError> {
         let Some(stream) = self
             .broker
@@ -124,12 +125,13 @@ impl ConsumerReconciler {
         }
         // The first shard can import more consumers until it has applied the promotion, or collect more after a recovery.
         let summary = consumers.consumer_summary(first, false).await?;
-        if summary.follows || summary.awaits_consumers {
+        if summary.awaits_consumers || summary.follows != consumers.consumer_summary(own, false).await?.follows {
             return Ok(());
         }
         // This node may have lost the shard's leadership, and would then know none of its consumers.
-        let known = self.directory.records_of(own).await?;
-        for record in self.directory.records_of(first).await?.values() {
+        let is_active = |report: &pb::ConsumerFigures| !report.standby;
+        let known = self.directory.records_where(own, is_active).await?;
+        for record in self.directory.records_where(first, is_active).await?.values() {
             if !known.get(&record.id).is_some_and(|own| own.is_same_change(record)) {
                 self.directory.copy_to_shard(first, own, record).await?;
             }

@@ -44,7 +44,7 @@ pub enum ConsumerWait {
     Collecting,
     /// The shard adopts the consumers of the first shard.
     Adopting,
-    /// A mirror's shard adopts them after its promotion.
+    /// The shard was demoted before it had adopted them, and does so after its next promotion.
     Deferred,
 }
 
@@ -61,7 +61,7 @@ impl pb::ShardConfig {
             ConsumerWait::None
         } else if self.shard_index == 0 {
             ConsumerWait::Collecting
-        } else if self.follows {
+        } else if self.follows && self.recovery_mark == 0 {
             ConsumerWait::Deferred
         } else {
             ConsumerWait::Adopting
