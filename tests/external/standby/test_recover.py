@@ -197,6 +197,31 @@ def test_a_recovered_standby_keeps_the_consumers_that_its_first_shard_has_missed
     assert after and all(after[index] == before[index] for index in intact), (before, after)
 
 
+def test_a_consumer_that_was_hidden_until_a_missed_promotion_skips_nothing(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us", nodes=5)
+    eu.run("stream create s --shards 4 --partition-by key")
+    us.run("mirror create s --from eu --replicas 3")
+    us.protect(eu)
+    us.wait_for_mirror("s")
+    us.run("consumer create s c --from new --cluster us")
+    eu.run("consumer create s c --from new")
+    acks = eu.client.publish_many("s", [Message("s", str(key), key=str(key)) for key in range(40)])
+    eventually(lambda: backlog(us, "c") == len(acks))
+    nodes = {f"us{number}": node for number, node in enumerate(us.nodes, 1)}
+    survivor, lost, _, other = split_first_shard(nodes, "s")
+    cli(nodes[survivor].address, "sub", "s", "--no-learn")
+    nodes[survivor].stop()
+    us.nodes = [other, *(node for name, node in nodes.items() if name != survivor and node is not other)]
+    us.run("consumer rm s c --yes --cluster us")
+    us.run("mirror promote s --force --yes")
+    for name in lost:
+        nodes[name].kill()
+    nodes[survivor].start()
+    us.nodes = [node for name, node in nodes.items() if name not in lost]
+    us.run(f"cluster recover --lost {','.join(lost)} --yes")
+    eventually(lambda: backlog(us, "c") == len(acks))
+
+
 def test_a_promotion_names_the_shard_that_has_not_applied_it(deployment):
     eu, us = deployment.add("eu"), deployment.add("us", nodes=3)
     eu.run("stream create s --shards 3 --dedicated")

@@ -14,8 +14,6 @@ use crate::control::view::StreamView;
 use crate::machine::shard::ListedConsumers;
 use crate::model::{NodeId, Sequence};
 use crate::wire::internal as pb;
-use crate::wire::v1::StartPosition;
-use crate::wire::v1::start_position::At;
 
 impl ConsumerReconciler {
     /// Gives the first shard the changes that it has lost. Fails while another shard is unreachable, unless that shard is
@@ -43,8 +41,8 @@ impl ConsumerReconciler {
             };
             self.import(first, changes).await?;
         }
-        for record in &lost.own {
-            self.restore(stream, shards, record).await?;
+        for record in lost.own {
+            self.restore(shards, record).await?;
         }
         // The origin may never send these again.
         for original in lost.originals {
@@ -102,34 +100,16 @@ impl ConsumerReconciler {
         })
     }
 
-    /// Gives the first shard the record `ahead`, with the starts that only the first shard stores.
-    async fn restore(
-        &self,
-        stream: &StreamView,
-        shards: &[ShardAccess],
-        ahead: &pb::ConsumerRecord,
-    ) -> Result<(), ServiceError> {
+    /// Gives the first shard the lost `record`, with the starts that only the first shard stores.
+    async fn restore(&self, shards: &[ShardAccess], mut record: pb::ConsumerRecord) -> Result<(), ServiceError> {
         let first = shards.first().ok_or_else(unexpected)?;
-        let found = self.namesake(first, ahead).await?;
-        let own = found.and_then(|found| found.consumer).filter(|own| own.id == ahead.id);
-        let mut record = ahead.clone();
-        match own {
-            // The starts may belong to a reset that a promotion has discarded.
-            Some(own) if own.first_edit_missing_in(ahead).is_some() => {
-                (record.starts, record.created_starts) = (earliest_starts(shards), earliest_starts(shards));
-            }
-            Some(own) if own.reset_revision == ahead.reset_revision => {
-                (record.starts, record.created_starts) = (own.starts, own.created_starts);
-            }
-            own @ (Some(_) | None) => {
-                record.created_starts = match own {
-                    Some(own) if own.created_starts.is_empty() => own.starts,
-                    Some(own) => own.created_starts,
-                    None => earliest_starts(shards),
-                };
-                self.choose_lost_starts(stream, shards, &mut record).await?;
-            }
-        }
+        let query = pb::RelayConsumerLook {
+            is_collecting: true,
+            ..query_by_name(&record.spec.as_ref().ok_or_else(unexpected)?.name)
+        };
+        let found = self.directory.query_consumers(first, query).await?.consumers.pop();
+        let own = found.and_then(|found| found.consumer).filter(|own| own.id == record.id);
+        restore_starts(&mut record, own, shards.len());
         let set = pb::SetConsumer {
             is_collected: true,
             ..self.directory.set_command(first, &record).await?
@@ -138,71 +118,34 @@ impl ConsumerReconciler {
         self.directory.send_set(first, set).await?;
         Ok(())
     }
+}
 
-    /// Returns a shard's consumer that has the name of `record`, even if the shard is the collecting one.
-    async fn namesake(
-        &self,
-        access: &ShardAccess,
-        record: &pb::ConsumerRecord,
-    ) -> Result<Option<pb::ConsumerFigures>, ServiceError> {
-        let query = pb::RelayConsumerLook {
-            is_collecting: true,
-            ..query_by_name(&record.spec.as_ref().ok_or_else(unexpected)?.name)
-        };
-        Ok(self.directory.query_consumers(access, query).await?.consumers.pop())
+/// Takes the starts from `own`, the first shard's earlier record, where they still apply. Any other start is unknown. It is then
+/// the beginning, because even a survivor that is missing the consumer can have messages for it.
+fn restore_starts(record: &mut pb::ConsumerRecord, own: Option<pb::ConsumerRecord>, shard_count: usize) {
+    record.starts = vec![Sequence::FIRST.get(); shard_count];
+    record.created_starts.clone_from(&record.starts);
+    // The starts can also belong to a reset that a promotion has discarded.
+    let Some(own) = own.filter(|own| own.first_edit_missing_in(record).is_none()) else {
+        return;
+    };
+    if own.reset_revision == record.reset_revision {
+        (record.starts, record.created_starts) = (own.starts, own.created_starts);
+        return;
     }
-
-    /// Sets the starts of a lost creation or reset. The real ones are unknown, so these are never later.
-    async fn choose_lost_starts(
-        &self,
-        stream: &StreamView,
-        shards: &[ShardAccess],
-        record: &mut pb::ConsumerRecord,
-    ) -> Result<(), ServiceError> {
-        let spec = record.spec.clone().ok_or_else(unexpected)?;
-        let is_new = |start: &StartPosition| matches!(start.at, Some(At::New(_)));
-        let is_at_tail = match &record.reset_start {
-            Some(start) => is_new(start),
-            None => spec.last_per_subject || (record.reset_revision == 0 && spec.start.as_ref().is_some_and(is_new)),
-        };
-        if !is_at_tail {
-            record.starts = match record.reset_start {
-                Some(_) => earliest_starts(shards),
-                None => record.created_starts.clone(),
-            };
-            return Ok(());
-        }
-        record.starts = earliest_starts(shards);
-        (record.starts_before_epoch, record.starts_in_epoch) = (0, None);
-        // `starts_before_epoch` lowers the tails to those of the recovery. A mirror has no such epoch, and a shard without a
-        // survivor has no tail.
-        let mark = shards.first().ok_or_else(unexpected)?.place.recovery_mark;
-        let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
-        let start = record.reset_start.clone();
-        if epoch.is_some_and(|epoch| epoch.mark == mark)
-            && let Ok(tails) = self
-                .directory
-                .starts_of(stream, &mut shards.to_vec(), &spec, start)
-                .await
-        {
-            (record.starts, record.starts_before_epoch) = (tails, mark);
-        }
-        // A shard that has missed a reset may have received messages after it, so it keeps its position.
-        for (index, access) in shards.iter().enumerate().filter(|(_, access)| !self.is_lost(access)) {
-            if let Some(found) = self.namesake(access, record).await?
-                && found.consumer.is_some_and(|own| own.id == record.id)
-                && let Some((start, shard)) = record.starts.get_mut(index).zip(found.shard)
-            {
-                *start = shard.ack_floor.max(Sequence::FIRST.get());
-            }
-        }
-        Ok(())
+    record.created_starts = if own.created_starts.is_empty() {
+        own.starts
+    } else {
+        own.created_starts
+    };
+    if record.reset_start.is_none() {
+        record.starts.clone_from(&record.created_starts);
     }
 }
 
 /// Returns an import of only the settings of `original`.
 fn settings_of(mut original: pb::ConsumerRecord, shards: &[ShardAccess]) -> pb::ConsumerChanges {
-    (original.starts, original.created_starts) = (earliest_starts(shards), earliest_starts(shards));
+    restore_starts(&mut original, None, shards.len());
     let checkpoint = pb::ConsumerCheckpoint {
         consumer: Some(original),
         next: Sequence::FIRST.get(),
@@ -213,8 +156,4 @@ fn settings_of(mut original: pb::ConsumerRecord, shards: &[ShardAccess]) -> pb::
         checkpoints: vec![checkpoint],
         settings_only: true,
     }
-}
-
-fn earliest_starts(shards: &[ShardAccess]) -> Vec<u64> {
-    vec![Sequence::FIRST.get(); shards.len()]
 }
