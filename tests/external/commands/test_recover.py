@@ -6,7 +6,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from mainstem import Client, ExpectationFailed, MainstemError, Message, Start
 from servers import ANY_PORT, Server, cli, program, split_first_shard, until
@@ -236,22 +237,27 @@ def publish(client, consumer, text):
 def test_a_kafka_group_whose_first_commit_was_lost_skips_nothing(start):
     nodes = {name: start(name) for name in ("n1", "n2", "n3", "n4", "n5")}
     await_health(nodes["n1"], 5)
-    run(nodes["n1"], "stream create s --replicas 3 --shards 4 --partition-by key")
+    admin = AdminClient({"bootstrap.servers": nodes["n1"].kafka, "log_level": 0})
+    admin.create_topics([NewTopic("s", 4, 3)])["s"].result()
     survivor, lost, intact, other = split_first_shard(nodes, "s")
     settings = {"bootstrap.servers": other.kafka, "group.id": "late", "enable.auto.commit": False}
-    with Client(other.address) as client:
-        publish(client, "late", "before")
+    producer = Producer({"bootstrap.servers": other.kafka, "log_level": 0})
+    for index in range(4):
+        producer.produce("s", b"before", partition=index)
+    assert producer.flush(30) == 0
     run(nodes[survivor], "sub s --no-learn")
     nodes[survivor].stop()
     with contextlib.closing(Consumer(settings)) as group:
         group.commit(offsets=[TopicPartition("s", index, 1) for index in range(4)], asynchronous=False)
+    run(other, "stream edit s --shards 8 --yes")
     for name in lost:
         nodes[name].kill()
     nodes[survivor].start()
     run(other, f"cluster recover --lost {','.join(lost)} --yes")
     with contextlib.closing(Consumer(settings)) as group:
-        found = group.committed([TopicPartition("s", index) for index in (0, intact[0])], timeout=30)
-    assert [partition.offset for partition in found] == [0, 1]
+        found = group.committed([TopicPartition("s", index) for index in (0, intact[0], 4, 5, 6, 7)], timeout=30)
+    assert [partition.offset for partition in found[:2]] == [0, 1]
+    assert all(added.offset in (0, GAP) for added in found[2:]), found
     # The offset is stored, so that it also reaches mirrors and backups.
     with Client(other.address) as client:
         assert client.consumer_info("s", "late").proto.shards[0].next == 1

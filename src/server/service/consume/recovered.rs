@@ -42,11 +42,11 @@ impl ConsumerReconciler {
             self.import(first, changes).await?;
         }
         for record in lost.own {
-            self.restore(shards, record).await?;
+            self.restore(stream, first, record).await?;
         }
         // The origin may never send these again.
         for original in lost.originals {
-            self.import(first, settings_of(original, shards)).await?;
+            self.import(first, settings_of(original, stream)).await?;
         }
         Ok(())
     }
@@ -101,15 +101,19 @@ impl ConsumerReconciler {
     }
 
     /// Gives the first shard the lost `record`, with the starts that only the first shard stores.
-    async fn restore(&self, shards: &[ShardAccess], mut record: pb::ConsumerRecord) -> Result<(), ServiceError> {
-        let first = shards.first().ok_or_else(unexpected)?;
+    async fn restore(
+        &self,
+        stream: &StreamView,
+        first: &ShardAccess,
+        mut record: pb::ConsumerRecord,
+    ) -> Result<(), ServiceError> {
         let query = pb::RelayConsumerLook {
             is_collecting: true,
             ..query_by_name(&record.spec.as_ref().ok_or_else(unexpected)?.name)
         };
         let found = self.directory.query_consumers(first, query).await?.consumers.pop();
         let own = found.and_then(|found| found.consumer).filter(|own| own.id == record.id);
-        restore_starts(&mut record, own, shards.len());
+        restore_starts(&mut record, own, stream);
         let set = pb::SetConsumer {
             is_collected: true,
             ..self.directory.set_command(first, &record).await?
@@ -122,8 +126,9 @@ impl ConsumerReconciler {
 
 /// Takes the starts from `own`, the first shard's earlier record, where they still apply. Any other start is unknown. It is then
 /// the beginning, because even a survivor that is missing the consumer can have messages for it.
-fn restore_starts(record: &mut pb::ConsumerRecord, own: Option<pb::ConsumerRecord>, shard_count: usize) {
-    record.starts = vec![Sequence::FIRST.get(); shard_count];
+fn restore_starts(record: &mut pb::ConsumerRecord, own: Option<pb::ConsumerRecord>, stream: &StreamView) {
+    // An added shard may be newer than the consumer. It must then have no start, so that a Kafka group gets an offset there.
+    record.starts = vec![Sequence::FIRST.get(); stream.spec.original_shards() as usize];
     record.created_starts.clone_from(&record.starts);
     // The starts can also belong to a reset that a promotion has discarded.
     let Some(own) = own.filter(|own| own.first_edit_missing_in(record).is_none()) else {
@@ -144,8 +149,8 @@ fn restore_starts(record: &mut pb::ConsumerRecord, own: Option<pb::ConsumerRecor
 }
 
 /// Returns an import of only the settings of `original`.
-fn settings_of(mut original: pb::ConsumerRecord, shards: &[ShardAccess]) -> pb::ConsumerChanges {
-    restore_starts(&mut original, None, shards.len());
+fn settings_of(mut original: pb::ConsumerRecord, stream: &StreamView) -> pb::ConsumerChanges {
+    restore_starts(&mut original, None, stream);
     let checkpoint = pb::ConsumerCheckpoint {
         consumer: Some(original),
         next: Sequence::FIRST.get(),
