@@ -281,8 +281,8 @@ fn recovered_shard_gives_an_offset_to_the_kafka_groups_that_it_has_missed() {
 }
 
 #[test]
-fn local_consumer_that_a_planned_promotion_has_kept_survives_a_shard_that_missed_the_promotion() {
-    for is_original_removed in [false, true] {
+fn outcome_of_a_planned_promotion_survives_a_shard_that_missed_it() {
+    for (is_original_removed, is_local_removed) in [(false, false), (true, false), (false, true)] {
         let retention = RetentionPolicy::Interest;
         let record = |id, start| pb::ConsumerRecord {
             id,
@@ -310,9 +310,16 @@ fn local_consumer_that_a_planned_promotion_has_kept_survives_a_shard_that_missed
             intact.import_consumers_of(&origin);
         }
         promote(&mut intact, 6, Promotion::Planned);
+        if is_local_removed {
+            remove(&mut intact, 1);
+        }
         promote(&mut first, 7, Promotion::Missed);
         collect(&mut first, &[&intact], retention);
-        assert_eq!(first.consumer_ids(), [1], "removed: {is_original_removed}");
+        assert_eq!(
+            first.consumer_ids(),
+            intact.consumer_ids(),
+            "removed: {is_original_removed}"
+        );
     }
 }
 

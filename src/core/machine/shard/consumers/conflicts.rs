@@ -110,8 +110,13 @@ impl ShardMachine {
         }
         if !is_outdated {
             for id in self.hiding_consumers() {
-                if let Some(state) = self.consumers.get_mut(id) {
-                    state.outrank_original();
+                let Some(state) = self.consumers.get_mut(id) else {
+                    continue;
+                };
+                state.outrank_original();
+                // In a forced promotion, another shard may keep the original and remove the local consumer.
+                if let Some(original) = state.shadowed().map(|hidden| hidden.id).filter(|_| !is_forced) {
+                    self.drop_consumer(sink, original);
                 }
                 self.write_consumer(sink, id);
             }
