@@ -341,20 +341,23 @@ def test_hung_tier_causes_no_dead_letters(site: Site, tmp_path: Path) -> None:
 
 def test_hung_tier_upload_delays_no_other_stream(site: Site, tmp_path: Path) -> None:
     armed, hangs, released = threading.Event(), threading.Event(), threading.Event()
+    folders: list[str] = []
 
-    def hang_once(request: http.server.BaseHTTPRequestHandler) -> None:
-        if armed.is_set() and not hangs.is_set() and request.command == "PUT" and "/0000" in request.path:
-            hangs.set()
-            released.wait(TIMEOUT_SECONDS)
+    def hang_first_shard(request: http.server.BaseHTTPRequestHandler) -> None:
+        if armed.is_set() and request.command == "PUT" and "/0000" in request.path:
+            folders.append(folder := request.path.partition("/0000")[0])
+            if folder == folders[0]:
+                hangs.set()
+                released.wait(TIMEOUT_SECONDS)
 
-    with proxy(site, hang_once) as endpoint, tiered(site, tmp_path, "upload", endpoint) as node:
+    with proxy(site, hang_first_shard) as endpoint, tiered(site, tmp_path, "upload", endpoint) as node:
         armed.set()
         node.cli("pub s stuck")
         wait_until(hangs.is_set)
         node.cli("stream create other --local-bytes 1")
         node.cli("pub other moves")
         wait_until(lambda: " 0 B local" in node.cli("stream info other"))
-        assert " 0 B waiting" not in node.cli("stream info s")
+        wait_until(lambda: " 0 B waiting" not in node.cli("stream info s"))
         assert "tier_unavailable" not in (tmp_path / "node.log").read_text()
         released.set()
 
