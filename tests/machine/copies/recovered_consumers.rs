@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use mainstem::machine::shard::ListedConsumers;
+use mainstem::model::Sequence;
 use mainstem::model::batch::Codec;
 use mainstem_core::wire::internal::v1 as pb;
 use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy, StartPosition, start_position};
@@ -73,6 +74,19 @@ fn set(copy: &mut Copy, record: &pb::ConsumerRecord, is_collected: bool) -> bool
         ..Default::default()
     };
     copy.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().is_ok())
+}
+
+fn publish(copy: &mut Copy) {
+    let record = Record {
+        subject: "s".into(),
+        id: None,
+        payload: 1,
+    };
+    let item = pb::PublishItem {
+        batch: encode(&[record], Codec::None),
+        ..Default::default()
+    };
+    copy.publish(10, vec![item]);
 }
 
 fn remove(copy: &mut Copy, id: u64) {
@@ -331,16 +345,7 @@ fn recovered_shard_of_a_mirror_keeps_messages_for_lost_consumers_after_a_planned
         ..other.machine.config().clone()
     });
     promote(&mut other, 8, Promotion::Planned);
-    let record = Record {
-        subject: "s".into(),
-        id: None,
-        payload: 1,
-    };
-    let item = pb::PublishItem {
-        batch: encode(&[record], Codec::None),
-        ..Default::default()
-    };
-    other.publish(10, vec![item]);
+    publish(&mut other);
     assert_eq!(other.machine.messages(), 1);
 }
 
@@ -436,4 +441,30 @@ fn recovered_shard_of_a_mirror_counts_again_once_it_has_adopted_the_consumers() 
     });
     collect(&mut first, &[&other], retention);
     assert_eq!(first.consumer_ids(), [1]);
+}
+
+#[test]
+fn collected_filter_edit_of_an_original_keeps_its_acks() {
+    let retention = RetentionPolicy::Limits;
+    let mut origin = shard(retention, 0, false);
+    let [mut first, mut intact] = [0, 1].map(|index| shard(retention, index, true));
+    let mut record = named_c(1);
+    assert!(set(&mut origin, &record, false));
+    publish(&mut origin);
+    let claimed = origin.fetch(1, 1, 20);
+    origin.acknowledge(1, &claimed, 20);
+    first.mirror(&origin.part(Sequence::FIRST, usize::MAX));
+    first.import_consumers_of(&origin);
+    assert_eq!(first.statuses()[0].next, 2);
+
+    record.list_edit(5);
+    (record.revision, record.filter_revision) = (2, 2);
+    record.spec.as_mut().unwrap().filters = vec!["s".into()];
+    assert!(set(&mut origin, &record, false));
+    intact.import_consumers_of(&origin);
+    collect(&mut first, &[&intact], retention);
+    assert_eq!(
+        (first.statuses()[0].consumer.revision, first.statuses()[0].next),
+        (2, 2)
+    );
 }

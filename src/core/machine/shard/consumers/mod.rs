@@ -214,14 +214,7 @@ impl ShardMachine {
                 may_free = true;
             }
             (Some(state), None) if state.has_other_filters(&consumer) => {
-                self.consumers.update_filters(id, |state| {
-                    // A work queue retains only unprocessed messages. No other consumer may take those that this
-                    // consumer has skipped and now matches.
-                    if self.config.retention() == RetentionPolicy::WorkQueue {
-                        state.revisit(&consumer, self.store.floor());
-                    }
-                    state.update_filters(consumer);
-                });
+                self.edit_filters(consumer);
                 may_free = true;
             }
             (Some(state), None) => state.update(consumer),
@@ -241,6 +234,18 @@ impl ShardMachine {
             self.clean_up_if_interest(view, sink)?;
         }
         Ok(Ok(()))
+    }
+
+    /// Replaces a consumer's record with one that has other filters.
+    fn edit_filters(&mut self, consumer: pb::ConsumerRecord) {
+        self.consumers.update_filters(consumer.id, |state| {
+            // A work queue retains only unprocessed messages. No other consumer may take those that this consumer has
+            // skipped and now matches.
+            if self.config.retention() == RetentionPolicy::WorkQueue {
+                state.revisit(&consumer, self.store.floor());
+            }
+            state.update_filters(consumer);
+        });
     }
 
     /// Returns the latest sequence at which a consumer may start. If this shard was lagging at a forced promotion, the

@@ -11,6 +11,7 @@ use crate::machine::shard::ShardMachine;
 use crate::model::Sequence;
 use crate::model::limits::CONSUMERS_MAX;
 use crate::wire::internal::v1::{self as pb, ImportStatus};
+use crate::wire::v1::ConsumerSpec;
 
 /// Maximum number of checkpoint parts in one log entry.
 pub const IMPORT_PARTS_MAX: usize = 1_024;
@@ -163,6 +164,20 @@ impl ShardMachine {
         self.write_consumer(sink, id);
     }
 
+    /// Applies a filter edit as the origin did, so that the consumer keeps its acks although no position is imported.
+    fn import_filters(&mut self, new: &pb::ConsumerRecord) {
+        let is_edit = |own: &ConsumerState| {
+            let record = own.consumer();
+            let has_same_sharing =
+                record.spec.as_ref().map(ConsumerSpec::sharing) == new.spec.as_ref().map(ConsumerSpec::sharing);
+            let is_later = record.revision < new.revision && record.first_edit_missing_in(new).is_none();
+            is_later && has_same_sharing && own.has_other_filters(new) && !record.misses_reset_of(new)
+        };
+        if self.consumers.get(new.id).is_some_and(is_edit) {
+            self.edit_filters(new.clone());
+        }
+    }
+
     /// Imports one part. Returns whether the consumer's position was capped, or `None` if the part is out of order.
     fn import_part(
         &mut self,
@@ -179,6 +194,9 @@ impl ShardMachine {
                 self.forget_removal(sink, id);
             }
             return Some(false);
+        }
+        if settings_only {
+            self.import_filters(part.consumer);
         }
         let known = self.consumers.get(id);
         let known = known.filter(|known| is_continuation(known.consumer(), part.consumer));
