@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -91,3 +92,10 @@ def test_enum_values():
 def test_invalid_sharing(settings):
     with pytest.raises(InvalidArgument, match="sharing"):
         consumer(**settings)
+
+
+def test_concurrent_edits_without_an_expected_revision_all_succeed(client, stream):
+    client.create_stream(stream)
+    with ThreadPoolExecutor(4) as pool:
+        edits = pool.map(lambda number: client.update_stream(stream, description=str(number)), range(12))
+        assert len({edited.revision for edited in edits}) == 12

@@ -28,6 +28,9 @@ const SHARD_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_LISTED_SHARDS: usize = 5;
 /// Delay between attempts of an update that is waiting for subjects to be released.
 const SUBJECT_RELEASE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time for which an edit without an expected revision is repeated while other changes overtake it.
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Default grace period, during which a removed stream can be restored.
 pub const GRACE_DEFAULT_US: u64 = 3_600_000_000;
 
@@ -284,17 +287,25 @@ impl StreamAdmin {
             requested.namespace.clone()
         };
         let name = requested.name.clone();
-        let planned = self
-            .plan_update(&namespace, &requested, paths, (stream_id, expected_revision))
-            .await;
-        let outcome = match planned {
-            Ok(update) => self.propose_update(&origin, update).await?,
-            // Validation may have failed because an earlier attempt of this request already took effect. The catalog
-            // stores a change and its response atomically, so in that case the response is available.
-            Err(refused) => self
-                .catalog
-                .cached_update_outcome(&origin.request_id, &namespace, &name)?
-                .ok_or(refused)?,
+        let deadline = tokio::time::Instant::now() + CONFLICT_TIMEOUT;
+        let outcome = loop {
+            let planned = self
+                .plan_update(&namespace, &requested, paths, (stream_id, expected_revision))
+                .await;
+            let outcome = match planned {
+                Ok(update) => self.propose_update(&origin, update).await?,
+                // Validation may have failed because an earlier attempt of this request already took effect. The catalog
+                // stores a change and its response atomically, so in that case the response is available.
+                Err(refused) => self
+                    .catalog
+                    .cached_update_outcome(&origin.request_id, &namespace, &name)?
+                    .ok_or(refused)?,
+            };
+            let is_overtaken = matches!(outcome, MetaOutcome::Rejected(MetaRejection::RevisionMismatch { .. }));
+            if !is_overtaken || expected_revision.is_some() || tokio::time::Instant::now() >= deadline {
+                break outcome;
+            }
+            tokio::time::sleep(CONFLICT_RETRY_DELAY).await;
         };
         self.finish_update(&namespace, &name, outcome).await
     }
