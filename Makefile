@@ -58,7 +58,7 @@ FIGURE ?=
 OPTIONS ?=
 
 .PHONY: help deps env python build build-dev install dist dist-check demo demo-regions check lint tidy fix bench torture clean-data
-.PHONY: check-size check-msrv
+.PHONY: check-size baseline
 .PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-kafka test-dist test-kubernetes test-upgrade soak
 
 help: ## List the targets
@@ -126,7 +126,9 @@ demo-regions: $(if $(PROGRAM),,build-dev) python ## Deploy two secure regions, l
 TESTED := MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM_DEV)))" \
     MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker"
 PYTEST := $(TESTED) src/python/venv.sh --all pytest -p no:cacheprovider -o tmp_path_retention_policy=failed
-RUN_TESTS := $(WITH_ENV) set -f; $(TESTED) exec env -u MAKEFLAGS -u MFLAGS "$${PYTHON:-python3}" tests/support/runner/main.py
+# The runner starts the Rust tests itself, so it needs the variable that `cargo test` would set.
+RUN_TESTS := $(WITH_ENV) set -f; CARGO_BIN_EXE_mainstem="$(MAINSTEM_DEV)" $(TESTED) \
+    exec env -u MAKEFLAGS -u MFLAGS "$${PYTHON:-python3}" tests/support/runner/main.py
 
 test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests whose names contain the text
 	@deploy/build/deps.sh python
@@ -181,10 +183,16 @@ soak: $(if $(PROGRAM),,build-dev) python ## Check that memory, files and disk us
 	$(TESTED) src/python/venv.sh pytest -s tests/external/soak
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
-RELEASED ?= 3a0114e 3f70641 4385113 5a186d64 373eedb9
+RELEASED ?= 3a0114e 3f70641 4385113 5a186d64 373eedb9 e73d651a
 
 $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
-	@$(WITH_ENV) deploy/build/released.sh "$*" "$@"
+	@$(WITH_ENV) deploy/build/released.sh "$*" debug "$@"
+
+$(CARGO_TARGET_DIR)/baseline-%/mainstem: | deps
+	@$(WITH_ENV) deploy/build/released.sh "$*" release "$@"
+
+baseline: $(CARGO_TARGET_DIR)/baseline-$(lastword $(RELEASED))/mainstem ## Build the latest release's optimised binary, and print its path
+	@echo "$<"
 
 # Binaries before 4385113 do not record the directory of a shared RocksDB.
 test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Upgrade a cluster of each release node by node, under load
@@ -194,6 +202,10 @@ test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Up
 ifneq ($(filter 373eedb9,$(RELEASED)),)
 	MAINSTEM_RELEASED="$(CARGO_TARGET_DIR)/released-373eedb9/mainstem" $(PYTEST) tests/external/standby/test_released.py
 endif
+ifneq ($(filter e73d651a,$(RELEASED)),)
+	for protocol in kafka nats; do MAINSTEM_RELEASED="$(CARGO_TARGET_DIR)/released-e73d651a/mainstem" \
+	    $(PYTEST) tests/external/$$protocol/test_import.py -k a_release_began; done
+endif
 
 check: lint tidy ## Check formatting, lints, project rules and API documentation
 	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable
@@ -201,9 +213,6 @@ check: lint tidy ## Check formatting, lints, project rules and API documentation
 
 check-size: deps ## Compare each crate's machine code with its budget; PROFILE=release checks the optimised build
 	@$(WITH_ENV) "$${PYTHON:-python3}" deploy/build/code_size.py $(if $(filter release,$(PROFILE)),$(RELEASE_BUILD),$(DEV_BUILD))
-
-check-msrv: ## Run `make demo` and `make test` with the oldest supported Rust
-	@deploy/build/msrv.sh env -u MAKEFLAGS make demo test
 
 # The formatters, linters and type checks.
 lint: deps

@@ -26,7 +26,7 @@
 # it, and runs three nodes as a cluster.
 
 ARG BASE=debian:bookworm-slim
-ARG RUST=rust:1.90-bookworm
+ARG RUST=rust:1.100-bookworm
 
 FROM ${RUST} AS build
 WORKDIR /src

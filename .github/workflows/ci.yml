@@ -21,7 +21,7 @@ env:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v6
@@ -39,7 +39,7 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       # The tests use Debian's packages.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests need an init process that reaps killed servers, and the right to create network namespaces.
       options: --init --privileged
     timeout-minutes: 60
@@ -60,29 +60,19 @@ jobs:
       - run: ${{ matrix.command }}
 
   compatibility:
-    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    container:
-      image: rust:1.95-bookworm
-      # check-msrv runs the quick tests.
-      options: --init --privileged
+    container: rust:1.100-bookworm
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - { cache: msrv, command: make check-msrv }
-          - { cache: api, command: cargo install --locked cargo-semver-checks && make check-api }
     steps:
       - uses: actions/checkout@v6
         with:
-          # The API is compared with earlier releases.
+          # The API is compared with the latest release.
           fetch-depth: 0
       - uses: ./.github/actions/setup
         with:
-          cache: ${{ matrix.cache }}
-          tools: build python curl network
-      - run: ${{ matrix.command }}
+          cache: api
+      - run: cargo install --locked cargo-semver-checks
+      - run: make check-api
 
   # Compiles deploy/Dockerfile, and runs the image and a Debian package of its binary.
   image:
@@ -90,6 +80,6 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v6
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: make tools TOOLS="python deb install-test"
       - run: make test-image

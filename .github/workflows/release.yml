@@ -29,7 +29,7 @@ jobs:
     needs: tag
     runs-on: ubuntu-24.04
     # The binaries need a glibc at least as new as this image's.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     # Profile-guided optimisation compiles the server twice, and parts of that use one core.
     timeout-minutes: 300
     strategy:
@@ -71,7 +71,7 @@ jobs:
             command: make client
     steps:
       - uses: actions/checkout@v6
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v6
         with:
@@ -114,7 +114,7 @@ jobs:
         with:
           path: ${{ env.DIST }}
           merge-multiple: true
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: deploy/build/release.py publish-github "$DIST"
         env:
           GH_TOKEN: ${{ github.token }}

@@ -297,7 +297,7 @@ fi
 
 # Under sudo, the caller's Rust installation is not on the PATH.
 [[ " $tasks " == *' build '* && -z ${SUDO_USER:-} ]] || exit 0
-need_rust=1.90
+need_rust=1.100
 if ! has cargo; then
     echo "missing: Rust $need_rust or later; install it with:" >&2
     echo "    curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh" >&2

@@ -72,15 +72,6 @@ train() {
 
 profdata=$(find_profdata)
 
-# RocksDB is compiled without a profile, so the server shares the library of the benchmark driver.
-if [[ -z ${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-} ]]; then
-    cargo fetch --locked
-    rocksdb=$(deploy/build/rocksdb.sh "$CARGO_TARGET_DIR/release/build" release)
-    link=$dir/$host/release/build/${rocksdb##*/}
-    mkdir -p "${link%/*}"
-    [[ -d $link ]] || ln -sfn -- "$rocksdb" "$link"
-fi
-
 echo "PGO 1/3: building the instrumented binary"
 # The counters are inserted before linking, so this build can skip the slow optimisations of the link step.
 compile -Cprofile-generate --config profile.release.package.mainstem.opt-level=0

@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Compiles the RocksDB version in Cargo.lock below PARENT, unless it is there already, and prints the directory of
-# librocksdb.a. This is a unity build: headers are parsed a few times instead of 340 times, which is about five times as
-# fast as the librocksdb-sys crate's own build. src/server/storage/build.rs runs it.
+# Compiles the RocksDB version in Cargo.lock in Cargo's target directory, unless it is there already, and prints the
+# directory of librocksdb.a. This is a unity build: headers are parsed a few times instead of 340 times, which is about five
+# times as fast as the librocksdb-sys crate's own build. src/server/storage/build.rs runs it.
 #
-#   deploy/build/rocksdb.sh PARENT debug|release
+#   deploy/build/rocksdb.sh debug|release
 set -euo pipefail
 
-parent=$(realpath -m "${1:?a directory is needed}") profile=${2:?a profile is needed}
+profile=${1:?a profile is needed}
 cd "$(dirname "$0")/../.."
+target=$("${CARGO:-cargo}" metadata --no-deps --format-version 1 | grep -oP '"target_directory":"\K[^"]+')
 inputs=$({ grep -A1 -E '^name = "(librocksdb|zstd|lz4)-sys"' Cargo.lock && cat deploy/build/rocksdb.sh; } | cksum | cut -d' ' -f1)
-dir=$parent/librocksdb-$profile-$inputs
+dir=$target/librocksdb-$profile-$inputs
 echo "$dir"
 [[ -f "$dir/librocksdb.a" ]] && exit 0
 

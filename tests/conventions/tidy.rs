@@ -318,14 +318,16 @@ fn server_does_not_use_async_trait() {
     report("uses of `async_trait` (implement a trait of `wire::server`)", found);
 }
 
-/// `make check-msrv` tests the version in `Cargo.toml`.
 #[test]
-fn oldest_rust_is_the_same_everywhere() {
+fn required_rust_is_the_same_everywhere() {
     for (path, prefix) in [
         ("README.md", "Rust "),
         ("docs/start/install.md", "Rust "),
         ("deploy/Dockerfile", "rust:"),
         ("deploy/build/deps.sh", "need_rust="),
+        (".github/workflows/ci.yml", "rust:"),
+        (".github/workflows/nightly.yml", "rust:"),
+        (".github/workflows/release.yml", "rust:"),
     ] {
         let expected = format!("{prefix}{}", env!("CARGO_PKG_RUST_VERSION"));
         let text = std::fs::read_to_string(root().join(path)).unwrap();

@@ -27,10 +27,8 @@ fn main() -> Result {
 }
 
 fn compile() -> Result {
-    // `OUT_DIR` changes with the version and the features of any dependency, so the library goes into its grandparent.
-    let out = PathBuf::from(env::var("OUT_DIR")?);
+    // The script does not use `OUT_DIR`, which changes with the version and the features of any dependency.
     let output = Command::new(SCRIPT)
-        .arg(out.ancestors().nth(2).ok_or("OUT_DIR has no grandparent")?)
         .arg(env::var("PROFILE")?)
         .stderr(Stdio::inherit())
         .output()?;

@@ -23,7 +23,7 @@ def test_workflows_call_existing_make_targets() -> None:
         for words in re.findall(r"^[^#\n]*\bmake((?: [a-z-]+)+)", path.read_text(), re.MULTILINE)
         for target in words.split()
     }
-    assert {"demo-regions", "test-upgrade", "client", "tools", "test-image", "check-msrv", "check-api"} <= called
+    assert {"demo-regions", "test-upgrade", "client", "tools", "test-image", "check-api"} <= called
     assert called <= targets
 
 

@@ -71,8 +71,15 @@ def rust_jobs(run: Run, build: list[str]) -> Iterator[Job]:
     with subprocess.Popen([*command, "--message-format=json-render-diagnostics"], stdout=subprocess.PIPE) as cargo:
         atexit.register(cargo.terminate)
         for artifact in map(json.loads, cargo.stdout or ()):
-            if not (program := artifact.get("executable")) or not artifact["profile"]["test"]:
+            if artifact["reason"] != "compiler-artifact":
                 continue
+            for file in artifact["filenames"]:
+                # It is a dependency of the tests that preload it, so Cargo reports it before them.
+                if file.endswith("/libmainstem_faults.so"):
+                    os.environ["MAINSTEM_FAULTS_LIB"] = file
+            if not artifact["profile"]["test"]:
+                continue
+            program = artifact["executable"]
             name, directory = artifact["target"]["name"], Path(artifact["manifest_path"]).parent
             if name in suites.PROCESS_PER_TEST:
                 for test in list_tests(run, name, [program, "--list"], r"^(.*): test$"):

@@ -98,9 +98,7 @@ pub fn run(line: &str) -> Result<String, String> {
 }
 
 fn needs_power() -> Result<(), String> {
-    config::on(&config::POWER)
-        .then_some(())
-        .ok_or_else(|| "start with MAINSTEM_FAULTS_POWER=1".into())
+    config::on(&config::POWER).ok_or_else(|| "start with MAINSTEM_FAULTS_POWER=1".into())
 }
 
 fn rules(what: &str) -> &'static config::Rules {

@@ -218,11 +218,7 @@ impl Journal {
 
     /// Restores a journal from the output of `failures`.
     pub fn with_failures(bytes: &[u8]) -> Option<Self> {
-        let mut numbers = bytes.chunks_exact(8).map(|n| {
-            let mut number = [0; 8];
-            number.copy_from_slice(n);
-            u64::from_le_bytes(number)
-        });
+        let mut numbers = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut next = || numbers.next();
         let mut journal = Self {
             durable_size: next()?,

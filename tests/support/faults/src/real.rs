@@ -9,9 +9,15 @@ use libc::{
     size_t, ssize_t, statfs as statfs_t, statvfs as statvfs_t, time_t, timespec,
 };
 
+macro_rules! signature {
+    ($($t:ty),* => $r:ty) => { unsafe extern "C" fn($($t),*) -> $r };
+    ($($t:ty),*; $($extra:ty),+ => $r:ty) => { unsafe extern "C" fn($($t),*, ...) -> $r };
+}
+
+/// Declares each function with its C signature. Arguments after a semicolon are variadic.
 macro_rules! real {
-    ($( $(#[version = $version:literal])? fn $name:ident($($arg:ident: $t:ty),* $(,)?) -> $r:ty; )*) => { $(
-        pub unsafe fn $name($($arg: $t),*) -> $r {
+    ($( $(#[version = $version:literal])? fn $name:ident($($arg:ident: $t:ty),* $(; $($extra:ident: $e:ty),+)?) -> $r:ty; )*) => { $(
+        pub unsafe fn $name($($arg: $t),* $($(, $extra: $e)+)?) -> $r {
             static FOUND: AtomicPtr<c_void> = AtomicPtr::new(std::ptr::null_mut());
             let mut p = FOUND.load(Ordering::Relaxed);
             if p.is_null() {
@@ -29,21 +35,21 @@ macro_rules! real {
                 }
                 FOUND.store(p, Ordering::Relaxed);
             }
-            // SAFETY: the C declaration of this name has these types (variadic ones are called with all arguments).
-            let f: unsafe extern "C" fn($($t),*) -> $r = unsafe { std::mem::transmute(p) };
-            unsafe { f($($arg),*) }
+            // SAFETY: the C declaration of this name has these types.
+            let f: signature!($($t),* $(; $($e),+)? => $r) = unsafe { std::mem::transmute(p) };
+            unsafe { f($($arg),* $($(, $extra)+)?) }
         }
     )* };
 }
 
 real! {
-    fn openat(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int;
+    fn openat(dir: c_int, path: *const c_char, flags: c_int; mode: mode_t) -> c_int;
     fn fopen(path: *const c_char, mode: *const c_char) -> *mut libc::FILE;
     fn close(fd: c_int) -> c_int;
     fn dup(fd: c_int) -> c_int;
     fn dup2(fd: c_int, to: c_int) -> c_int;
     fn dup3(fd: c_int, to: c_int, flags: c_int) -> c_int;
-    fn fcntl(fd: c_int, cmd: c_int, arg: usize) -> c_int;
+    fn fcntl(fd: c_int, cmd: c_int; arg: usize) -> c_int;
     fn write(fd: c_int, buf: *const cvoid, n: size_t) -> ssize_t;
     fn pwrite(fd: c_int, buf: *const cvoid, n: size_t, at: off_t) -> ssize_t;
     fn writev(fd: c_int, iov: *const iovec, n: c_int) -> ssize_t;
@@ -74,7 +80,7 @@ real! {
     fn pthread_mutex_timedlock(m: *mut pthread_mutex_t, at: *const timespec) -> c_int;
     fn sem_timedwait(s: *mut libc::sem_t, at: *const timespec) -> c_int;
     fn clock_nanosleep(clock: clockid_t, flags: c_int, at: *const timespec, left: *mut timespec) -> c_int;
-    fn syscall(n: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long;
+    fn syscall(n: c_long; a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long;
 }
 
 /// Returns the real wall time, without the injected offset.

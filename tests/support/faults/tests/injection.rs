@@ -12,12 +12,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Returns the path of the library, which Cargo builds beside this test.
-fn library() -> PathBuf {
-    let path = std::env::current_exe().unwrap().with_file_name("libmainstem_faults.so");
-    assert!(path.exists(), "{} does not exist", path.display());
-    path
-}
+use mainstem_harness::faults::library;
 
 /// Runs this test binary as a child process in the given role, with the library preloaded.
 fn start(role: &str, dir: &Path, settings: &[(&str, &str)]) -> Child {
@@ -81,7 +76,7 @@ fn writer(dir: &Path) {
     let cell = dir.join("cell");
     let current = dir.to_path_buf();
     std::thread::spawn(move || {
-        for file in 0u64.. {
+        for file in 0..u64::MAX {
             let path = logs.join(format!("log-{file}"));
             let mut f = OpenOptions::new()
                 .create_new(true)
@@ -116,7 +111,7 @@ fn writer(dir: &Path) {
     });
     std::thread::spawn(move || {
         let f = File::create(&cell).unwrap();
-        for n in 1u64.. {
+        for n in 1..u64::MAX {
             f.write_all_at(&n.to_le_bytes(), n % 3 * 8192).unwrap();
             f.sync_all().unwrap();
             if n == 3 {
@@ -127,7 +122,7 @@ fn writer(dir: &Path) {
             }
         }
     });
-    for n in 1u64.. {
+    for n in 1..u64::MAX {
         let tmp = current.join("tmp");
         let mut f = File::create(&tmp).unwrap();
         f.write_all(format!("{n:0100}").as_bytes()).unwrap();

@@ -3,15 +3,36 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// Returns the path of the library, which Cargo builds as a dependency of the tests. `MAINSTEM_FAULTS_LIB` overrides it.
-pub fn library() -> PathBuf {
-    let built = || std::env::current_exe().unwrap().with_file_name("libmainstem_faults.so");
-    let path = std::env::var_os("MAINSTEM_FAULTS_LIB").map_or_else(built, PathBuf::from);
+/// Returns the path of the library. `make test` passes it in `MAINSTEM_FAULTS_LIB`; `cargo test` has no such variable.
+pub fn library() -> &'static Path {
+    static PATH: LazyLock<PathBuf> =
+        LazyLock::new(|| std::env::var_os("MAINSTEM_FAULTS_LIB").map_or_else(build, PathBuf::from));
     // The dynamic loader would ignore a missing library.
-    assert!(path.exists(), "{} does not exist", path.display());
-    path
+    assert!(PATH.exists(), "{} does not exist", PATH.display());
+    &PATH
+}
+
+/// Builds the library with the profile of the running test, and returns the path that Cargo reports.
+fn build() -> PathBuf {
+    let profile = if cfg!(debug_assertions) { "dev" } else { "release" };
+    let cargo = Command::new(env!("CARGO"))
+        .args(["build", "--locked", "--package=mainstem-faults", "--profile", profile])
+        .arg("--message-format=json-render-diagnostics")
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .unwrap();
+    assert!(cargo.status.success(), "{}", String::from_utf8_lossy(&cargo.stderr));
+    serde_json::Deserializer::from_slice(&cargo.stdout)
+        .into_iter::<serde_json::Value>()
+        .filter_map(|message| message.unwrap()["filenames"].as_array().cloned())
+        .flatten()
+        .filter_map(|file| file.as_str().map(PathBuf::from))
+        .find(|file| file.ends_with("libmainstem_faults.so"))
+        .expect("Cargo reports the library")
 }
 
 /// Sends a command to a server's fault library and returns the response, or `None` if the server died first. The

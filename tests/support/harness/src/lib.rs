@@ -46,12 +46,10 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the `mainstem` binary that Cargo built with the running test. `MAINSTEM_BIN` overrides it.
 pub fn binary() -> PathBuf {
-    if let Some(path) = std::env::var_os("MAINSTEM_BIN") {
-        return path.into();
-    }
-    // Test executables are in `<profile>/deps`, and binaries in `<profile>`.
-    let test = std::env::current_exe().unwrap();
-    test.parent().unwrap().with_file_name("mainstem")
+    std::env::var_os("MAINSTEM_BIN")
+        .or_else(|| std::env::var_os("CARGO_BIN_EXE_mainstem"))
+        .expect("run this test with `cargo test` or `make test`, or set MAINSTEM_BIN")
+        .into()
 }
 
 /// Reads a number from an environment variable, or returns the default.

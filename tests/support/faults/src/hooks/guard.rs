@@ -130,7 +130,9 @@ unsafe extern "C" fn splice(
 
 /// Checks raw system calls. Forwarding six arguments is harmless if the caller passed fewer.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn syscall(number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long {
+unsafe extern "C" fn syscall(number: c_long, mut rest: ...) -> c_long {
+    // SAFETY: as in the C library, six words are read for every call. The kernel ignores the unused ones.
+    let [a, b, c, d, e, f] = std::array::from_fn(|_| unsafe { rest.next_arg::<usize>() });
     match number {
         libc::SYS_write
         | libc::SYS_pwrite64

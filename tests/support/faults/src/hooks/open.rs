@@ -1,5 +1,7 @@
 //! Hooks for opening, duplicating and closing file descriptors.
 
+use std::ffi::VaList;
+
 use libc::{c_char, c_int, mode_t};
 
 use crate::fds::{self, Kind};
@@ -56,15 +58,22 @@ unsafe fn open_at(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -
     fd
 }
 
-#[unsafe(no_mangle)]
-unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: same contract; likewise below.
-    unsafe { open_at(libc::AT_FDCWD, path, flags, mode) }
+/// Reads the optional argument of `open`, which callers pass only with flags that create a file.
+unsafe fn mode(flags: c_int, mut rest: VaList<'_>) -> mode_t {
+    let creates = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+    // SAFETY: the caller upholds the contract of `open`.
+    if creates { unsafe { rest.next_arg() } } else { 0 }
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    unsafe { open_at(libc::AT_FDCWD, path, flags, mode) }
+unsafe extern "C" fn open(path: *const c_char, flags: c_int, rest: ...) -> c_int {
+    // SAFETY: same contract; likewise below.
+    unsafe { open_at(libc::AT_FDCWD, path, flags, mode(flags, rest)) }
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn open64(path: *const c_char, flags: c_int, rest: ...) -> c_int {
+    unsafe { open_at(libc::AT_FDCWD, path, flags, mode(flags, rest)) }
 }
 
 #[unsafe(no_mangle)]
@@ -78,13 +87,13 @@ unsafe extern "C" fn __open64_2(path: *const c_char, flags: c_int) -> c_int {
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn openat(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    unsafe { open_at(dir, path, flags, mode) }
+unsafe extern "C" fn openat(dir: c_int, path: *const c_char, flags: c_int, rest: ...) -> c_int {
+    unsafe { open_at(dir, path, flags, mode(flags, rest)) }
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    unsafe { open_at(dir, path, flags, mode) }
+unsafe extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int, rest: ...) -> c_int {
+    unsafe { open_at(dir, path, flags, mode(flags, rest)) }
 }
 
 #[unsafe(no_mangle)]
@@ -164,8 +173,9 @@ unsafe extern "C" fn dup3(fd: c_int, to: c_int, flags: c_int) -> c_int {
     to
 }
 
-unsafe fn fcntl_any(fd: c_int, cmd: c_int, arg: usize) -> c_int {
-    let r = unsafe { real::fcntl(fd, cmd, arg) };
+unsafe fn fcntl_any(fd: c_int, cmd: c_int, mut rest: VaList<'_>) -> c_int {
+    // SAFETY: as in the C library, one word is read for every command. It is in a register, and ignored if unused.
+    let r = unsafe { real::fcntl(fd, cmd, rest.next_arg()) };
     if matches!(cmd, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
         duplicated(fd, r);
     }
@@ -173,11 +183,11 @@ unsafe fn fcntl_any(fd: c_int, cmd: c_int, arg: usize) -> c_int {
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn fcntl(fd: c_int, cmd: c_int, arg: usize) -> c_int {
-    unsafe { fcntl_any(fd, cmd, arg) }
+unsafe extern "C" fn fcntl(fd: c_int, cmd: c_int, rest: ...) -> c_int {
+    unsafe { fcntl_any(fd, cmd, rest) }
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn fcntl64(fd: c_int, cmd: c_int, arg: usize) -> c_int {
-    unsafe { fcntl_any(fd, cmd, arg) }
+unsafe extern "C" fn fcntl64(fd: c_int, cmd: c_int, rest: ...) -> c_int {
+    unsafe { fcntl_any(fd, cmd, rest) }
 }
