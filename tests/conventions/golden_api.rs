@@ -209,7 +209,7 @@ fn protocol_is_backward_compatible() {
 
 #[test]
 fn protocols_of_releases_are_supported() {
-    for commit in ["4385113", "373eedb9"] {
+    for commit in ["4385113", "373eedb9", "e73d651a"] {
         let released = std::fs::read(golden_file().with_file_name(format!("mainstem.v1-{commit}.bin"))).unwrap();
         let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
         assert_eq!(breaking_changes(&released, &current()), [""; 0], "{commit}");

@@ -1,5 +1,5 @@
-//! The data directories and backups of cluster versions 3 to 5 stay readable.
-//! `tests/support/golden/write-release.sh` wrote each directory and its backup with the same content.
+//! The data directories and backups of cluster versions 3 to 6 stay readable.
+//! `tests/support/golden/write-release.sh` wrote each directory and its backup. Later archives have more streams.
 
 use std::process::Command;
 use std::time::UNIX_EPOCH;
@@ -9,10 +9,11 @@ use crate::harness::{Node, Options, until};
 
 const VERSION_3: &str = "release-4385113.tar.gz";
 /// The archives of a build before release 0.2.0, and of the releases since.
-const SINCE_VERSION_4: [&str; 3] = [
+const SINCE_VERSION_4: [&str; 4] = [
     "cluster-v4.tar.gz",
     "release-5a186d64.tar.gz",
     "release-373eedb9.tar.gz",
+    "release-e73d651a.tar.gz",
 ];
 
 /// Returns a shell in the unpacked archive. It has no server yet.
@@ -31,7 +32,11 @@ fn unpack(archive: &str) -> Shell {
 /// Checks the content of a closed cluster, and that it accepts further writes.
 fn assert_content(shell: &Shell) {
     let root = |line: &str| shell.ok(&format!("{line} --key-file root.key"));
-    for stream in ["orders", "jobs", "hits", "timers", "KV_config"] {
+    let files = std::fs::read_dir(&shell.home).unwrap();
+    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    let streams = Vec::from_iter(names.filter_map(|name| name.strip_suffix(".jsonl").map(str::to_owned)));
+    assert!(streams.len() >= 5, "{streams:?}");
+    for stream in streams {
         let expected = std::fs::read_to_string(shell.home.path().join(format!("{stream}.jsonl"))).unwrap();
         let messages = shell.messages(&format!("{stream} --key-file root.key"));
         assert_eq!(messages, expected.lines().collect::<Vec<_>>(), "{stream}");

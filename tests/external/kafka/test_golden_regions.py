@@ -16,7 +16,7 @@ import pytest
 from servers import cli, until
 from support import Members, commit, committed, config, listener, produce, read
 
-RELEASES = ["373eedb9"]
+RELEASES = ["373eedb9", "e73d651a"]
 # The catalog stores an absolute path. This one is valid wherever the archive is unpacked.
 TIER = "/proc/self/cwd/objects"
 TOPICS = {"cold": "--local-bytes 1", "packed": "--local-bytes 1 --compression zstd", "safe": "--durability mirrored"}

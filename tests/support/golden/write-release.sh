@@ -3,7 +3,7 @@
 #
 # The archive holds the directory of a killed node (data/), its incremental backup (vault/), the keys of its users, and
 # the messages that it served (STREAM.jsonl). tests/cluster/backup/golden.rs reads it. A committed archive must not change.
-# The file `time` holds the Unix time at which the node was killed. BINARY must support cluster version 4.
+# The file `time` holds the Unix time at which the node was killed. BINARY must support cluster version 6.
 set -euo pipefail
 
 binary=$(realpath "$1")
@@ -42,6 +42,12 @@ fill() {
     mainstem stream purge held --filter held.purged --yes
     mainstem pub held "$1"
     mainstem consume held worker --exec "kill -KILL \$PPID" || true
+    # Cluster version 6: the bytes of each compression library, a partly deleted batch, and backup format 3.
+    for codec in lz4 zstd; do
+        seq -f "$1-%0100g" 50 | mainstem pub $codec --codec $codec
+        mainstem stream rmm $codec $((id * 10 - 1)) --yes
+    done
+    mainstem pub keyed "$1" --key "$1"
     mainstem backup run nightly --to vault --all-namespaces --users
     mainstem backup restore recent --from vault --as "recent-$1"
 }
@@ -59,6 +65,9 @@ mainstem stream create recent --max-per-subject 1 --duplicate-window 1h
 mainstem stream create held
 mainstem consumer create held worker --ack-wait 1m
 mainstem stream create sourced --source recent
+mainstem stream create lz4 --compression lz4
+mainstem stream create zstd --compression zstd
+mainstem stream create keyed --compact-after 1h --compact-by-key
 mainstem quota set team --streams 1
 mainstem kv create config --history 5
 mainstem role create analysts --read orders
@@ -74,7 +83,7 @@ export MAINSTEM_KEY_FILE=root.key
 mainstem access close --yes
 fill second
 mainstem cluster set default-replicas=3
-for stream in orders jobs hits timers KV_config; do
+for stream in orders jobs hits timers KV_config lz4 zstd keyed; do
     mainstem sub "$stream" --jsonl | LC_ALL=C sort >"$stream.jsonl"
 done
 kill -KILL $!
