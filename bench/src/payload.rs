@@ -4,7 +4,7 @@
 //! function of its number, so a reader can verify it without storing anything.
 
 use bytes::Bytes;
-use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 const POOL_BYTES: usize = 16 << 20;
 

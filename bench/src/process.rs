@@ -8,7 +8,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cloud::SlowDisk;
 

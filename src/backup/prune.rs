@@ -14,7 +14,7 @@ use super::{CONCURRENCY, CONCURRENT_REQUESTS_MAX, ClusterRuns, Error};
 use mainstem_objects::directory::unfinished_key;
 
 /// The objects of an interrupted run are kept for this long, so that the next run can continue it.
-const CHECKPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
+const CHECKPOINT_LIFETIME: Duration = Duration::from_hours(7 * 24);
 
 /// A set of runs to delete, together with the objects that no remaining run needs.
 #[derive(Debug)]

@@ -67,8 +67,11 @@ impl Verifier<'_> {
             let mut found: Vec<_> = stream.objects().filter_map(problem).collect();
             found.extend(stream.decode_spec().err().map(|damage| damage.to_string()));
             for (index, shard) in stream.shards.iter().enumerate() {
-                let gaps = shard.segments.windows(2).filter(|pair| pair[0].end < pair[1].first);
-                found.extend(gaps.map(|pair| format!("shard {index} has a gap at sequence {}", pair[0].end)));
+                let gaps = shard
+                    .segments
+                    .array_windows()
+                    .filter(|[one, next]| one.end < next.first);
+                found.extend(gaps.map(|[one, _]| format!("shard {index} has a gap at sequence {}", one.end)));
             }
             problems.extend(found.into_iter().map(|problem| format!("{name}: {problem}")));
         }

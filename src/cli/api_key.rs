@@ -33,7 +33,7 @@ pub(super) fn read(path: &Path) -> Result<ApiKey, Failure> {
         let mut text = Vec::new();
         // A key starts with an ASCII character, so its encoding is detected in the same way as that of JSON.
         encoding::json(Box::new(Cursor::new(bytes)))?.read_to_end(&mut text)?;
-        io::Result::Ok(String::from_utf8_lossy(&text).into_owned())
+        io::Result::Ok(String::from_utf8_lossy_owned(text))
     };
     let text = read_text().map_err(|e| Failure::usage(format!("cannot read the key file {}: {e}", path.display())))?;
     parse(&text, format_args!("invalid key file {}", path.display()))

@@ -44,7 +44,7 @@ complete -c mainstem -f -n 'count (__mainstem_names) >/dev/null' -a '(__mainstem
 pub(super) fn print_script(shell: Shell, mut tree: Command) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut tree, "mainstem", &mut script);
-    let mut script = String::from_utf8_lossy(&script).into_owned();
+    let mut script = String::from_utf8_lossy_owned(script);
     if shell == Shell::Bash {
         script += BASH;
     } else if shell == Shell::Fish {

@@ -14,7 +14,7 @@ use crate::client::{ApiKey, Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 /// Upper bound for `--timeout`. A longer timeout does not fit in the `grpc-timeout` header.
-const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
+const TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
 
 /// Global flags, which may precede the subcommand.
 #[derive(Debug, Clone, Default, Args)]

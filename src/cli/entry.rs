@@ -31,7 +31,7 @@ enum AnyCommand<N: Subcommand> {
 }
 
 /// Parses the process's arguments and runs the command. `N` has the commands that run a node, and is
-/// [`Infallible`](std::convert::Infallible) in the client-only build.
+/// `!` in the client-only build.
 pub fn main<N: Subcommand>(version: &'static str, run_node: impl FnOnce(N) -> ExitCode) -> ExitCode {
     let mut tree = arguments::with_shorthands(Mainstem::<N>::command().version(version));
     let words = arguments::with_command_first(&tree, std::env::args_os().collect());
@@ -73,14 +73,13 @@ pub(super) fn require_available(tree: &clap::Command, name: &str) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use super::*;
     use crate::{Exit, help};
 
     #[test]
     fn client_only_build_explains_the_missing_commands() {
-        let tree = Mainstem::<Infallible>::command();
+        let tree = Mainstem::<!>::command();
         let help = help::with_layout(&tree).render_help().to_string();
         assert!(help.contains("Messaging commands:") && help.contains("client-only build"));
         assert!(!help.contains("Server commands:") && !help.contains("Start with"));

@@ -1,6 +1,5 @@
 //! The client-only build of `mainstem`. It needs neither RocksDB nor a C++ compiler.
 
-use std::convert::Infallible;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -10,5 +9,5 @@ fn main() -> ExitCode {
         Some(commit) => format!("{commit}, client only"),
     };
     let version = format!("{} ({build})", env!("CARGO_PKG_VERSION"));
-    mainstem_cli::main(version.leak(), |command: Infallible| match command {})
+    mainstem_cli::main(version.leak(), |command: !| command)
 }

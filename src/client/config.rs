@@ -86,7 +86,7 @@ impl std::fmt::Debug for TlsConfig {
 }
 
 /// An effectively infinite duration that can still be added to an `Instant` without overflow.
-pub(crate) const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+pub(crate) const FOREVER: Duration = Duration::from_hours(100 * 365 * 24);
 
 impl ClientConfig {
     /// Creates a configuration with the defaults: no TLS, a 5 s connect timeout, a 30 s call timeout and 10 s of

@@ -3,6 +3,7 @@
 
 pub mod kafka;
 mod origins;
+mod restore_key;
 mod settings;
 mod source;
 mod transfer;

@@ -24,7 +24,7 @@ pub(super) struct Position {
 
 fn domain_of(source: &Value) -> &str {
     let api = source["external"]["api"].as_str();
-    api.and_then(|api| api.strip_prefix("$JS.")?.strip_suffix(".API"))
+    api.and_then(|api| api.strip_circumfix("$JS.", ".API"))
         .unwrap_or_default()
 }
 

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::Error;
 use super::origins::{self, Position};
+use super::restore_key;
 use super::settings::{drop_settings, redelivery_warning};
 use super::source::{Source, StreamState};
 use super::{Options, Outcome, Progress};
@@ -84,12 +85,7 @@ impl<'a> Transfer<'a> {
             }
             converted => converted?,
         };
-        // A run does not resume if the source stream was recreated or edited.
-        transfer.restore_key = format!(
-            "nats {} {:x}",
-            info.created,
-            <sha2::Sha256 as sha2::Digest>::digest(spec.encode_to_vec())
-        );
+        transfer.restore_key = restore_key::of_nats_stream(&info.created, &spec);
         transfer.warn_about_sources(&listed).await;
         if options.dry_run || options.no_finish {
             warnings.into_iter().for_each(on_warning);

@@ -20,8 +20,8 @@ pub fn builder(bucket: &str) -> Result<AmazonS3Builder, SetupError> {
     let is_unset = |name| std::env::var(name).unwrap_or_default().is_empty();
     let consists_of = |text: &str, others: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c));
     let invalid = |name, problem| Err(SetupError::InvalidSetting { name, problem });
-    // This fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    // The HTTP client needs an installed provider.
+    mainstem_tls::provider();
     // Some stores do not support bulk deletes.
     let mut builder = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)

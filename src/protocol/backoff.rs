@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// A sequence of delays that doubles from an initial value up to a maximum.
 #[derive(Debug, Clone)]

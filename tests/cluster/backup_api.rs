@@ -7,7 +7,7 @@ use mainstem::client::{Client, ClientError, Message, Purge, Rollup, ShardExport,
 use mainstem::wire::{internal as pb, v1};
 use prost::Message as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::harness::{Cluster, Options, seed, until};
 
@@ -215,7 +215,7 @@ async fn change_randomly(client: &Client, spec: &v1::StreamSpec, rng: &mut StdRn
         } else if spec.allow_rollup && rng.random_ratio(1, 8) {
             message.with_rollup(Rollup::Subject)
         } else if spec.allow_schedules && rng.random_ratio(1, 4) {
-            message.with_delay(Duration::from_secs(3_600))
+            message.with_delay(Duration::from_hours(1))
         } else {
             message
         });

@@ -6,7 +6,7 @@ use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem_core::wire::kafka::stamp;
 use mainstem_core::wire::v1::ConsumerSpec;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::support::replica::Replica;
 use crate::support::{SHARD, seeds};

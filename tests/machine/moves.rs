@@ -1,6 +1,8 @@
 //! Shard moves between groups. Messages keep their sequences, producers and message ids carry over, and only one group
 //! writes at a time.
 
+use std::assert_matches;
+
 use mainstem::machine::group::{is_adoptable, waits_for};
 use mainstem::machine::port::ShardView as _;
 use mainstem::machine::{
@@ -188,15 +190,12 @@ fn superseded_adoption_has_no_effect() {
     for late in [&mut to, &mut GroupMachine::data(TO, [])] {
         for op in [create(), adopt(GROUP, 5, tail, digest), unseal(5)] {
             let outcome = apply(late, &store, op).unwrap();
-            assert!(
-                matches!(
-                    outcome,
-                    GroupOutcome::NoShard
-                        | GroupOutcome::Moved { to: GROUP }
-                        | GroupOutcome::Created { existed: true }
-                        | GroupOutcome::Adopted { existed: true, .. }
-                ),
-                "{outcome:?}"
+            assert_matches!(
+                outcome,
+                GroupOutcome::NoShard
+                    | GroupOutcome::Moved { to: GROUP }
+                    | GroupOutcome::Created { existed: true }
+                    | GroupOutcome::Adopted { existed: true, .. }
             );
         }
     }
@@ -222,10 +221,7 @@ fn aborted_move_reopens_shard() {
         (tail, false)
     );
     let taken = apply(&mut GroupMachine::data(TO, []), &store, adopt(GROUP, 5, tail, digest));
-    assert!(
-        matches!(taken, Err(ApplyError::Adopt(AdoptFault::NotSealed { .. }))),
-        "{taken:?}"
-    );
+    assert_matches!(taken, Err(ApplyError::Adopt(AdoptFault::NotSealed { .. })));
     // A late seal has no effect, even for a move that was never sealed, and even after a restart.
     for again in [seal(TO, 5), seal(TO, 4), unseal(5), unseal(4)] {
         assert_eq!(apply(&mut from, &store, again).unwrap(), GroupOutcome::Unsealed);
@@ -518,10 +514,7 @@ fn aborted_move_leaves_shard_in_its_group() {
         MetaRejection::StaleEpoch { .. }
     ));
     let outcome = catalog.apply_ok(abort(first.move_id));
-    assert!(
-        matches!(outcome, MetaOutcome::ShardMoved { to, .. } if to.get() == from),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, MetaOutcome::ShardMoved { to, .. } if to.get() == from);
     assert_eq!(moving(&catalog), None);
     assert!(
         catalog.machine.group(GroupId::new(first.to_group)).is_none(),

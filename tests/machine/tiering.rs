@@ -10,7 +10,7 @@ use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem_core::wire::outline::{self, Segment, SegmentBuilder, SegmentName};
 use mainstem_core::wire::v1::Limits;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::copies::tier::Recoverable;
 use crate::support::replica::Replica;

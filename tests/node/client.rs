@@ -16,7 +16,7 @@ use std::time::Duration;
 use mainstem::client::proto::{Limits, StreamSpec};
 use mainstem::client::{Client, ClientConfig, Expect, Message, Purge, RetryClass, Start};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstem::wire::v1;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::harness::load::{Load, Shape};
 use crate::harness::{History, Node, Options, seed, setting};

@@ -1,5 +1,6 @@
 //! Publishing through a leader whose catalog view has not yet seen a cluster version upgrade.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use mainstem::machine::ItemOutcome;
@@ -35,6 +36,6 @@ async fn stale_leader_checks_condition_accepted_by_another_node() {
             Err(error) => assert!(attempts.next().is_some(), "{error}"),
         }
     };
-    assert!(matches!(outcome, ItemOutcome::Rejected(_)), "{outcome:?}");
+    assert_matches!(outcome, ItemOutcome::Rejected(_));
     shutdown(cluster, planes).await;
 }

@@ -17,8 +17,8 @@ fn short_timeouts(config: &mut PeerConfig) {
     config.append_timeout = Duration::from_secs(2);
     config.handshake_timeout = Duration::from_secs(2);
     // Disable keep-alives so that only the append timeout can detect the stall.
-    config.keepalive_interval = Duration::from_secs(3_600);
-    config.keepalive_timeout = Duration::from_secs(3_600);
+    config.keepalive_interval = Duration::from_hours(1);
+    config.keepalive_timeout = Duration::from_hours(1);
 }
 
 /// A peer accepts connections but never reads. The group keeps working, memory stays bounded, the leader can still

@@ -1,5 +1,6 @@
 //! Reads at every node while messages are being deleted.
 
+use std::assert_matches;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -27,10 +28,7 @@ async fn purge(cluster: &TestCluster, before: Option<u64>, filter: &str) {
         ..pb::Purge::default()
     };
     let (_, applied) = cluster.propose(GROUP, command(Op::Purge(purge))).await;
-    assert!(
-        matches!(&applied, Applied::Command(GroupOutcome::Purged(Ok(done))) if done.next.is_none()),
-        "{applied:?}"
-    );
+    assert_matches!(&applied, Applied::Command(GroupOutcome::Purged(Ok(done))) if done.next.is_none());
 }
 
 /// Publishes one batch and returns the sequence of its last message.
@@ -244,7 +242,7 @@ async fn read_step(
 /// Reads on nodes with and without a replica while messages are published and deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_on_every_node_match_the_model() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let seed = crate::seed("readers_on_every_node_match_the_model");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
     let (cluster, planes) = start_cluster().await;

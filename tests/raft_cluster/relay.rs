@@ -1,6 +1,7 @@
 //! The data plane across nodes. Every node accepts publishes and serves reads, whether it is the shard's leader, a
 //! follower, or has no replica.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -561,7 +562,7 @@ async fn purge_of_removed_stream_reports_removal() {
         ..pb::Purge::default()
     };
     let result = plane.broker.purger().purge_at_leader(&access, purge).await;
-    assert!(matches!(result, Err(PublishError::Removed)), "{result:?}");
+    assert_matches!(result, Err(PublishError::Removed));
     shutdown(cluster, planes).await;
 }
 
@@ -592,10 +593,7 @@ async fn shards_share_a_forwarded_call_and_keep_their_outcomes() {
     }
     for _ in 1..=6 {
         let (id, outcome) = rx.recv().await.unwrap();
-        assert!(
-            matches!(&outcome, Ok(ItemOutcome::Stored(stored)) if stored.first.get() == id),
-            "{outcome:?}"
-        );
+        assert_matches!(&outcome, Ok(ItemOutcome::Stored(stored)) if stored.first.get() == id);
     }
     assert_eq!(last_index(), before + 1);
     shutdown(cluster, planes).await;

@@ -1,5 +1,7 @@
 //! Shard moves between groups on the same nodes, including nodes that were offline during the move.
 
+use std::assert_matches;
+
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, LogIndex};
 use mainstem::raft::{Applied, StartMode};
@@ -47,10 +49,7 @@ async fn adopt(cluster: &TestCluster, seal: pb::Seal) -> LogIndex {
 async fn publish_in_target(cluster: &TestCluster, range: std::ops::Range<u64>) {
     for n in range {
         let (_, applied) = cluster.propose(TARGET, publish(SHARD, n, 300)).await;
-        assert!(
-            matches!(applied, Applied::Command(GroupOutcome::Published(_))),
-            "{applied:?}"
-        );
+        assert_matches!(applied, Applied::Command(GroupOutcome::Published(_)));
     }
 }
 
@@ -82,10 +81,7 @@ async fn replica_adopts_only_after_applying_the_seal() {
     let sealed = seal(&cluster).await;
     // A publish after the seal is rejected.
     let (_, late) = cluster.propose(GROUP, publish(SHARD, 99, 300)).await;
-    assert!(
-        matches!(late, Applied::Command(GroupOutcome::Moved { to }) if to == TARGET),
-        "{late:?}"
-    );
+    assert_matches!(late, Applied::Command(GroupOutcome::Moved { to }) if to == TARGET);
     adopt(&cluster, sealed).await;
     publish_in_target(&cluster, 40..60).await;
     // The target group's replica starts first and has to wait for the source group's.
@@ -207,7 +203,7 @@ async fn orphaned_sealed_shard_is_deleted() {
         assert!(groups.directory().get(SHARD).is_none());
         assert!(groups.directory().get(other).is_some());
         let (_, late) = cluster.propose(GROUP, publish(SHARD, 99, 300)).await;
-        assert!(matches!(late, Applied::Command(GroupOutcome::NoShard)), "{late:?}");
+        assert_matches!(late, Applied::Command(GroupOutcome::NoShard));
         groups.stop(GROUP).await;
     }
     drop(groups);

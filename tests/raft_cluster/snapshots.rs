@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstem::raft::transport::{PeerConfig, SnapshotDirection, SnapshotPhase, SnapshotProgress};
 use mainstem::raft::{LogRetention, StartMode};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::cluster::*;
 

@@ -2,7 +2,7 @@
 
 use mainstem::machine::port::{Location, ShardSink, ShardView};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::state::{open, q, s};
 

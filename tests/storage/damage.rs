@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mainstem::machine::port::{MetaKind, ShardSink, ShardView};
 use mainstem::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use mainstem::storage::{Done, OpenError, StorageError, Store, StoreOptions};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn options(dir: &Path) -> StoreOptions {
     StoreOptions {
@@ -19,8 +19,8 @@ fn options(dir: &Path) -> StoreOptions {
         state_write_buffer_bytes: 256 << 10,
         block_cache_bytes: 1 << 20,
         min_free_bytes: 0,
-        flush_interval: Duration::from_secs(3600),
-        reclaim_interval: Duration::from_secs(3600),
+        flush_interval: Duration::from_hours(1),
+        reclaim_interval: Duration::from_hours(1),
         ..StoreOptions::new(dir)
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use mainstem::machine::port::ShardSink;
 use mainstem::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use mainstem::storage::{Store, StoreOptions};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn env(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(default)

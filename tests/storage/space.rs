@@ -67,7 +67,7 @@ fn dropped_shard_space_is_reclaimed_automatically() {
 
     // Space is also reclaimed if the node stopped before reclaiming it.
     let idle = StoreOptions {
-        reclaim_interval: Duration::from_secs(3600),
+        reclaim_interval: Duration::from_hours(1),
         ..options.clone()
     };
     let store = Store::open(idle, None).unwrap();
@@ -90,7 +90,7 @@ fn low_space_is_predicted_between_measurements() {
         StoreOptions {
             min_free_bytes: free.saturating_sub(margin).max(1),
             // Disable measurements, so that other users of the disk do not affect the test.
-            space_interval: Duration::from_secs(3600),
+            space_interval: Duration::from_hours(1),
             ..options(dir.path())
         },
         None,

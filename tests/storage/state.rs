@@ -17,8 +17,8 @@ pub(super) fn options(dir: &std::path::Path) -> StoreOptions {
         block_cache_bytes: 4 << 20,
         min_free_bytes: 0,
         // Disable periodic background work.
-        flush_interval: Duration::from_secs(3600),
-        reclaim_interval: Duration::from_secs(3600),
+        flush_interval: Duration::from_hours(1),
+        reclaim_interval: Duration::from_hours(1),
         garbage_min_bytes: 0,
         ..StoreOptions::new(dir)
     }

@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use hdrhistogram::Histogram;
 use mainstem_client::Message;
 use mainstem_client::proto::StreamSpec;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use tokio_util::sync::CancellationToken;
 
 use crate::compare::{Rounds, RunResult};

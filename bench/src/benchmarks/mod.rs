@@ -61,7 +61,7 @@ pub struct Benchmark {
     pub measure: for<'a> fn(&'a Lab, &'a str) -> BoxFuture<'a, Result<Vec<Row>>>,
 }
 
-const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const TIMEOUT: Duration = Duration::from_mins(20);
 
 pub const ALL: &[Benchmark] = &[
     Benchmark {
@@ -409,7 +409,7 @@ pub const ALL: &[Benchmark] = &[
     Benchmark {
         name: "streams-100k",
         about: "64 callers create 100,000 streams. Target: no error, and failover within 2 s",
-        timeout: Duration::from_secs(60 * 60),
+        timeout: Duration::from_hours(1),
         measure: |lab, name| Box::pin(many_streams::limit(lab, name)),
     },
     Benchmark {

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use rcgen::{KeyPair, SigningKey as _};
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
 /// The position of the issuer among the signed fields of a certificate (RFC 5280, section 4.1).
@@ -79,7 +79,7 @@ impl Chain {
     pub fn verify(&self, leaf: &[u8]) -> Result<(), rustls::Error> {
         let der = |block: &Pem| CertificateDer::from(block.contents.clone());
         let (leaf, now) = (CertificateDer::from(leaf), UnixTime::now());
-        let (mut roots, provider) = (RootCertStore::empty(), rustls::crypto::ring::default_provider());
+        let mut roots = RootCertStore::empty();
         roots.add(der(self.top()))?;
         let intermediates: Vec<_> = self.intermediates().iter().map(der).collect();
         rustls::client::verify_server_cert_signed_by_trust_anchor(
@@ -87,9 +87,9 @@ impl Chain {
             &roots,
             &intermediates,
             now,
-            provider.signature_verification_algorithms.all,
+            mainstem_tls::provider().signature_verification_algorithms.all,
         )?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(provider)).build();
+        let verifier = mainstem_tls::client_verifier(Arc::new(roots)).build();
         let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
         verifier.verify_client_cert(&leaf, &intermediates, now).map(drop)
     }

@@ -24,7 +24,7 @@ const OPENSSL_KEY_FILE: &str = "ca.key";
 
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Certificates are backdated by this much, so that a machine whose clock is behind accepts them.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(3_600);
+const CLOCK_TOLERANCE: Duration = Duration::from_hours(1);
 
 /// The names in a certificate, which serves clients, peers and linked clusters alike.
 pub(crate) struct Subject<'a> {

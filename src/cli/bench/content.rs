@@ -2,7 +2,7 @@
 //! and filler bytes derived from the index and the counter.
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 /// Size of the header that holds the publisher, message number and timestamp.
 pub(super) const PAYLOAD_BYTES_MIN: usize = 16;

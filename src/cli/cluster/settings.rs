@@ -189,7 +189,7 @@ mod tests {
     fn changes_are_parsed_or_rejected_with_a_hint() {
         assert_eq!(
             change("replace-after=1h"),
-            Ok(Change::ReplaceAfter(Duration::from_secs(3_600)))
+            Ok(Change::ReplaceAfter(Duration::from_hours(1)))
         );
         assert_eq!(change("moves-per-node=4"), Ok(Change::MovesPerNode(4)));
         assert_eq!(change("meta-voters=3"), Ok(Change::MetaVoters(3)));

@@ -77,8 +77,8 @@ pub(crate) fn detect_text(mut input: Input) -> io::Result<(Encoding, Input)> {
 /// unit has a zero low byte.
 fn is_likely_utf16(begin: &[u8], is_big: bool) -> bool {
     let (mut all, mut ascii, mut ends, mut before) = (0, 0, 0, 0);
-    for pair in begin.chunks_exact(2) {
-        let (high, low) = if is_big { (pair[0], pair[1]) } else { (pair[1], pair[0]) };
+    for &[first, second] in begin.as_chunks().0 {
+        let (high, low) = if is_big { (first, second) } else { (second, first) };
         if low == 0 {
             return false;
         }
@@ -133,17 +133,12 @@ impl Decoder {
         self.pending.extend_from_slice(read);
         let used = read.len();
         self.input.consume(used);
-        let mut units: Vec<u16> = self
-            .pending
-            .chunks_exact(2)
-            .map(|pair| {
-                if self.is_big {
-                    u16::from_be_bytes([pair[0], pair[1]])
-                } else {
-                    u16::from_le_bytes([pair[0], pair[1]])
-                }
-            })
-            .collect();
+        let unit = if self.is_big {
+            u16::from_be_bytes
+        } else {
+            u16::from_le_bytes
+        };
+        let mut units: Vec<u16> = self.pending.as_chunks().0.iter().copied().map(unit).collect();
         // The second half of a surrogate pair may not have been read yet.
         units.pop_if(|last| !is_end && (0xd800..0xdc00).contains(last));
         let is_truncated = is_end && units.len() * 2 != self.pending.len();

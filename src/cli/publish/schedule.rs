@@ -15,7 +15,7 @@ use crate::{output, units};
 const DAY_US: u64 = 86_400_000_000;
 /// Upper bound for `--delay` with `--every`. It keeps the first delivery within the years that the schedule header can
 /// express.
-const DELAY_MAX: Duration = Duration::from_secs(1_000 * 365 * 86_400);
+const DELAY_MAX: Duration = Duration::from_hours(1_000 * 365 * 24);
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ScheduleArgs {

@@ -73,7 +73,7 @@ fn timeout_of(request: &http::Request<Body>) -> Option<Duration> {
         "m" => Duration::from_millis(1),
         "S" => Duration::from_secs(1),
         "M" => Duration::from_secs(60),
-        "H" => Duration::from_secs(3_600),
+        "H" => Duration::from_hours(1),
         _ => return None,
     };
     unit.checked_mul(count.parse().ok()?)

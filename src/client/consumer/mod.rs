@@ -510,8 +510,7 @@ impl Delivered {
     }
 
     fn send_with_reason(&self, mut ack: Ack, reason: &str) {
-        let kept = reason.char_indices().take_while(|(at, _)| *at < DEAD_REASON_BYTES_MAX);
-        ack.reason = kept.map(|(_, char)| char).collect();
+        ack.reason = reason[..reason.floor_char_boundary(DEAD_REASON_BYTES_MAX)].to_owned();
         self.send(ack, None);
     }
 }

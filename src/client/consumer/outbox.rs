@@ -19,7 +19,7 @@ const BUSY_QUEUE_LEN: usize = 100_000;
 /// added to this, because the redelivered message may sit in the prefetch buffer.
 const LATE_REDELIVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum ack wait that is added to [`LATE_REDELIVERY_LIMIT`]. The cap bounds the memory used to track late acks.
-const LATE_ACK_WAIT_MAX: Duration = Duration::from_secs(3_600);
+const LATE_ACK_WAIT_MAX: Duration = Duration::from_hours(1);
 /// The list of late acks is not pruned until it has at least this many entries.
 const LATE_PRUNE_MIN: usize = 1_000;
 /// Once this many commands are queued, they are sent immediately instead of waiting to be batched.

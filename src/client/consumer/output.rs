@@ -38,7 +38,7 @@ impl Consumer {
     /// # use mainstem_client::current::{Client, ClientError, Message};
     /// # async fn example(client: Client) -> Result<(), ClientError> {
     /// let mut consumer = client.consumer("orders", "billing").open().await?;
-    /// let invoices = consumer.output("invoices", Duration::from_secs(3_600)).await?;
+    /// let invoices = consumer.output("invoices", Duration::from_hours(1)).await?;
     /// while let Some(order) = consumer.next().await? {
     ///     let invoice = Message::new("invoices.new", order.payload.clone());
     ///     invoices.publish_and_ack(order, vec![invoice]).await?;

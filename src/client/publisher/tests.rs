@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tonic::Code;
 
 use super::*;
@@ -68,7 +68,7 @@ async fn a_lone_message_does_not_linger() {
     let publisher = server
         .client()
         .publisher("s")
-        .linger(Duration::from_secs(3_600))
+        .linger(Duration::from_hours(1))
         .open()
         .await
         .unwrap();

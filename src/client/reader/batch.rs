@@ -46,7 +46,7 @@ impl MessageBatch {
             ClientError::bad_response(format!("the batch at sequence {} of shard {} {what}", at.1, at.0))
         };
         let view = BatchView::parse(frame.batch).map_err(|e| bad(format!("is damaged: {e}")))?;
-        let ascending = |list: &[u32]| list.windows(2).all(|w| w[0] < w[1]);
+        let ascending = |list: &[u32]| list.is_sorted_by(|one, next| one < next);
         let layout = if frame.sequence_offsets.is_empty() {
             if !ascending(&frame.absent) || frame.absent.last().is_some_and(|&p| p >= view.len()) {
                 return Err(bad("lists invalid positions of absent records".to_owned()));

@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::*;
@@ -235,7 +236,7 @@ async fn truncation_after_catching_up_is_a_gap() {
     let stored = std::mem::take(&mut server.state.lock().shards[0]);
     let mut reader = server.client().reader("s").open().await.unwrap();
     let first = reader.next_event().await.unwrap();
-    assert!(matches!(first, Some(ReadEvent::CaughtUp { .. })), "{first:?}");
+    assert_matches!(first, Some(ReadEvent::CaughtUp { .. }));
     // While the reader is disconnected, 30 messages are published and 20 of them expire.
     reader.transport = None;
     server.state.lock().shards[0] = stored[2..].to_vec();

@@ -91,7 +91,7 @@ impl Source {
 /// # async fn example(client: Client) -> Result<(), ClientError> {
 /// let jobs = StreamConfig::new("jobs").replicas(3).retention(Retention::WorkQueue);
 /// client.create_stream(jobs.build()).await?;
-/// client.edit_stream(StreamConfig::new("jobs").max_age(Duration::from_secs(86_400))).await?;
+/// client.edit_stream(StreamConfig::new("jobs").max_age(Duration::from_hours(24))).await?;
 /// # Ok(())
 /// # }
 /// ```

@@ -155,7 +155,7 @@ fn decompress(record: &StoredBatch, frame: &[u8]) -> Result<Batches, FormatError
 
 /// Returns the sequences of `batches`, unless there are none or they are not consecutive.
 pub fn span(batches: &[StoredBatch]) -> Option<Range<Sequence>> {
-    let is_dense = batches.windows(2).all(|pair| pair[0].end() == pair[1].base);
+    let is_dense = batches.array_windows().all(|[one, next]| one.end() == next.base);
     is_dense.then_some(batches.first()?.base..batches.last()?.end())
 }
 

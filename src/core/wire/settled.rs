@@ -17,7 +17,12 @@ pub const ITEM_WEIGHT_MIN: u64 = 30;
 /// server adds, plus 8 for each message that they cover.
 pub fn weight(settled: &[pb::Settled]) -> u64 {
     let of_one = |settled: &pb::Settled| {
-        let messages = settled.ranges.chunks_exact(2).map(|pair| pair[1].min(ACK_PENDING_MAX));
+        let messages = settled
+            .ranges
+            .as_chunks()
+            .0
+            .iter()
+            .map(|&[_, count]| count.min(ACK_PENDING_MAX));
         settled.encoded_len() as u64 + 16 + 8 * messages.sum::<u64>()
     };
     settled.iter().map(of_one).sum()

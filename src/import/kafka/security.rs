@@ -8,9 +8,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use ring::rand::SystemRandom;
 use ring::{digest, hmac, pbkdf2};
+use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
 use super::Error;
@@ -149,10 +149,7 @@ impl SourceOptions {
             Some(path) => certificates(path)?,
             None => rustls_native_certs::load_native_certs().certs,
         });
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| Error::InvalidOption(error.to_string()))?
-            .with_root_certificates(roots);
+        let config = mainstem_tls::client().with_root_certificates(roots);
         let config = match &self.identity {
             None => config.with_no_client_auth(),
             Some((chain, path)) => {

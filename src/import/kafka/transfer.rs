@@ -13,13 +13,13 @@ use mainstem_client::current::proto::{
     RestoredShard, Stream,
 };
 use mainstem_protocol::wire::topics::{IMPORTED_ENDS, imported_end, imported_ends};
-use sha2::{Digest as _, Sha256};
 
 use super::batches::committed;
 use super::groups::Groups;
 use super::source::{Offsets, Topic};
 use super::{Error, Outcome, Progress, Source};
 use crate::Options;
+use crate::restore_key::{self, TopicShape};
 
 /// Number of partitions that are copied concurrently. Each holds two fetches in memory.
 const PARTITIONS: usize = 4;
@@ -30,15 +30,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const COMPARED_OFFSETS: u64 = 16;
 /// Number of reasons that a dry run reports for the records of a topic.
 const PROBLEMS_MAX: usize = 20;
-/// The settings of a broker that a resumed import cannot apply to its stream.
-const FIXED_SETTINGS: [&str; 6] = [
-    "cleanup.policy",
-    "delete.retention.ms",
-    "max.compaction.lag.ms",
-    "message.timestamp.type",
-    "min.compaction.lag.ms",
-    "retention.bytes",
-];
 /// The `config_source` of a setting that is set on the topic.
 const SET_ON_TOPIC: i8 = 1;
 
@@ -141,11 +132,13 @@ async fn describe(
         // Kafka ignores these limits unless the policy has `delete`, so they must not take effect without the policy.
         own.extend(["retention.ms", "retention.bytes"].map(|name| (name.to_owned(), "-1".to_owned())));
     }
-    // A run does not resume if the topic was recreated or edited.
-    let inherited = FIXED_SETTINGS.map(|name| request.inherited_settings.get(name));
-    let shape = [request.partitions, request.replication_factor];
-    let digest = Sha256::digest(format!("{shape:?} {own:?} {inherited:?}"));
-    request.restore_key = format!("kafka {} {digest:x}", topic.identity);
+    let shape = TopicShape {
+        partitions: request.partitions,
+        replication_factor: request.replication_factor,
+        own_settings: &own,
+        inherited_settings: &request.inherited_settings,
+    };
+    request.restore_key = restore_key::of_kafka_topic(&topic.identity, &shape);
     request.settings = own.into_iter().collect();
     Ok(request)
 }

@@ -7,7 +7,7 @@ use crate::model::instruction::MARKER_BYTES;
 use crate::model::micros;
 use crate::wire::v1;
 
-const MARKER_TTL_DEFAULT: Duration = Duration::from_secs(3_600);
+const MARKER_TTL_DEFAULT: Duration = Duration::from_hours(1);
 /// The deduplication window of a bucket. It is longer than the time for which the client retries a write.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(60);
 /// The highest limit on message IDs that every release accepts. From cluster version 5, the server raises it.
@@ -19,7 +19,7 @@ const DUPLICATE_IDS_MAX: u32 = 1_000_000;
 /// use std::time::Duration;
 /// # use mainstem_protocol::kv::BucketSettings;
 ///
-/// let settings = BucketSettings::new().history(5).replicas(3).max_age(Duration::from_secs(86_400));
+/// let settings = BucketSettings::new().history(5).replicas(3).max_age(Duration::from_hours(24));
 /// ```
 #[derive(Debug, Clone, Default)]
 #[cfg_attr(not(feature = "unstable-exhaustive-types"), non_exhaustive)]

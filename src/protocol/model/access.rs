@@ -7,7 +7,7 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use rand::Rng;
+use rand::RngExt;
 use sha2::{Digest, Sha256};
 
 use super::limits::{LABEL_BYTES_MAX, NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, USER_NAME_BYTES_MAX};

@@ -31,44 +31,54 @@ macro_rules! id {
 
 id!(
     /// A message's position in its shard. Sequences start at 1, have no gaps and are never reused.
-    Sequence, ""
+    Sequence,
+    ""
 );
 id!(
     /// The ID of a shard. Unique within the cluster and never reused.
-    ShardId, "s"
+    ShardId,
+    "s"
 );
 id!(
     /// The ID of a Raft group.
-    GroupId, "g"
+    GroupId,
+    "g"
 );
 id!(
     /// The ID of a replica, which identifies it as a member of its Raft group. It is never reused, even after the
     /// replica is removed.
-    ReplicaId, "r"
+    ReplicaId,
+    "r"
 );
 id!(
     /// The ID of a node. It is displayed with `#` to distinguish it from node names such as `n1`.
-    NodeId, "#"
+    NodeId,
+    "#"
 );
 id!(
     /// A position in a group's Raft log.
-    LogIndex, "#"
+    LogIndex,
+    "#"
 );
 id!(
     /// A Raft term.
-    Term, "t"
+    Term,
+    "t"
 );
 id!(
     /// A stream's epoch, currently always 1. It is unrelated to the writer epoch of a mirrored stream.
-    Epoch, "e"
+    Epoch,
+    "e"
 );
 id!(
     /// A version number of a stream's settings or of the catalog. It increases with each change.
-    Revision, "v"
+    Revision,
+    "v"
 );
 id!(
     /// Microseconds since the Unix epoch.
-    TimeUs, ""
+    TimeUs,
+    ""
 );
 
 impl Sequence {

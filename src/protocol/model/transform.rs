@@ -42,7 +42,7 @@ fn parse_function(token: &str, stars: &[usize]) -> Option<Piece> {
     if let Some(number) = token.strip_prefix('$') {
         return star(number).map(Piece::Token);
     }
-    let (name, arguments) = token.strip_prefix("{{")?.strip_suffix(")}}")?.split_once('(')?;
+    let (name, arguments) = token.strip_circumfix("{{", ")}}")?.split_once('(')?;
     match name.to_ascii_lowercase().as_str() {
         "wildcard" => star(arguments).map(Piece::Token),
         "partition" => {

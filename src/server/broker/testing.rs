@@ -1,6 +1,7 @@
 //! A broker for the unit tests of this crate and of the layers above it.
 #![allow(clippy::unwrap_used)]
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -159,6 +160,6 @@ impl TestBroker {
             ..pb::Publish::default()
         };
         let outcome = self.apply(Op::Publish(publish)).await;
-        assert!(matches!(outcome, GroupOutcome::Published(_)), "{outcome:?}");
+        assert_matches!(outcome, GroupOutcome::Published(_));
     }
 }

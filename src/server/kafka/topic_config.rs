@@ -133,7 +133,7 @@ fn derive(spec: &v1::StreamSpec) -> BTreeMap<&'static str, String> {
 }
 
 /// Kafka's default retention. It applies to imported topics in place of the node's default.
-pub const KAFKA_RETENTION: Duration = Duration::from_secs(7 * 86_400);
+pub const KAFKA_RETENTION: Duration = Duration::from_hours(7 * 24);
 
 /// The properties of the node and the cluster on which the conversion depends.
 #[derive(Clone, Copy)]

@@ -1,6 +1,7 @@
 //! The state of a connected client that other tasks use: its output and its subscriptions.
 
 use std::collections::HashMap;
+use std::fmt::NumBuffer;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -262,11 +263,11 @@ impl Receiver {
         } else {
             message.stored_subject
         };
-        let (mut header_size, mut size) = (itoa::Buffer::new(), itoa::Buffer::new());
+        let mut header_size = NumBuffer::new();
         let (verb, header_size) = if headers.is_empty() {
             ("MSG", "")
         } else {
-            ("HMSG", header_size.format(headers.len()))
+            ("HMSG", headers.len().format_into(&mut header_size))
         };
         for word in [verb, subject, &self.sid, message.reply, header_size] {
             if !word.is_empty() {
@@ -274,7 +275,8 @@ impl Receiver {
                 out.push(b' ');
             }
         }
-        let size = size.format(headers.len() + message.payload.len());
+        let mut size = NumBuffer::new();
+        let size = (headers.len() + message.payload.len()).format_into(&mut size);
         out.reserve(size.len() + headers.len() + message.payload.len() + 4);
         for part in [size.as_bytes(), b"\r\n", headers, message.payload, b"\r\n"] {
             out.extend_from_slice(part);

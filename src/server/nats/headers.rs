@@ -3,6 +3,7 @@
 pub(super) mod schedule;
 
 use std::borrow::Cow;
+use std::fmt::NumBuffer;
 use std::io::Write as _;
 
 use bytes::Bytes;
@@ -150,7 +151,7 @@ impl HeaderBlock {
     }
 
     pub fn with_number(self, name: &str, value: u64) -> Self {
-        self.with(name, itoa::Buffer::new().format(value))
+        self.with(name, value.format_into(&mut NumBuffer::new()))
     }
 
     /// Percent-encodes reserved bytes and invalid UTF-8, which gRPC clients can store.

@@ -2,7 +2,6 @@
 //! possible, sent to the client.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -70,7 +69,7 @@ impl Incoming {
     }
 
     /// Returns the connections as a stream for a tonic server.
-    pub fn stream(self) -> impl Stream<Item = Result<Accepted, Infallible>> {
+    pub fn stream(self) -> impl Stream<Item = Result<Accepted, !>> {
         stream::unfold(self, |mut incoming| async move {
             let accepted = incoming.next().await;
             Some((Ok(accepted), incoming))

@@ -437,7 +437,7 @@ impl Node {
 
     /// Waits until the node is removed from its cluster, then reports it as not serving and sends clients to other
     /// nodes. The process keeps running, because a restart would not help.
-    async fn drain_when_removed(&self, draining: &watch::Sender<bool>) -> std::convert::Infallible {
+    async fn drain_when_removed(&self, draining: &watch::Sender<bool>) -> ! {
         self.alarms.watch().any_of(&[AlarmKind::Removed]).await;
         self.health.set(false).await;
         draining.send_replace(true);

@@ -583,7 +583,7 @@ impl Engine for RunningEngine {
         Box::pin(async {
             // Sessions end automatically during a drain. Unary publishes hold publish memory until they have a
             // response, so wait until all of it is released.
-            let _ = self.sessions.finish(Duration::from_secs(3600)).await;
+            let _ = self.sessions.finish(Duration::from_hours(1)).await;
             while self.context.publish_memory.used() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }

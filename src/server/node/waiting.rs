@@ -1,7 +1,6 @@
 //! Tells clients and supervisors why a node is waiting to join its cluster. During an ordinary start, connections queue
 //! until the node serves them. A wait for other nodes has no upper bound, so clients are rejected instead.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
@@ -17,7 +16,7 @@ const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Passes each new reason to the readiness probe and to systemd. A waiting node counts as started, because the operator
 /// may start its peers only after `systemctl start` has returned.
-pub(super) async fn report(reason: &WaitReason, monitor: &Monitor) -> Infallible {
+pub(super) async fn report(reason: &WaitReason, monitor: &Monitor) -> ! {
     let mut known = None::<String>;
     loop {
         let text = reason.next(known.as_deref()).await;
@@ -41,9 +40,9 @@ pub(super) async fn reject_nats_during<T>(context: &Context, join: impl Future<O
     joined
 }
 
-async fn reject_nats(listener: Option<&BoundedListener>, preamble: &str, reason: &WaitReason) -> Infallible {
+async fn reject_nats(listener: Option<&BoundedListener>, preamble: &str, reason: &WaitReason) -> ! {
     let Some(listener) = listener else {
-        return std::future::pending().await;
+        std::future::pending().await
     };
     reason.next(None).await;
     loop {

@@ -54,7 +54,7 @@ const COLLECT_PAUSE_FACTOR: u32 = 2;
 /// A blob file can outlive its collection, because it has an unreadable batch or a reader's snapshot refers to it. The
 /// delay before the next attempt doubles between these limits.
 const COLLECT_RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
-const COLLECT_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+const COLLECT_RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 /// Below this write rate, the allowed share of garbage in blob files is multiplied by `QUIET_SHARE`. Collecting earlier
 /// is affordable then, because rewriting live data does not slow clients down.
 const QUIET_BYTES_PER_SECOND: f64 = (4 << 20) as f64;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mainstem::client::{Message, Start};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 use tokio::time::{sleep, timeout};
 
@@ -409,7 +409,7 @@ async fn freeze_node(w: &mut Workload) {
 async fn hang_disk(w: &mut Workload) {
     w.round().await;
     let victim = w.deployment.home.leader(w.case.stream(), 0).await;
-    w.deployment.home.cluster.slow_disk(victim, Duration::from_secs(3_600));
+    w.deployment.home.cluster.slow_disk(victim, Duration::from_hours(1));
     work_without(w, victim).await;
     avoid_node(w, victim);
     w.deployment.home.cluster.kill(victim).await;

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use mainstem::client::{ClientError, ConsumerConfig, Message, RetryClass};
 use rand::distr::{Alphanumeric, SampleString as _};
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
 use super::app::{App, CONSUMER, Delivery, bounded};
 use super::case::{Case, Event, Fill, Kind, Link, Protocol, Shards};

@@ -47,7 +47,7 @@ async fn output_stores_the_results_of_a_redelivered_message_once() {
         node.cli_output(line);
     }
     let client = Client::connect(&node.client_addr()).await.unwrap();
-    let hour = Duration::from_secs(3_600);
+    let hour = Duration::from_hours(1);
     let consumer = client.consumer("s", "w").open().await.unwrap();
     let error = consumer.output("t", hour).await.unwrap_err();
     assert!(

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mainstem::wire::v1;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::kafka::{self, KafkaLoad};
 use super::replace::{Victims, replace, wait_for_recovery};

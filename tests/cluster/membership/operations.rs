@@ -184,7 +184,7 @@ async fn small_lag_is_reported() {
     let server = cluster[leader].client_addr();
     let here = client(std::slice::from_ref(&server));
     let publishing = tokio::spawn(async move {
-        for n in 0_u64.. {
+        for n in 0..u64::MAX {
             let message = Message::new("s", "x").with_message_id(n.to_string());
             here.publish("s", vec![message], None).await.unwrap();
         }

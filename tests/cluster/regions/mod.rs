@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstem::wire::v1;
-use rand::RngCore;
+use rand::Rng;
 
 use crate::harness::api::Read;
 use crate::harness::batch::Record;

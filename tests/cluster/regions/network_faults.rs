@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstem::wire::v1::{self, LinkState, MirrorRole};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{
     Mirrored, ORDERS, Wan, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mainstem::client::proto::StreamSpec;
 use mainstem::client::{Client, ClientConfig, Expectations, Message, Start};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::harness::{Cluster, Node, Options};
 

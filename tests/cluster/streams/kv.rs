@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mainstem::client::{BucketSettings, Client, ClientConfig, Start, proto};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio_util::sync::CancellationToken;
 
 use crate::harness::{Cluster, Node, Options, cli, until};
@@ -300,7 +300,7 @@ async fn lock_passes_on_when_its_holder_dies() {
     assert!(next.token() > first && next.is_held());
     next.release().await.unwrap();
     assert!(bucket.get("nightly").await.unwrap().is_none());
-    drop(bucket.lock("nightly", Duration::from_secs(3_600)).await.unwrap());
+    drop(bucket.lock("nightly", Duration::from_hours(1)).await.unwrap());
     until("dropping the lock releases it", async || {
         bucket.get("nightly").await.unwrap().is_none()
     })

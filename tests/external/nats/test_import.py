@@ -17,7 +17,7 @@ from nats.js import JetStreamContext
 from nats.js.api import ConsumerConfig, DeliverPolicy, Placement, RetentionPolicy, StreamSource
 from nats.js.errors import APIError, NotFoundError
 
-from servers import Server, cli, program, until
+from servers import Server, cli, program, released_program, until
 from support import TIMEOUT, listener, run
 from test_publishes import create
 
@@ -225,3 +225,22 @@ async def test_counters_schedules_and_markers_keep_their_state(source: str, targ
             assert cli(target.address, "kv", "keys", "b").split() == ["kept"]
             await reach(new, "jobs", 4)
             assert (await new.get_msg("jobs", 4)).data == b"timer"
+
+
+@run
+async def test_an_import_that_a_release_began_is_resumed(
+    source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MAINSTEM_PROGRAM", released_program())
+    with listener(tmp_path / "target") as target:
+        async with await nats.connect(source) as client:
+            old = client.jetstream(timeout=TIMEOUT)
+            await old.add_stream(name="orders", subjects=["orders.*"], max_msgs=100, max_age=86400)
+            await old.publish("orders.eu", b"old")
+            cli(target.address, "import", "nats", "--from", source, "--no-finish")
+            target.stop()
+            monkeypatch.undo()
+            target.start()
+            await old.publish("orders.eu", b"new")
+        cli(target.address, "import", "nats", "--from", source)
+        assert cli(target.address, "sub", "orders", "--raw").split() == ["old", "new"]

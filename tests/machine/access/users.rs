@@ -1,11 +1,12 @@
 //! Users, roles, credentials and namespace quotas.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use mainstem::model::limits::{CREDENTIALS_MAX, GRANTS_MAX, REQUESTS_MAX, USERS_MAX};
 use mainstem_core::wire::v1::Action::{Observe, Publish, Read};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::support::catalog::load;
@@ -100,7 +101,7 @@ fn stream_creations_do_not_fill_the_request_table() {
     }
     for (id, name) in [(1, "a"), (2, "b")] {
         let created = catalog.apply_unchecked(name, Op::CreateStream(create_stream(id, "shop", name)));
-        assert!(matches!(created, MetaOutcome::StreamCreated(_)), "{created:?}");
+        assert_matches!(created, MetaOutcome::StreamCreated(_));
     }
     changed(catalog.apply_unchecked("last", Op::CreateUser(billing())));
     let excess = catalog.apply_unchecked("excess", Op::CreateUser(user("other")));

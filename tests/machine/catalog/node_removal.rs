@@ -3,6 +3,7 @@
 //! The Raft group's actual voters lag behind the voters that the catalog wants, so each removal command reports the
 //! actual ones.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use mainstem::machine::{MetaOutcome, MetaRejection};
@@ -347,7 +348,7 @@ fn stream_lost_during_move_can_be_forgotten() {
     let lost = catalog.group(from).replicas[0].node_id;
     catalog.apply_ok(self::remove(lost, None));
     let forgotten = catalog.apply_ok(forget(true));
-    assert!(matches!(forgotten, MetaOutcome::StreamForgotten(_)), "{forgotten:?}");
+    assert_matches!(forgotten, MetaOutcome::StreamForgotten(_));
     let is_there = |group: &&pb::GroupRecord| group.replicas.iter().any(|replica| replica.node_id == lost);
     assert!(
         !catalog

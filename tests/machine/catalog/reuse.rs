@@ -1,6 +1,7 @@
 //! Names and subjects that pass from one stream to another while some nodes have a stale view. Their publishes must be
 //! stored in the right stream or rejected.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, MetaOutcome, MetaRejection, PublishRejection};
@@ -369,10 +370,7 @@ fn subject_reuse_waits_like_name_reuse() {
     assert!(is_active(&world.activate(&a)) && is_active(&world.activate(&b)));
     world.edit("a", &["x"]);
     let rejected = world.edit("b", &["z", "y"]);
-    assert!(
-        matches!(rejected, MetaOutcome::Rejected(MetaRejection::InFlight { .. })),
-        "{rejected:?}"
-    );
+    assert_matches!(rejected, MetaOutcome::Rejected(MetaRejection::InFlight { .. }));
     // A subject that no other stream had is available immediately.
     assert!(matches!(world.edit("b", &["z", "w"]), MetaOutcome::StreamUpdated(_)));
     world.reconcile(&a, 0);

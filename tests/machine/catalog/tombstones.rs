@@ -1,5 +1,7 @@
 //! Tombstones, and the rescues after which a missing catalog entry does not mean that data was deleted.
 
+use std::assert_matches;
+
 use mainstem::machine::MetaRejection;
 use mainstem::model::{GroupId, ShardId};
 use mainstem_core::wire::internal::v1::{self as pb, meta_command::Op};
@@ -157,10 +159,7 @@ fn only_unlisted_shards_can_be_dropped() {
     let (_, shard, group) = catalog.copy().stream("forgotten", 1, true);
     rescue(&mut catalog);
     let rejection = catalog.apply_rejected(drop_shard(shard, group));
-    assert!(
-        matches!(rejection, MetaRejection::UpgradeNeeded { .. }),
-        "{rejection:?}"
-    );
+    assert_matches!(rejection, MetaRejection::UpgradeNeeded { .. });
     catalog.upgrade(3);
     let (next_shard, next_group) = (cluster(&catalog).next_shard_id, cluster(&catalog).next_group_id);
     for (shard, group) in [
@@ -171,7 +170,7 @@ fn only_unlisted_shards_can_be_dropped() {
         (0, 0),
     ] {
         let rejection = catalog.apply_rejected(drop_shard(shard, group));
-        assert!(matches!(rejection, MetaRejection::BadChange { .. }), "{rejection:?}");
+        assert_matches!(rejection, MetaRejection::BadChange { .. });
     }
     catalog.apply_ok(drop_shard(shard, group));
     catalog.apply_ok(drop_shard(shard, group));

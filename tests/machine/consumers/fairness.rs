@@ -4,7 +4,7 @@ use mainstem::machine::{Consumed, ConsumerStatus, GroupOutcome};
 use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
 use mainstem_core::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{WAIT, claim, settled, spec};
 use crate::support::SHARD;

@@ -7,7 +7,7 @@ use mainstem::model::Filter;
 use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
 use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::consumers::{settled, spec};
 use crate::support::SHARD;

@@ -16,7 +16,7 @@ use mainstem::model::Sequence;
 use mainstem_core::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
 use mainstem_core::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::support::SHARD;
 use crate::support::replica::Replica;

@@ -7,7 +7,7 @@ use mainstem::model::TimeUs;
 use mainstem_core::wire::internal::v1::{self as pb, ImportStatus, SettledKind, group_command::Op};
 use mainstem_core::wire::v1::{ConsumerSharing, ConsumerSpec, Limits, RetentionPolicy};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{WAIT, claim, settled, spec};
 use crate::support::SHARD;

@@ -1,5 +1,7 @@
 //! Nodes in maintenance, which give away their leaderships but keep their replicas.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -121,7 +123,7 @@ fn misplaced_leader_does_not_oscillate_with_maintenance_node() {
     world.settle().unwrap();
     assert_eq!(led_by(&world, 2), 1);
     let updated = world.update("s1", |spec| spec.placement = World::zones(&["a", "c"]));
-    assert!(matches!(updated, MetaOutcome::StreamUpdated(_)), "{updated:?}");
+    assert_matches!(updated, MetaOutcome::StreamUpdated(_));
     world.settle().unwrap();
     let (_, holders) = places(&world).pop().unwrap();
     assert!(holders.contains(&1) && !holders.contains(&2), "{holders:?}");

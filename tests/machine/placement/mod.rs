@@ -10,6 +10,8 @@ mod pools;
 mod reports;
 mod world;
 
+use std::assert_matches;
+
 use mainstem::control::placement::{Action, GroupReport, NodeReport, Reports, Step, plan};
 use mainstem::machine::placement::{ClusterShape, NodeShape, Nodes, Request, place};
 use mainstem::machine::{MetaOutcome, MetaRejection};
@@ -455,7 +457,7 @@ fn drain_transfers_leaders_first() {
         node_id: 1,
         ..pb::RemoveNode::default()
     }));
-    assert!(matches!(removed, MetaOutcome::NodeChanged(_)), "{removed:?}");
+    assert_matches!(removed, MetaOutcome::NodeChanged(_));
 }
 
 /// Returns the nodes that hold each group's replicas.

@@ -7,7 +7,7 @@ use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields};
 use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem_core::wire::v1::Limits;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::support::SHARD;
 use crate::support::copies::Copy;

@@ -8,7 +8,7 @@ use mainstem::model::batch::Codec;
 use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use prost::Message as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::support::replica::Replica;
 use crate::support::{Record, SHARD, encode};

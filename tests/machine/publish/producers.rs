@@ -5,6 +5,7 @@
 
 mod embedded;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
 use bytes::Bytes;
@@ -445,10 +446,7 @@ fn level_1_expires_producers_by_shard_clock() {
         producers_us: IDLE - 10,
         ..pb::Expire::default()
     }));
-    assert!(
-        matches!(&expired, GroupOutcome::Expired(done) if done.producers == 1),
-        "{expired:?}"
-    );
+    assert_matches!(&expired, GroupOutcome::Expired(done) if done.producers == 1);
 }
 
 #[test]

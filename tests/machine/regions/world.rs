@@ -1,5 +1,6 @@
 //! The three clusters, and the steps that clients, operators and timers take in them.
 
+use std::assert_matches;
 use std::fmt;
 use std::sync::Arc;
 
@@ -117,7 +118,7 @@ impl World {
             base_revision: cluster.stream.revision,
             copy: Some(copy),
         }));
-        assert!(matches!(outcome, MetaOutcome::StreamUpdated(_)), "{outcome:?}");
+        assert_matches!(outcome, MetaOutcome::StreamUpdated(_));
         if cluster.stream.copy_revision == cluster.stream.revision {
             self.reconcile(at);
         }

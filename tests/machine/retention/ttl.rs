@@ -1,5 +1,6 @@
 //! Checks TTLs and delete markers against a model.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use mainstem::machine::{GroupOutcome, MirrorOutcome};
@@ -8,7 +9,7 @@ use mainstem::model::{Sequence, TimeUs};
 use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem_core::wire::v1::{DiscardPolicy, Limits};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::support::SHARD;
 use crate::support::replica::Replica;
@@ -342,10 +343,7 @@ fn mirror_expires_ttls_only_after_promotion() {
         }],
         ..pb::Mirror::default()
     }));
-    assert!(
-        matches!(outcome, GroupOutcome::Mirrored(MirrorOutcome::Stored { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, GroupOutcome::Mirrored(MirrorOutcome::Stored { .. }));
     assert_eq!(mirror.shard().due().timed, None, "a mirror has no deadlines of its own");
     mirror.expire(1_000, &[]);
     assert_eq!(mirror.shard().messages(), 2);

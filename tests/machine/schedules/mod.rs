@@ -1,5 +1,6 @@
 //! Scheduled messages. Each one must be delivered exactly once.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use mainstem::machine::{GroupOutcome, ItemOutcome, MirrorOutcome, Timing};
@@ -310,10 +311,7 @@ fn follow(mirror: &mut Replica, origin: &Replica, instructions: &[pb::PublishIte
         batches: batches.collect(),
         ..pb::Mirror::default()
     }));
-    assert!(
-        matches!(outcome, GroupOutcome::Mirrored(MirrorOutcome::Stored { .. })),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, GroupOutcome::Mirrored(MirrorOutcome::Stored { .. }));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use mainstem::model::{Sequence, TimeUs};
 use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{AT, Sent, after, allowing, named, publish, retained, sent};
 use crate::support::SHARD;

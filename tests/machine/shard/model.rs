@@ -3,6 +3,7 @@
 //! It is also compared with replicas that restart after every entry, restart at random, or are rebuilt from a snapshot.
 //! A failure prints the smallest history found and saves its seed in `model.regressions`.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use mainstem::machine::port::ShardSink;
@@ -550,5 +551,5 @@ fn diverging_replicas_are_detected() {
         };
         run_history(1, config, &ops, luck)
     });
-    assert!(matches!(found, Err(TestError::Fail(..))), "{found:?}");
+    assert_matches!(found, Err(TestError::Fail(..)));
 }

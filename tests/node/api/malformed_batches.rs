@@ -1,7 +1,7 @@
 //! Malformed and corrupt batches are rejected, and nothing from them is stored.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::validation::{assert_rejected, node_with_stream};
 use crate::harness;

@@ -1,5 +1,7 @@
 //! The limit on message IDs, and the work limits that the publish path applies to batches and entries.
 
+use std::assert_matches;
+
 use mainstem::client::{Client, Message};
 use mainstem::model::limits::ENTRY_WORK_MAX;
 use mainstem::wire::v1;
@@ -83,10 +85,7 @@ async fn small_batches_of_many_keys_are_spread_over_entries() {
     }
     for _ in 0..BATCHES {
         let frame = session.next().await.unwrap();
-        assert!(
-            matches!(frame, Some(v1::publish_session_response::Frame::Ack(_))),
-            "{frame:?}"
-        );
+        assert_matches!(frame, Some(v1::publish_session_response::Frame::Ack(_)));
     }
     let entries = node.metric("broker_entry_items_count").await - entries;
     let batches_per_entry = ENTRY_WORK_MAX.div_ceil(KEYS * 11);
@@ -109,10 +108,7 @@ async fn batch_with_too_many_keys_is_split_in_order() {
     };
     assert!(session.send(batch).await);
     let frame = session.next().await.unwrap();
-    assert!(
-        matches!(&frame, Some(v1::publish_session_response::Frame::Error(error)) if error.reason == "STREAM_FULL"),
-        "{frame:?}"
-    );
+    assert_matches!(&frame, Some(v1::publish_session_response::Frame::Error(error)) if error.reason == "STREAM_FULL");
 
     let client = Client::connect(&node.client_addr()).await.unwrap();
     let publisher = client.publisher("s").batch_messages(100_000).batch_bytes(8 << 20);

@@ -1,5 +1,6 @@
 //! Paging, cursors, and how readers learn of trimmed messages and removed streams.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -208,7 +209,7 @@ async fn reader_without_credit_receives_resume_cursor() {
     let last = tokio::time::timeout(TIMEOUT, reader.next())
         .await
         .expect("the reader receives go_away");
-    assert!(matches!(last, Ok(Some(Event::GoAway(_)))), "{last:?}");
+    assert_matches!(last, Ok(Some(Event::GoAway(_))));
     assert!(node.wait_exit().await.success());
 }
 

@@ -1,5 +1,6 @@
 //! Typed settings, wildcards in single reads and expectations, retries, TLS roots, and the end of a read session.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mainstem::client::proto::read_service_client::ReadServiceClient;
@@ -251,10 +252,7 @@ async fn test_server_is_private_and_stops_when_dropped() {
         .unwrap();
     drop(first);
     let read = std::io::Read::read(&mut socket, &mut [0]).map_err(|error| error.kind());
-    assert!(
-        matches!(read, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)),
-        "{read:?}"
-    );
+    assert_matches!(read, Ok(0) | Err(std::io::ErrorKind::ConnectionReset));
     let error = TestServer::start_with(program, &["--no-such-flag"]).unwrap_err();
     assert!(error.to_string().contains("--no-such-flag"), "{error}");
 }

@@ -189,7 +189,7 @@ async fn tls_listener_serves_both_protocols_with_secure_cookies() {
     let connect = async |protocols: &[&str]| {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certified.cert.der().clone()).unwrap();
-        let mut config = rustls::ClientConfig::builder()
+        let mut config = mainstem_tls::client()
             .with_root_certificates(roots)
             .with_no_client_auth();
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstem::client::{Client, ClientConfig};
 use mainstem::wire::v1;
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng};
+use rand::{Rng as _, SeedableRng};
 use tonic::Code;
 
 use crate::harness::api::{Api, Event, Failure, Read};

@@ -332,7 +332,7 @@ async fn lingering_client_does_not_block_shutdown() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_store_fails_the_node() {
     let mut config = config();
-    config.node.drain_timeout = Duration::from_secs(3_600);
+    config.node.drain_timeout = Duration::from_hours(1);
     let mut node = start(config).await;
     node.hold.send_replace(true);
     let mut client = ServerServiceClient::new(node.channel().await);

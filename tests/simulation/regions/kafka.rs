@@ -194,7 +194,7 @@ impl Kafka {
     }
 
     /// Keeps its member ID only across rebalances, so that no commit is in flight when it sends the next one.
-    async fn consume_as_new_member(&self) -> io::Result<std::convert::Infallible> {
+    async fn consume_as_new_member(&self) -> io::Result<!> {
         let request = FindCoordinatorRequest::default().with_key(text(GROUP));
         let found = self.connect().await?.call(3, request).await?;
         check(found.error_code)?;

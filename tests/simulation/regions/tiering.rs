@@ -174,9 +174,7 @@ impl Tiering {
         eventually(|| async {
             let shard = client.get_stream(SPARSE).await?.shards.remove(0);
             let is_offloaded = shard.messages == SPARSE_MESSAGES && shard.bytes == shard.offloaded_bytes;
-            is_offloaded
-                .then_some(())
-                .ok_or_else(|| violation("offloading resumes", format!("{shard:?}")))
+            is_offloaded.ok_or_else(|| violation("offloading resumes", format!("{shard:?}")))
         })
         .await?;
         Ok(())

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mainstem::model::FilterSet;
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

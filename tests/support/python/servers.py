@@ -30,6 +30,11 @@ def program() -> str:
     return found
 
 
+def released_program() -> str:
+    """Returns the path of a released binary, which `make test-upgrade` provides. Skips the test without one."""
+    return os.environ.get("MAINSTEM_RELEASED") or pytest.skip("set MAINSTEM_RELEASED to a released binary")
+
+
 def cli(address: str, *arguments: str) -> str:
     """Runs a `mainstem` command and returns its output."""
     command = [program(), "--server", address, *arguments]

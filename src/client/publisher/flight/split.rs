@@ -158,12 +158,12 @@ impl Lane {
             let ticket = Arc::clone(&front.batch.ticket);
             let State::Rejected(why) = &front.state else { break };
             let why = why.clone();
-            let of_batch = |e: &Entry| Arc::ptr_eq(&e.batch.ticket, &ticket);
-            while self.entries.front().is_some_and(of_batch) {
-                completed.extend(self.entries.pop_front().map(|entry| Completed {
+            let of_batch = |entry: &mut Entry| Arc::ptr_eq(&entry.batch.ticket, &ticket);
+            while let Some(entry) = self.entries.pop_front_if(of_batch) {
+                completed.push(Completed {
                     batch: entry.batch,
                     outcome: Err(why.clone()),
-                }));
+                });
             }
             found = true;
         }

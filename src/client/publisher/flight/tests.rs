@@ -4,7 +4,7 @@ use super::*;
 use crate::current::Message;
 use crate::testing::{Fault, MockServer};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn batch(payload: &'static [u8]) -> EncodedBatch {
     EncodedBatch {

@@ -8,7 +8,7 @@ use super::*;
 
 const TRUE_START_US: u64 = 1_800_000_000_000_000;
 const MINUTE_US: u64 = 60_000_000;
-const OFFLINE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
+const OFFLINE_MAX: Duration = Duration::from_hours(7 * 24);
 
 /// Returns the expiry time for an age limit of one hour.
 fn expires(clock: &Clock) -> Option<u64> {

@@ -91,10 +91,10 @@ impl Corrections {
                 .filter(|shift| (shift.from_us..=shift.until_us).contains(&at));
             holds.fold(0, |sum: u64, shift| sum.saturating_add(shift.by_us))
         };
-        let between = bounds.windows(2).map(|pair| Correction {
-            from_us: pair[0],
-            until_us: pair[1] - 1,
-            by_us: lists.iter().map(|shifts| by(shifts, pair[0])).max().unwrap_or(0),
+        let between = bounds.array_windows().map(|&[from_us, next_us]| Correction {
+            from_us,
+            until_us: next_us - 1,
+            by_us: lists.iter().map(|shifts| by(shifts, from_us)).max().unwrap_or(0),
         });
         between.filter(|shift| shift.by_us > 0).collect()
     }

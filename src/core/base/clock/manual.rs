@@ -48,7 +48,7 @@ impl ManualClock {
         let _ = self
             .time
             .wall_us
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |wall| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |wall| {
                 Some(wall.saturating_add_signed(by))
             });
     }

@@ -45,7 +45,7 @@ fn wall_clock_jump_does_not_affect_timestamps() {
 #[test]
 fn restart_trusts_wall_clock_only_within_bounds() {
     const DAY_US: i64 = 24 * 3_600 * 1_000_000;
-    let week = Duration::from_secs(7 * 24 * 3_600);
+    let week = Duration::from_hours(7 * 24);
     // How far the wall clock is ahead of the time when the node last ran.
     for (ahead, believed) in [
         (0, true),
@@ -64,7 +64,7 @@ fn restart_trusts_wall_clock_only_within_bounds() {
             continue;
         }
         assert_eq!(clock.now_us(), START, "time continues from the last timestamp");
-        source.advance(Duration::from_secs(3_600));
+        source.advance(Duration::from_hours(1));
         assert_eq!(expires(&clock), None);
         assert_eq!(clock.now_us(), START + 3_600_000_000);
         assert!(clock.check().reason().unwrap().contains("--accept-clock"));
@@ -84,7 +84,7 @@ fn restart_trusts_wall_clock_only_within_bounds() {
 #[test]
 fn accepting_wall_clock_preserves_real_age() {
     const HOUR_US: u64 = 3_600_000_000;
-    let month = Duration::from_secs(30 * 24 * 3_600);
+    let month = Duration::from_hours(30 * 24);
     let gone = |clock: &Clock, stamp: u64, age: u64| {
         let expiry = clock.expiry().unwrap();
         stamp + age <= expiry.now_for_age_us(age)
@@ -95,7 +95,7 @@ fn accepting_wall_clock_preserves_real_age() {
         let before = source.clock().now_us();
         let clock = if was_down {
             source.advance(month);
-            source.resume(START, Duration::from_secs(3_600))
+            source.resume(START, Duration::from_hours(1))
         } else {
             let clock = source.clock();
             source.jump_wall_us(month.as_micros() as i64);
@@ -109,7 +109,7 @@ fn accepting_wall_clock_preserves_real_age() {
         let (mut past, last_us) = (clock.corrections(), stamp);
         source.advance(Duration::from_secs(5));
         past = source
-            .resume(last_us, Duration::from_secs(3_600))
+            .resume(last_us, Duration::from_hours(1))
             .with_corrections(past)
             .corrections();
         let clock = source.clock().with_corrections(past);
@@ -119,7 +119,7 @@ fn accepting_wall_clock_preserves_real_age() {
             was_down,
             "an old message expires only if it is really a month old"
         );
-        source.advance(Duration::from_secs(3_600));
+        source.advance(Duration::from_hours(1));
         assert!(gone(&clock, stamp, HOUR_US));
         assert!(!gone(&clock, clock.now_us() - HOUR_US + 1, HOUR_US));
     }
@@ -238,9 +238,7 @@ fn compare_with_two_peers(clock: &Clock, time_us: u64) {
 
 #[test]
 fn distrusted_clock_catches_up_with_peers() {
-    let clock = ManualClock::new(0)
-        .resume(START, Duration::from_secs(3_600))
-        .with_peers();
+    let clock = ManualClock::new(0).resume(START, Duration::from_hours(1)).with_peers();
     compare_with_two_peers(&clock, START + 25_000_000);
     assert_eq!(clock.now_us(), START + 25_000_000);
 }
@@ -251,7 +249,7 @@ fn pause_suspends_expiry_until_peers_respond() {
     let clock = manual.clock().with_peers();
     compare_with_two_peers(&clock, START);
     assert!(expires(&clock).is_some());
-    manual.advance(Duration::from_secs(7_200));
+    manual.advance(Duration::from_hours(2));
     assert_eq!((expires(&clock), clock.dedup_now_us(1_000)), (None, 1));
     assert!(!clock.own_time().confirmed);
     // Only one peer responds, and its clock is correct.
@@ -270,7 +268,7 @@ fn pause_suspends_expiry_until_peers_respond() {
 /// and would eventually reject new IDs.
 #[test]
 fn clock_in_1970_expires_ids_by_peer_time() {
-    let resumed = || ManualClock::new(0).resume(START, Duration::from_secs(3_600));
+    let resumed = || ManualClock::new(0).resume(START, Duration::from_hours(1));
     assert_eq!(resumed().dedup_now_us(1_000), START, "it has no peers");
     for down_us in [5_000_000, 600_000_000] {
         let clock = resumed().with_peers();

@@ -44,12 +44,9 @@ pub(super) struct Deferred {
 
 impl Deferred {
     pub fn load(numbers: &[u64], retained_from: u64) -> Self {
-        let span = |numbers: &[u64]| {
-            let (first, last, count) = (numbers[1], numbers[2], numbers[3]);
-            (numbers[0] as u16, Span { first, last, count })
-        };
+        let span = |&[key, first, last, count]: &[u64; 4]| (key as u16, Span { first, last, count });
         Self {
-            spans: numbers.chunks_exact(4).map(span).collect(),
+            spans: numbers.as_chunks().0.iter().map(span).collect(),
             retained_from: (retained_from > 0).then_some(retained_from),
         }
     }

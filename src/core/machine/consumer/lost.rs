@@ -50,8 +50,8 @@ impl ConsumerState {
         for range in self.runs.held_by(session) {
             self.runs.change(range, |_, run| Some(run.lost()));
         }
-        for pair in received.chunks_exact(2) {
-            self.runs.change(pair[0]..pair[0].saturating_add(pair[1]), |_, run| {
+        for &[first, count] in received.as_chunks().0 {
+            self.runs.change(first..first.saturating_add(count), |_, run| {
                 let is_ours = matches!(run.state, RunState::Held { session: holder, .. } if holder == session);
                 Some(Run {
                     unconfirmed: run.unconfirmed && !is_ours,

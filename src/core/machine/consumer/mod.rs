@@ -84,12 +84,12 @@ impl Claimed {
     }
 
     pub fn from_numbers(numbers: &[u64]) -> Vec<Self> {
-        let claimed = |numbers: &[u64]| Self {
-            first: Sequence::new(numbers[0]),
-            count: numbers[1],
-            attempt: u32::try_from(numbers[2]).unwrap_or(u32::MAX),
+        let claimed = |&[first, count, attempt]: &[u64; 3]| Self {
+            first: Sequence::new(first),
+            count,
+            attempt: u32::try_from(attempt).unwrap_or(u32::MAX),
         };
-        numbers.chunks_exact(3).map(claimed).collect()
+        numbers.as_chunks().0.iter().map(claimed).collect()
     }
 }
 
@@ -510,8 +510,8 @@ impl ConsumerState {
     /// Queues the messages listed in `set.earlier`, which precede the consumer's start position, for delivery.
     pub fn add_earlier(&mut self, set: &pb::SetConsumer, floor: Sequence) {
         let mut keys = set.earlier_keys.iter().filter_map(|key| u16::try_from(*key).ok());
-        for pair in set.earlier.chunks_exact(2) {
-            let range = pair[0].max(floor.get())..pair[0].saturating_add(pair[1]).min(self.next);
+        for &[first, count] in set.earlier.as_chunks().0 {
+            let range = first.max(floor.get())..first.saturating_add(count).min(self.next);
             let key = keys.next().unwrap_or_default();
             self.runs.change(range.clone(), |_, _| None);
             self.runs.add(range, Run { key, ..Run::NEW });

@@ -33,8 +33,8 @@ impl ConsumerState {
             return 0;
         }
         let mut count = 0;
-        for pair in settled.ranges.chunks_exact(2) {
-            let range = pair[0]..pair[0].saturating_add(pair[1]);
+        for &[first, length] in settled.ranges.as_chunks().0 {
+            let range = first..first.saturating_add(length);
             count += self.settle_range(settled, kind, range, done);
         }
         if matches!(kind, SettledKind::Done | SettledKind::Dropped) {

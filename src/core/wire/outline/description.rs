@@ -92,9 +92,9 @@ impl pb::SweptState {
     /// Returns the runs of deleted messages, in order.
     pub fn deleted_runs(&self) -> Vec<Range<u64>> {
         let mut previous = 0_u64;
-        let runs = self.deleted.chunks_exact(2).map(|pair| {
-            let start = previous.saturating_add(pair[0]);
-            previous = start.saturating_add(pair[1]);
+        let runs = self.deleted.as_chunks().0.iter().map(|&[gap, length]| {
+            let start = previous.saturating_add(gap);
+            previous = start.saturating_add(length);
             start..previous
         });
         runs.collect()

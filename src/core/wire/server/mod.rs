@@ -5,7 +5,6 @@
 
 mod acks;
 
-use std::convert::Infallible;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -30,7 +29,7 @@ pub mod v1 {
     tonic::include_proto!("mainstem.v1");
 }
 
-type HttpFuture = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+type HttpFuture = BoxFuture<'static, Result<http::Response<Body>, !>>;
 type Decode<Q> = fn(Bytes) -> Result<Q, Status>;
 /// A method of the service implementation `T`.
 type Method<T, Q, R> = fn(Arc<T>, Request<Q>) -> BoxFuture<'static, Result<Response<R>, Status>>;
@@ -104,10 +103,10 @@ impl<N: NamedService> NamedService for Server<N> {
 
 impl<N> Service<http::Request<Body>> for Server<N> {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = HttpFuture;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

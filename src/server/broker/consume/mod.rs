@@ -564,8 +564,8 @@ fn dead_letter_count(what: &What) -> u64 {
         .settled
         .iter()
         .filter(is_dead_letter_op)
-        .flat_map(|it| it.ranges.chunks_exact(2));
-    ranges.map(|pair| pair[1]).sum()
+        .flat_map(|it| it.ranges.as_chunks().0);
+    ranges.map(|[_, count]| count).sum()
 }
 
 fn conflict_to_pb(conflict: ConsumerConflict) -> pb::relay_consumer_set::Conflict {

@@ -119,6 +119,8 @@ impl Publishes {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::machine::ItemOutcome;
     use crate::model::batch::{BatchBuilder, Codec, RecordFields};
@@ -189,7 +191,7 @@ mod tests {
         submitted.await.expect("it does not panic");
         for _ in 0..BATCHES {
             let (_, outcome) = outcomes.recv().await.expect("each batch has an outcome");
-            assert!(matches!(outcome, Ok(ItemOutcome::Stored(_))), "{outcome:?}");
+            assert_matches!(outcome, Ok(ItemOutcome::Stored(_)));
         }
         test.shutdown().await;
     }

@@ -71,9 +71,9 @@ pub(super) fn rewrites(objects: &[Object], is_overdue: impl Fn(&Object) -> bool)
 /// Returns how many of the first objects are adjacent and fit in one segment. It is at least one.
 fn fitting(objects: &[Object]) -> usize {
     let mut share = objects[0].share();
-    let further = objects.windows(2).take_while(|pair| {
-        share += pair[1].share();
-        pair[0].adopted.end == pair[1].adopted.start && share <= 1.0
+    let further = objects.array_windows().take_while(|[one, next]| {
+        share += next.share();
+        one.adopted.end == next.adopted.start && share <= 1.0
     });
     1 + further.count()
 }

@@ -21,7 +21,7 @@ use crate::wire::v1;
 /// Maximum number of objects in one listing.
 const PAGE_OBJECTS: usize = 1_000;
 /// A running cluster writes a marker at least every hour.
-const SILENCE_MIN: Duration = Duration::from_secs(3 * 3_600);
+const SILENCE_MIN: Duration = Duration::from_hours(3);
 
 /// A shard in a store.
 pub struct StoredShard {

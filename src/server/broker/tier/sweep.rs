@@ -33,7 +33,7 @@ use crate::wire::outline::{SegmentName, object_key};
 
 const MARK_SUFFIX: &str = ".unused";
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
+const INTERVAL_MAX: Duration = Duration::from_hours(1);
 const RETRY_DELAY: Duration = Duration::from_secs(20);
 /// A shard starts no further rewrite after this time, so that the others get their turn.
 const TURN_LIMIT: Duration = Duration::from_secs(60);

@@ -237,8 +237,6 @@ impl Tier {
         let outcome = self
             .propose(&group, pb::group_command::Op::DropLostFrame(frame))
             .await?;
-        matches!(outcome, GroupOutcome::Purged(Ok(_)))
-            .then_some(())
-            .ok_or(ReadError::ReplicaUnavailable)
+        matches!(outcome, GroupOutcome::Purged(Ok(_))).ok_or(ReadError::ReplicaUnavailable)
     }
 }

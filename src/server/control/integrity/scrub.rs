@@ -14,7 +14,7 @@ use crate::storage::{Scrubbed, StateDb, StorageError};
 /// The pause after a pass is this many times as long as the pass took, within the following limits.
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_secs(30);
-const PAUSE_MAX: Duration = Duration::from_secs(24 * 3_600);
+const PAUSE_MAX: Duration = Duration::from_hours(24);
 /// Minimum interval between writes of the list of damaged batches.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Each shard counts as at least this many bytes, so that the rate also limits the CPU time for many small shards.

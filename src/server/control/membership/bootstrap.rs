@@ -206,7 +206,7 @@ fn wait_reason(is_named: bool, answers: &[(JoinAddress, ProbeResult)]) -> String
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

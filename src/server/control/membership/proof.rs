@@ -1,6 +1,6 @@
 //! Proves possession of the cluster token with an HMAC over the sender's role and the messages exchanged so far.
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use sha2::Sha256;
 
 use crate::wire::internal as pb;

@@ -17,7 +17,6 @@ mod messages;
 mod query;
 mod webhook;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::Router;
@@ -50,7 +49,7 @@ const SECURITY_HEADERS: [(&str, &str); 4] = [
 ];
 
 /// The node's gRPC services with all their middleware.
-pub type GrpcStack = BoxCloneSyncService<Request<tonic::body::Body>, Response<tonic::body::Body>, Infallible>;
+pub type GrpcStack = BoxCloneSyncService<Request<tonic::body::Body>, Response<tonic::body::Body>, !>;
 
 /// The parts of the node's configuration that affect the HTTP API.
 #[derive(Debug, Clone)]

@@ -38,7 +38,7 @@ mod tests {
             )]))
         };
         assert_eq!(of("2S"), Some(Duration::from_secs(2)));
-        assert_eq!(of("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
+        assert_eq!(of("99999999H"), Some(Duration::from_hours(99_999_999)));
         assert_eq!(of("1500m"), Some(Duration::from_millis(1_500)));
         for bad in ["", "S", "5", "5x", "123456789S", "+5S", "5ß"] {
             assert_eq!(of(bad), None, "{bad}");

@@ -1,6 +1,5 @@
 //! Performs the operations that the failover state machine requests.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
@@ -185,7 +184,7 @@ impl Gateway {
 
     async fn commit(&self, stream: &StreamView, change: &Change) -> Outcome {
         let name = &stream.spec.name;
-        let apply = |own: &pb::StreamCopy| Ok::<_, Infallible>(change.apply(own));
+        let apply = |own: &pb::StreamCopy| Ok::<_, !>(change.apply(own));
         let streams = self.local.control.streams();
         let committed = async {
             // Publishes are paused during these steps, so skip the read barrier. Each step continues a promotion that

@@ -3,7 +3,6 @@
 //! A forced promotion undoes the deletions that the new writer has not received. A shard cannot restore a deleted
 //! message, so the repair creates a new mirror.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
@@ -70,12 +69,12 @@ pub(super) struct Repair<'a> {
 
 impl Repair<'_> {
     /// Runs beside a feed, which must have shown that the shard has not diverged.
-    pub async fn run(self) -> Infallible {
+    pub async fn run(self) -> ! {
         let view = self.writer.local.control.view();
         let mut changes = view.watch();
         while !Feature::CompleteCopies.is_active(view.feature_level()) {
             if changes.changed().await.is_err() {
-                return std::future::pending().await;
+                std::future::pending().await
             }
         }
         let rebuild_at = Instant::now() + GRACE_PERIOD;

@@ -9,6 +9,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::NumBuffer;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -96,7 +97,7 @@ impl AckSubject {
             (0, time),
             (padding % 10, pending),
         ] {
-            out.extend([".", &"000000000"[..zeros], itoa::Buffer::new().format(number)]);
+            out.extend([".", &"000000000"[..zeros], number.format_into(&mut NumBuffer::new())]);
         }
         if is_long {
             // Some versions of async-nats require a final token.

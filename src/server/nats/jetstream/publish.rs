@@ -5,6 +5,7 @@ pub(super) mod convert;
 mod fast;
 
 use std::collections::BTreeMap;
+use std::fmt::NumBuffer;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -192,7 +193,7 @@ impl Receipt for PublishReceipt {
             before_domain,
             domain,
             r#"","seq":"#,
-            itoa::Buffer::new().format(ack.sequence),
+            ack.sequence.format_into(&mut NumBuffer::new()),
             &fields,
             end,
         ]

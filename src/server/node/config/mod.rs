@@ -230,7 +230,7 @@ impl Default for Config {
                 recover_admin: None,
                 replace_after: Duration::from_secs(300),
                 default_replicas: 1,
-                upgrade_delay: Duration::from_secs(72 * 3_600),
+                upgrade_delay: Duration::from_hours(72),
             },
             listen: ListenSection {
                 client: SocketAddr::from(([127, 0, 0, 1], 7411)),
@@ -270,7 +270,7 @@ impl Default for Config {
                 advertise: None,
                 auto_create: false,
                 partitions: 1,
-                retention: Duration::from_secs(7 * 86_400),
+                retention: Duration::from_hours(7 * 24),
                 connections_max: 10_000,
             },
             tls: TlsSection {
@@ -324,7 +324,7 @@ impl Default for Config {
                 log_keep: ByteSize::mib(256),
             },
             clock: ClockSection {
-                max_offline: Duration::from_secs(7 * 24 * 3_600),
+                max_offline: Duration::from_hours(7 * 24),
                 accept: false,
             },
             log: LogSection {

@@ -290,7 +290,7 @@ impl SettingValue for HostNames {
 
     fn parse(text: &str) -> Option<Self> {
         let host = |text: &str| {
-            let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            let bare = text.strip_circumfix('[', ']');
             if let Ok(ip) = bare.unwrap_or(text).parse::<IpAddr>() {
                 return Some(ip.to_string());
             }

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
 use super::super::config::{ClientAuth, TlsSection};
@@ -109,11 +109,11 @@ impl Loaded {
         let own = OwnCertificate::new(&chain)?;
 
         let server = |roots: Option<Arc<RootCertStore>>, optional: bool| -> Result<Arc<ServerConfig>, TlsError> {
-            let builder = ServerConfig::builder();
+            let builder = mainstem_tls::server();
             let builder = match roots {
                 None => builder.with_no_client_auth(),
                 Some(roots) => {
-                    let verifier = WebPkiClientVerifier::builder(roots);
+                    let verifier = mainstem_tls::client_verifier(roots);
                     let verifier = if optional {
                         verifier.allow_unauthenticated()
                     } else {
@@ -137,12 +137,12 @@ impl Loaded {
             None => None,
             Some(pem) => {
                 let roots = authorities("tls.peer_ca", pem)?;
-                let mut calling = ClientConfig::builder()
+                let mut calling = mainstem_tls::client()
                     .with_root_certificates(roots.clone())
                     .with_client_auth_cert(chain.clone(), key.clone_key())
                     .map_err(TlsError::UnusablePair)?;
                 calling.alpn_protocols.push(ALPN_H2.into());
-                let verifier = WebPkiClientVerifier::builder(roots.clone()).build();
+                let verifier = mainstem_tls::client_verifier(roots.clone()).build();
                 Some(PeerTls {
                     server: server(Some(roots), false)?,
                     client: Arc::new(calling),

@@ -64,9 +64,6 @@ impl Certificates {
         if section.cert.is_none() || section.key.is_none() {
             return Ok(None);
         }
-        // Install the process-wide crypto provider, so that no other crate's default interferes. An error means that it
-        // is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let loaded = Loaded::new(section, Files::read(section)?)?;
         Ok(Some(Arc::new(Self {
             section: section.clone(),

@@ -18,8 +18,8 @@ use crate::base::{AlarmKind, Alarms};
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Warnings about a certificate's expiry start at most this long before it expires. For a short-lived certificate, they
 /// start when a fifth of its lifetime remains.
-const EXPIRY_WARNING_LIMIT: Duration = Duration::from_secs(14 * 24 * 3_600);
-const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+const EXPIRY_WARNING_LIMIT: Duration = Duration::from_hours(14 * 24);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Describes the set of certificates to watch: those of the `tls` or the `gateway` section.
 pub struct Watched {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::Instant;
 
 use crate::group::idle::IdleLeader;

@@ -23,8 +23,9 @@ impl TailHistory {
             _ => {}
         }
         self.0.push((now, tail));
-        let is_dense = |three: &[(Instant, Sequence)]| (three[2].0 - three[0].0) * AGE_FRACTION < now - three[2].0;
-        if let Some(at) = self.0.windows(3).rposition(is_dense) {
+        let is_dense =
+            |&[(first, _), _, (last, _)]: &[(Instant, Sequence); 3]| (last - first) * AGE_FRACTION < now - last;
+        if let Some(at) = self.0.array_windows().rposition(is_dense) {
             self.0.remove(at + 1);
         }
     }

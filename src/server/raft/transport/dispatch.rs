@@ -329,7 +329,7 @@ impl Dispatch {
             Some(_) | None => Ok(request),
         });
         match request {
-            Ok(request) => queue.push(request).then_some(()).ok_or(ProtocolError::WindowExceeded),
+            Ok(request) => queue.push(request).ok_or(ProtocolError::WindowExceeded),
             Err(error) => {
                 self.close(id);
                 self.reject_append(id, &error)

@@ -3,7 +3,7 @@
 //! Each side proves that it holds the cluster token with an HMAC over both hello messages, and verifies the other's
 //! identity. The token is never sent, and no session traffic is accepted before the handshake completes.
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use sha2::Sha256;
 
 use super::config::{PeerConfig, PeerIdentity};

@@ -15,7 +15,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, Snapshot};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::append::{AppendControl, append, unreachable};
 use super::convert;

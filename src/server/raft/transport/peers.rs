@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::{broadcast, watch};
 use tonic::transport::{Channel, Endpoint};

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
 /// The time for which a console session is valid.
-pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
+pub const SESSION_LIFETIME: Duration = Duration::from_hours(12);
 
 /// A parsed token whose signature has not been verified.
 pub(super) struct SessionToken<'a> {

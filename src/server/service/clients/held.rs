@@ -12,7 +12,7 @@ use crate::wire::v1::{Ack, AckKind, HeldRange};
 /// Minimum number of ranges at which those with an expired ack wait are pruned.
 const PRUNE_MIN: usize = 1_024;
 /// Longer ack waits are shortened to this, so that deadlines cannot overflow.
-pub(crate) const ACK_WAIT_LIMIT: Duration = Duration::from_secs(365 * 86_400);
+pub(crate) const ACK_WAIT_LIMIT: Duration = Duration::from_hours(365 * 24);
 
 #[derive(Clone, Copy)]
 struct Run {

@@ -58,12 +58,7 @@ impl SentMessages {
 
     /// Removes and returns the sequences in `range` that were sent in frame `upto` or earlier.
     fn take(&mut self, range: Range<u64>, upto: u64) -> Vec<(u64, u64)> {
-        let all = self.open.range(range).map(|(sequence, frame)| (*sequence, *frame));
-        let taken: Vec<_> = all.filter(|(_, frame)| *frame <= upto).collect();
-        for (sequence, _) in &taken {
-            self.open.remove(sequence);
-        }
-        taken
+        self.open.extract_if(range, |_, frame| *frame <= upto).collect()
     }
 }
 

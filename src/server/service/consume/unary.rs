@@ -78,9 +78,7 @@ pub(super) fn acks_by_shard(
             String::new()
         };
         // Truncate an overlong dead-letter reason. Rejecting it would end the session and cause a redelivery.
-        while reason.len() > DEAD_REASON_BYTES_MAX {
-            reason.pop();
-        }
+        reason.truncate(reason.floor_char_boundary(DEAD_REASON_BYTES_MAX));
         let settled = by_shard.entry(ack.shard).or_default();
         // Stop early, because an item takes far more memory than its weight.
         if settled.len() as u64 * ITEM_WEIGHT_MIN > CALL_WEIGHT_MAX {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How far back the history goes.
-pub const HISTORY: Duration = Duration::from_secs(3_600);
+pub const HISTORY: Duration = Duration::from_hours(1);
 /// The interval between the samples of the older history.
 pub(super) const HISTORY_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of samples in a series.

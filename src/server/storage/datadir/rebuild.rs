@@ -184,7 +184,7 @@ pub(crate) fn may_compact(dir: &Path) -> bool {
 pub fn recorded_damage(dir: &Path) -> Option<String> {
     let what = fs::read(dir.join(DAMAGED_FILE)).ok()?;
     let _lock = DirLock::take(dir).ok()?;
-    Some(String::from_utf8_lossy(&what).into_owned())
+    Some(String::from_utf8_lossy_owned(what))
 }
 
 /// Derives the new store ID from the old one. This makes the rebuild request idempotent: the cluster recognizes a retry

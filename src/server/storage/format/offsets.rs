@@ -68,8 +68,8 @@ pub fn encode(out: &mut Vec<u8>, list: &[u32]) {
 
 fn count_runs(list: &[u32]) -> usize {
     let breaks = list
-        .windows(2)
-        .filter(|w| u64::from(w[1]) != u64::from(w[0]) + 1)
+        .array_windows()
+        .filter(|&&[one, next]| u64::from(next) != u64::from(one) + 1)
         .count();
     breaks + usize::from(!list.is_empty())
 }

@@ -9,7 +9,7 @@ use super::{call, put, start};
 use crate::harness::http::Http;
 use crate::harness::{Cluster, Options, until};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const HOUR_US: u64 = 3_600_000_000;
 
 fn token(lock: &Value) -> u64 {

@@ -15,7 +15,7 @@ use mainstem_core::wire::internal::v1::{self as pb, NodeState, ReplicaRole, meta
 use mainstem_core::wire::spec::normalise;
 use mainstem_core::wire::v1::{Placement, StreamSpec};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::Store;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mainstem_client::proto as v1;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 

@@ -15,9 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -118,7 +118,7 @@ impl Http {
         let Some(roots) = self.roots.clone() else {
             return self.exchange(socket, request).await.map_err(io::Error::other);
         };
-        let mut config = ClientConfig::builder()
+        let mut config = mainstem_tls::client()
             .with_root_certificates(roots)
             .with_no_client_auth();
         config.alpn_protocols = vec![if self.is_http2 { "h2" } else { "http/1.1" }.into()];

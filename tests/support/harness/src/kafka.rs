@@ -22,9 +22,9 @@ use kafka_protocol::records::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -77,7 +77,7 @@ impl Connection {
     pub async fn secure(self, ca: &Path, key: &str) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&std::fs::read(ca)?).flatten());
-        let config = ClientConfig::builder()
+        let config = mainstem_tls::client()
             .with_root_certificates(roots)
             .with_no_client_auth();
         let handshake = TlsConnector::from(Arc::new(config)).connect("127.0.0.1".try_into().unwrap(), self.0);

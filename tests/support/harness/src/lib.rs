@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 /// Default timeout for any step of a test. It is generous because the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! Generates random subjects, records and codecs for workloads.
 
 use mainstem_client::proto as v1;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::batch::{Codec, Record};

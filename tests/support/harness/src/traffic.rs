@@ -95,7 +95,7 @@ impl Watcher {
         let task = tokio::spawn(async move {
             let mut history = MirrorHistory::default();
             let watch = async {
-                for turn in 0.. {
+                for turn in 0..usize::MAX {
                     if let Some(read) = read_at(&mirror, turn, &stream).await {
                         history.saw(read);
                     }

@@ -127,8 +127,8 @@ fn clipped(text: &str, max: usize) -> String {
     if text.len() <= max {
         return text.to_owned();
     }
-    let end = (0..=max.saturating_sub(ELLIPSIS.len())).rfind(|end| text.is_char_boundary(*end));
-    format!("{}{ELLIPSIS}", &text[..end.unwrap_or(0)])
+    let end = text.floor_char_boundary(max.saturating_sub(ELLIPSIS.len()));
+    format!("{}{ELLIPSIS}", &text[..end])
 }
 
 /// Truncates the fields of an event to their limits, and removes API keys from them.

@@ -61,9 +61,9 @@ pub(super) fn fingerprints_of(record: &pb::IdBlock) -> impl Iterator<Item = (Seq
 /// Decodes sequence ranges from pairs of numbers. Each pair holds the distance from the end of the previous range, and
 /// the length of the range.
 pub(in crate::machine::shard) fn decode_runs(runs: &[u64]) -> impl Iterator<Item = Range<u64>> {
-    runs.chunks_exact(2).scan(0u64, |end, run| {
-        let start = end.saturating_add(run[0]);
-        *end = start.saturating_add(run[1]);
+    runs.as_chunks().0.iter().scan(0u64, |end, &[gap, length]| {
+        let start = end.saturating_add(gap);
+        *end = start.saturating_add(length);
         Some(start..*end)
     })
 }

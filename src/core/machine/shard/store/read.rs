@@ -166,11 +166,11 @@ impl MessageStore {
 
     /// Decodes the `(offset, length)` pairs of a timer into sequence ranges, omitting messages that have been trimmed.
     pub fn retained_of(&self, first: Sequence, runs: &[u32]) -> Vec<Range<u64>> {
-        let range = |run: &[u32]| {
-            let start = first.get() + u64::from(run[0]);
-            start.max(self.floor.get())..(start + u64::from(run[1])).min(self.tail.get())
+        let range = |&[offset, length]: &[u32; 2]| {
+            let start = first.get() + u64::from(offset);
+            start.max(self.floor.get())..(start + u64::from(length)).min(self.tail.get())
         };
-        let ranges = runs.chunks_exact(2).map(range);
+        let ranges = runs.as_chunks().0.iter().map(range);
         ranges.filter(|range| !range.is_empty()).collect()
     }
 

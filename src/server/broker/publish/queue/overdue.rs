@@ -59,8 +59,7 @@ impl ShardQueue {
         for waiting in std::mem::take(&mut self.failed) {
             self.reject(waiting);
         }
-        while self.in_flight.front().is_some_and(is_over) {
-            let Some(front) = self.in_flight.pop_front() else { break };
+        while let Some(front) = self.in_flight.pop_front_if(|front| is_over(front)) {
             if let Some(node) = front.to {
                 self.rounds.router.clear_leader_hint(group, node);
             }

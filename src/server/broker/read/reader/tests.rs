@@ -2,7 +2,7 @@
 
 use mainstem_harness::retained::{self, ReceivedEvent, Retained};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::machine::GroupOutcome;

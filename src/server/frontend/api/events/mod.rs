@@ -6,7 +6,6 @@
 
 mod encode;
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -158,7 +157,7 @@ async fn serve<F: Frame>(
     });
     let chunks = stream::iter([opened]).chain(rest).map(move |events| {
         let _held = &slot;
-        Ok::<_, Infallible>(events.into_bytes())
+        Ok::<_, !>(events.into_bytes())
     });
     Ok(respond(Body::from_stream(chunks)))
 }

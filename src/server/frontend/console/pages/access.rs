@@ -1,7 +1,7 @@
 //! The access mode, users, roles and denied requests. The page has no live updates, because the report queries every
 //! node.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::layout::{Page, Section};
@@ -63,7 +63,7 @@ pub async fn show(call: &Call) -> Outcome {
     Page::new(Section::Access, "Access", body).reply()
 }
 
-fn mode(report: &v1::GetAccessReportResponse) -> Markup {
+fn mode(report: &v1::GetAccessReportResponse) -> Html {
     let (tone, title, explanation) = match report.mode() {
         AccessMode::Closed => (Tone::Good, "Closed", "A request is allowed only if a grant covers it."),
         AccessMode::Watched => (
@@ -85,7 +85,7 @@ fn mode(report: &v1::GetAccessReportResponse) -> Markup {
     }
 }
 
-fn pages(call: &Call, parameter: &str, next_token: &str) -> Markup {
+fn pages(call: &Call, parameter: &str, next_token: &str) -> Html {
     let first = call.query.has(parameter).then(|| call.url_with(&[(parameter, "")]));
     let next = (!next_token.is_empty()).then(|| call.url_with(&[(parameter, next_token)]));
     html! {
@@ -93,7 +93,7 @@ fn pages(call: &Call, parameter: &str, next_token: &str) -> Markup {
     }
 }
 
-fn user_table(users: &[v1::User], now_us: u64) -> Markup {
+fn user_table(users: &[v1::User], now_us: u64) -> Html {
     if users.is_empty() {
         let explanation = "Start with an administrator. The command prints the new user's key once.";
         return ui::empty(
@@ -138,7 +138,7 @@ fn user_table(users: &[v1::User], now_us: u64) -> Markup {
     )
 }
 
-fn grants(grants: &[v1::Grant]) -> Markup {
+fn grants(grants: &[v1::Grant]) -> Html {
     html! {
         @for grant in grants.iter().take(GRANTS_SHOWN) {
             @let actions: Vec<_> = grant.actions().map(
@@ -153,7 +153,7 @@ fn grants(grants: &[v1::Grant]) -> Markup {
     }
 }
 
-fn denials(report: &v1::GetAccessReportResponse, now_us: u64) -> Markup {
+fn denials(report: &v1::GetAccessReportResponse, now_us: u64) -> Html {
     let (shown, omitted) = report.denials.split_at(report.denials.len().min(ROWS_MAX as usize));
     let head = html! { th { "User" } th.number { "Requests" } th.wide { "Last" } th { "Command that allows them" } };
     let rows = html! {

@@ -1,7 +1,7 @@
 //! Key-value buckets, with their keys and values. `docs/reference/buckets.md` specifies how they are stored.
 
 use mainstem_protocol::kv::BucketName;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::bad_request;
 use super::super::call::{Call, Outcome, url};
@@ -156,7 +156,7 @@ pub fn is_delete_marker(stored: &v1::StoredMessage) -> bool {
     headers.any(|header| DELETE_MARKER_HEADERS.contains(&header.name.as_str()))
 }
 
-fn key_list(call: &Call, selected: &Selected, prefix: &str, values: &[Preview], next: &str) -> Markup {
+fn key_list(call: &Call, selected: &Selected, prefix: &str, values: &[Preview], next: &str) -> Html {
     let rows = html! {
         @for value in values {
             @let history = url(&format!("{}/messages", selected.url), [("filter", value.subject.as_str())]);

@@ -1,6 +1,6 @@
 //! The connected clients.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::console::call::{Call, Outcome, Reply};
 use crate::console::view::layout::{Page, Section};
@@ -40,7 +40,7 @@ pub async fn list(call: &Call) -> Outcome {
     Page::new(Section::Clients, "Clients", body).reply()
 }
 
-fn row(client: &v1::ConnectedClient) -> Markup {
+fn row(client: &v1::ConnectedClient) -> Html {
     html! {
         tr {
             td.fill { div.clip title=(client.name) { (client.name) } small.mono.clip { (client.address) } }

@@ -1,6 +1,6 @@
 //! A consumer's progress, dead letters and settings.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::bad_request;
 use super::super::call::{Call, Outcome, Reply, url};
@@ -85,7 +85,7 @@ pub async fn show(call: &Call) -> Outcome {
     page.below("Consumers", &format!("{}/consumers", selected.url)).reply()
 }
 
-fn progress(selected: &Selected, consumer: &ConsumerOverview) -> Markup {
+fn progress(selected: &Selected, consumer: &ConsumerOverview) -> Html {
     let timeline = selected.overview.timeline();
     let rates = [
         ("Published", &selected.stream.publish_rate),
@@ -116,7 +116,7 @@ fn progress(selected: &Selected, consumer: &ConsumerOverview) -> Markup {
 }
 
 /// Lists the oldest pending message of each shard, if it has failed.
-fn oldest_pending(selected: &Selected, consumer: &ConsumerOverview) -> Markup {
+fn oldest_pending(selected: &Selected, consumer: &ConsumerOverview) -> Html {
     let shards = consumer.shards.iter();
     let oldest = shards.filter_map(|(index, shard)| Some((index, shard.oldest_pending.as_ref()?)));
     let failed = oldest.filter(|(_, message)| message.attempts > u32::from(message.is_held));
@@ -143,7 +143,7 @@ fn oldest_pending(selected: &Selected, consumer: &ConsumerOverview) -> Markup {
     }
 }
 
-fn shards(call: &Call, consumer: &ConsumerOverview) -> Result<Markup, ServiceError> {
+fn shards(call: &Call, consumer: &ConsumerOverview) -> Result<Html, ServiceError> {
     let all: Vec<_> = consumer.shards.iter().collect();
     let (listed, pager) = paginate(call, &all)?;
     let head = html! {
@@ -170,7 +170,7 @@ fn shards(call: &Call, consumer: &ConsumerOverview) -> Result<Markup, ServiceErr
     ))
 }
 
-async fn dead_letters(call: &Call, selected: &Selected) -> Result<Markup, ServiceError> {
+async fn dead_letters(call: &Call, selected: &Selected) -> Result<Html, ServiceError> {
     let after = call.query.number("shard")?.zip(call.query.number("after")?);
     let request = v1::ListDeadLettersRequest {
         namespace: selected.spec().namespace.clone(),
@@ -219,7 +219,7 @@ async fn dead_letters(call: &Call, selected: &Selected) -> Result<Markup, Servic
     card(replay_all, body)
 }
 
-fn letter_row(selected: &Selected, letter: &v1::Delivery, action: &str) -> Markup {
+fn letter_row(selected: &Selected, letter: &v1::Delivery, action: &str) -> Html {
     let Some(message) = letter
         .message
         .as_ref()
@@ -266,7 +266,7 @@ pub async fn replay(call: &Call) -> Outcome {
     Ok(Reply::redirect(&format!("{page}?replayed={}", replayed.settled)))
 }
 
-fn settings_card(consumer: &v1::Consumer) -> Markup {
+fn settings_card(consumer: &v1::Consumer) -> Html {
     let spec = consumer.spec.clone().unwrap_or_default();
     let backlog: Option<u64> = consumer.shards.iter().map(|shard| shard.backlog).sum();
     let is_exact = consumer.shards.iter().all(|shard| !shard.backlog_is_upper_bound);

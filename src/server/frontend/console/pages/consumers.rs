@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::layout::{Page, Section};
@@ -49,7 +49,7 @@ fn searchable(
     overview: &Overview,
     streams: &[&StreamOverview],
     example_stream: &str,
-) -> Result<(usize, Markup), ServiceError> {
+) -> Result<(usize, Html), ServiceError> {
     let mut consumers = of_streams(overview, streams);
     let has_consumers = !consumers.is_empty();
     let search = SearchText::of(call);
@@ -130,7 +130,7 @@ fn searchable(
 }
 
 /// Renders a few consumers with their backlogs.
-pub fn short_table(overview: &Overview, consumers: &[Listed<'_>]) -> Markup {
+pub fn short_table(overview: &Overview, consumers: &[Listed<'_>]) -> Html {
     let head = html! { th { "Consumer" } th.number.wide { "Dead letters" } th.number { "Backlog" } };
     let rows = html! {
         @for (stream, consumer) in consumers {
@@ -155,7 +155,7 @@ fn url(stream: &StreamOverview, consumer: &ConsumerOverview) -> String {
     format!("{}/consumers/{}", streams::url(stream), consumer.name)
 }
 
-fn dead_letters(consumer: &ConsumerOverview) -> Markup {
+fn dead_letters(consumer: &ConsumerOverview) -> Html {
     html! {
         @if consumer.dead_letters > 0 {
             (ui::badge(Tone::Bad, format::count(consumer.dead_letters)))
@@ -184,7 +184,7 @@ pub fn total_backlog<'a>(consumers: impl IntoIterator<Item = &'a ConsumerOvervie
     format!("{sign}{}", format::count(total))
 }
 
-pub fn state(consumer: &ConsumerOverview, now_us: u64) -> Markup {
+pub fn state(consumer: &ConsumerOverview, now_us: u64) -> Html {
     let mut oldest = consumer
         .shards
         .values()
@@ -200,7 +200,7 @@ pub fn state(consumer: &ConsumerOverview, now_us: u64) -> Markup {
     }
 }
 
-pub fn empty(stream: &str) -> Markup {
+pub fn empty(stream: &str) -> Html {
     ui::empty(
         Icon::CONSUMERS,
         "No consumers",

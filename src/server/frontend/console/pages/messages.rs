@@ -2,7 +2,7 @@
 
 use axum::http::header;
 use axum::response::IntoResponse as _;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome, Reply};
 use super::super::view::message::{self, Preview};
@@ -52,7 +52,7 @@ pub async fn list(call: &Call) -> Outcome {
 }
 
 /// Offers to reload the list if messages were appended after `since`.
-fn arrivals(call: &Call, selected: &Selected, shard: Option<u32>, since: Option<u64>) -> Markup {
+fn arrivals(call: &Call, selected: &Selected, shard: Option<u32>, since: Option<u64>) -> Html {
     let shards = selected.stream.shards.iter();
     let shards = shards.filter(|listed| shard.is_none_or(|index| index == listed.index));
     let tails: u64 = shards.filter_map(|shard| Some(shard.state.as_ref()?.tail)).sum();
@@ -69,7 +69,7 @@ fn arrivals(call: &Call, selected: &Selected, shard: Option<u32>, since: Option<
     }
 }
 
-fn published_notice(call: &Call, selected: &Selected) -> Markup {
+fn published_notice(call: &Call, selected: &Selected) -> Html {
     let Some((shard, sequence)) = parse_position(call.query.get("published"), '-') else {
         return html! {};
     };
@@ -85,7 +85,7 @@ fn published_notice(call: &Call, selected: &Selected) -> Markup {
     ui::notice(Tone::Good, html! { "The message was stored at " (link) "." })
 }
 
-fn results(call: &Call, selected: &Selected, step: &Step) -> Markup {
+fn results(call: &Call, selected: &Selected, step: &Step) -> Html {
     let opened = parse_position(call.query.get("published"), '-').or(parse_position(call.query.get("at"), ':'));
     let rows = html! {
         @for message in &step.found.messages {
@@ -132,7 +132,7 @@ fn results(call: &Call, selected: &Selected, step: &Step) -> Markup {
 }
 
 /// Links to the page of a message and to its payload.
-pub fn links(selected: &Selected, message: &Preview) -> Markup {
+pub fn links(selected: &Selected, message: &Preview) -> Html {
     let url = message.url(&selected.url);
     html! { a href=(url) { "Open" } a href={ (url) "/payload" } { "Download" } }
 }

@@ -1,6 +1,6 @@
 //! The nodes of the cluster, and the replicas of the catalog.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::layout::{Page, Section};
@@ -56,7 +56,7 @@ pub async fn list(call: &Call) -> Outcome {
     Page::new(Section::Nodes, "Nodes", body).live(&overview).reply()
 }
 
-fn row(call: &Call, node: &v1::Node, now_us: u64) -> Markup {
+fn row(call: &Call, node: &v1::Node, now_us: u64) -> Html {
     let mut labels: Vec<_> = node
         .tags
         .iter()
@@ -106,7 +106,7 @@ fn row(call: &Call, node: &v1::Node, now_us: u64) -> Markup {
 }
 
 /// Renders a node's state and alarms.
-pub fn state(node: &v1::Node, now_us: u64) -> Markup {
+pub fn state(node: &v1::Node, now_us: u64) -> Html {
     let (tone, state) = match node.state() {
         NodeState::Maintenance if !node.live => (Tone::Warn, "Offline for maintenance"),
         _ if !node.live => (Tone::Bad, "Offline"),

@@ -1,6 +1,6 @@
 //! The start page: health, totals, traffic and nodes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::chart::{self, Unit};
@@ -87,7 +87,7 @@ pub async fn show(call: &Call) -> Outcome {
     Page::new(Section::Overview, "Overview", body).live(&overview).reply()
 }
 
-fn access_warning(call: &Call) -> Markup {
+fn access_warning(call: &Call) -> Html {
     let next = match call.context.mode() {
         _ if !call.console.settings.is_exposed => return html! {},
         v1::AccessMode::Closed => return html! {},
@@ -117,7 +117,7 @@ fn tone_of(problem: &v1::Problem) -> Tone {
 }
 
 /// Summarises the cluster's health, or only that of the visible streams if the caller may not observe the cluster.
-fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Markup {
+fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Html {
     let shards = |availability: Availability| {
         let all = streams.iter().flat_map(|stream| &stream.shards);
         all.filter(|shard| shard.availability == availability).count() as u64
@@ -162,7 +162,7 @@ fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Mar
 
 /// Lists the problems, with those that share a next step together. Failed nodes come first, because they usually cause
 /// the other problems.
-fn problem_list(problems: &[v1::Problem]) -> Markup {
+fn problem_list(problems: &[v1::Problem]) -> Html {
     let mut sorted: Vec<_> = problems.iter().collect();
     sorted.sort_by_key(|problem| (problem.node_id.is_none(), tone_of(problem) != Tone::Bad, &problem.next));
     let line = |problem: &v1::Problem| ui::status(tone_of(problem), html! { span { (ui::text(&problem.text)) } });
@@ -185,7 +185,7 @@ fn problem_list(problems: &[v1::Problem]) -> Markup {
     }
 }
 
-fn node_list(overview: &Overview, cluster: &ClusterOverview) -> Markup {
+fn node_list(overview: &Overview, cluster: &ClusterOverview) -> Html {
     let mut listed: Vec<_> = cluster.nodes.iter().collect();
     listed.sort_by(|one, other| (one.live, &one.name).cmp(&(other.live, &other.name)));
     let head = html! { th { "Node" } th { "State" } th.number { "Leaders" } th.number { "Disk used" } };
@@ -203,7 +203,7 @@ fn node_list(overview: &Overview, cluster: &ClusterOverview) -> Markup {
     ui::card("nodes", "Nodes", link, ui::table(head, rows))
 }
 
-fn stream_list(overview: &Overview, busiest: &[&StreamOverview]) -> Markup {
+fn stream_list(overview: &Overview, busiest: &[&StreamOverview]) -> Html {
     if busiest.is_empty() {
         return streams::empty();
     }

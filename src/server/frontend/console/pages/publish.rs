@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use bytes::Bytes;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::bad_request;
 use super::super::call::{Call, Fields, Outcome, Reply, url};
@@ -114,7 +114,7 @@ fn message_of(form: &Fields) -> Result<v1::Message, ServiceError> {
     })
 }
 
-pub fn encoding_select(encoding: &str) -> Markup {
+pub fn encoding_select(encoding: &str) -> Html {
     html! {
         select name="encoding" {
             option value="text" { "Text (UTF-8)" }
@@ -124,7 +124,7 @@ pub fn encoding_select(encoding: &str) -> Markup {
 }
 
 /// Renders the form with the values of an earlier attempt.
-fn fields(selected: &Selected, values: &Fields) -> Markup {
+fn fields(selected: &Selected, values: &Fields) -> Html {
     let limits = selected.overview.subject_limits(Action::Publish, &selected.stream);
     let subjects = if limits.is_empty() {
         &selected.spec().subjects

@@ -1,6 +1,6 @@
 //! The links to other clusters, and the progress of mirrors and sources.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::layout::{Page, Section};
@@ -114,7 +114,7 @@ fn remote_state(status: &v1::RemoteStatus) -> (Tone, &'static str) {
 }
 
 /// Draws this cluster, with a line to each linked cluster.
-fn map(call: &Call, overview: &Overview, cluster: &ClusterOverview, copies: &[&StreamOverview]) -> Markup {
+fn map(call: &Call, overview: &Overview, cluster: &ClusterOverview, copies: &[&StreamOverview]) -> Html {
     // Each linked cluster has a row that is 100 units high.
     let height = 100 * cluster.remotes.len();
     let live = cluster.nodes.iter().filter(|node| node.live).count();
@@ -149,7 +149,7 @@ fn remote(
     cluster: &ClusterOverview,
     status: &v1::RemoteStatus,
     copies: &[&StreamOverview],
-) -> Markup {
+) -> Html {
     let name = status.remote.as_ref().map_or("", |remote| &remote.name);
     let (tone, state) = remote_state(status);
     let connected = status.links.iter().filter(|link| link.state() == LinkState::Up);
@@ -189,7 +189,7 @@ fn remote(
 /// Maximum number of unprotected streams that are listed for one policy.
 const LISTED_FAILURES_MAX: usize = 5;
 
-fn policies(overview: &Overview, cluster: &ClusterOverview, copies: &[&StreamOverview]) -> Markup {
+fn policies(overview: &Overview, cluster: &ClusterOverview, copies: &[&StreamOverview]) -> Html {
     let head = html! { th { "Cluster" } th { "Streams" } th { "State" } th.number { "Mirrors" } th.number { "Lag" } };
     let rows = html! { @for policy in &cluster.policies { (policy_row(overview, cluster, policy, copies)) } };
     ui::card("policies", "Region policies", html! {}, ui::table(head, rows))
@@ -200,7 +200,7 @@ fn policy_row(
     cluster: &ClusterOverview,
     policy: &v1::RegionPolicy,
     copies: &[&StreamOverview],
-) -> Markup {
+) -> Html {
     let selector = StreamSelector::of(policy);
     let mut mirrors = copies.to_vec();
     mirrors.retain(|stream| {
@@ -242,7 +242,7 @@ fn policy_row(
 }
 
 /// Renders the linked clusters that protect this cluster, or from which streams have failed over.
-fn standbys(overview: &Overview, cluster: &ClusterOverview) -> Markup {
+fn standbys(overview: &Overview, cluster: &ClusterOverview) -> Html {
     let streams = overview.streams();
     let mut rows = Vec::new();
     for link in &cluster.links {
@@ -290,7 +290,7 @@ fn standbys(overview: &Overview, cluster: &ClusterOverview) -> Markup {
     )
 }
 
-fn links(cluster: &ClusterOverview, now_us: u64) -> Markup {
+fn links(cluster: &ClusterOverview, now_us: u64) -> Html {
     let head = html! {
         th { "Cluster" } th { "Node" } th { "State" } th.wide { "Address" } th.number {
             "Round trip"
@@ -320,7 +320,7 @@ fn links(cluster: &ClusterOverview, now_us: u64) -> Markup {
 }
 
 /// Renders the progress of the mirrors and sources among `listed`, or nothing if there are none.
-pub fn replication(overview: &Overview, listed: &[&StreamOverview]) -> Markup {
+pub fn replication(overview: &Overview, listed: &[&StreamOverview]) -> Html {
     let row = |stream: &StreamOverview, from: String, problem: Option<&str>, messages: String, time: String| {
         html! {
             tr data-key={ (stream.view.id) (from) } {

@@ -3,7 +3,7 @@
 //! Each request runs one short step of a search. The URL of the next step holds all state, so a search is cancelled by
 //! not requesting that URL.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::bad_request;
 use super::super::browse::{Found, PAGE_MESSAGES, Position, Search};
@@ -118,7 +118,7 @@ pub fn parse_position(text: &str, separator: char) -> Option<Position> {
     Some((shard.parse().ok()?, sequence.parse().ok()?))
 }
 
-pub fn form(call: &Call, selected: &Selected, shard: Option<u32>) -> Markup {
+pub fn form(call: &Call, selected: &Selected, shard: Option<u32>) -> Html {
     let example = selected.readable.first().or(selected.spec().subjects.last());
     let limit = call.query.get("limit").parse().unwrap_or(LIMIT_DEFAULT);
     html! {
@@ -184,7 +184,7 @@ impl Step {
     }
 
     /// Renders the progress. If the page is incomplete, the script requests the URL in `data-next`.
-    pub fn progress(&self, call: &Call) -> Markup {
+    pub fn progress(&self, call: &Call) -> Html {
         let total = self.searched.saturating_add(self.found.remaining);
         let is_incomplete = self.matches < PAGE_MESSAGES && self.found.remaining > 0;
         let next = if is_incomplete && self.searched < self.limit {
@@ -206,7 +206,7 @@ impl Step {
         }
     }
 
-    pub fn pager(&self, call: &Call) -> Markup {
+    pub fn pager(&self, call: &Call) -> Html {
         let (order, back, onward) = if is_forward(call) {
             ("Oldest first", "Oldest", "Newer")
         } else {

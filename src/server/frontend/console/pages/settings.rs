@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::format;
@@ -55,7 +55,7 @@ pub fn namespace_flag(spec: &v1::StreamSpec) -> String {
     }
 }
 
-pub fn pairs(map: &BTreeMap<String, String>) -> Markup {
+pub fn pairs(map: &BTreeMap<String, String>) -> Html {
     ui::codes(map.iter().map(|(name, value)| format!("{name}={value}")))
 }
 
@@ -63,7 +63,7 @@ pub fn limit(value: Option<u64>, format: fn(u64) -> String) -> String {
     value.map_or_else(|| "unlimited".to_owned(), format)
 }
 
-pub fn properties<S>(table: &[SpecOption<S>], spec: &S, section: Section) -> Markup {
+pub fn properties<S>(table: &[SpecOption<S>], spec: &S, section: Section) -> Html {
     let lines = options::lines(table, spec, section, |number, unit| match unit {
         Unit::Plain | Unit::Messages => format::count(number),
         Unit::Bytes => format::bytes(number),
@@ -72,7 +72,7 @@ pub fn properties<S>(table: &[SpecOption<S>], spec: &S, section: Section) -> Mar
     html! { @for (label, text) in lines { (property(label, text)) } }
 }
 
-fn placement(spec: &v1::StreamSpec) -> Markup {
+fn placement(spec: &v1::StreamSpec) -> Html {
     let partitioning = match spec
         .partitioning
         .as_ref()
@@ -96,7 +96,7 @@ fn placement(spec: &v1::StreamSpec) -> Markup {
     }
 }
 
-fn retention(spec: &v1::StreamSpec) -> Markup {
+fn retention(spec: &v1::StreamSpec) -> Html {
     let limits = spec.limits.unwrap_or_default();
     let per_subject = Some(u64::from(spec.max_per_subject)).filter(|max| *max > 0);
     let rejects = limits.discard() == v1::DiscardPolicy::New;
@@ -116,7 +116,7 @@ fn retention(spec: &v1::StreamSpec) -> Markup {
     }
 }
 
-fn publishing(spec: &v1::StreamSpec) -> Markup {
+fn publishing(spec: &v1::StreamSpec) -> Html {
     html! {
         (properties(STREAM, spec, Section::ConsolePublishing))
         @if let Some(transform) = &spec.transform {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::chart::{self, Unit};
@@ -75,7 +75,7 @@ impl Selected {
     }
 
     /// Names the subjects that a list without a filter is limited to, if it is limited.
-    pub fn limit_notice(&self, call: &Call) -> Markup {
+    pub fn limit_notice(&self, call: &Call) -> Html {
         html! {
             @if !self.readable.is_empty() && call.query.get("filter").trim().is_empty() {
                 (ui::notice(Tone::Info, html! { "Your grants limit this list to " (ui::codes(self.filters(None))) }))
@@ -93,7 +93,7 @@ impl Selected {
     }
 
     /// Explains that the messages on a page may be out of date, if they are.
-    pub fn staleness_notice(&self) -> Markup {
+    pub fn staleness_notice(&self) -> Html {
         html! {
             @if self.consistency() == v1::Consistency::Local {
                 (ui::notice(Tone::Warn, html! {
@@ -105,23 +105,23 @@ impl Selected {
     }
 
     /// Builds a page for one of the stream's tabs.
-    pub fn page(&self, tab: Tab, body: Markup) -> Page {
+    pub fn page(&self, tab: Tab, body: Html) -> Page {
         self.in_section(&self.spec().name, self.with_header(tab, &body))
     }
 
     /// Builds a page below the stream, without its tabs.
-    pub fn subpage(&self, title: &str, body: Markup) -> Page {
+    pub fn subpage(&self, title: &str, body: Html) -> Page {
         self.in_section(title, body).below(&self.spec().name, &self.url)
     }
 
-    fn in_section(&self, title: &str, body: Markup) -> Page {
+    fn in_section(&self, title: &str, body: Html) -> Page {
         match buckets::name_of(&self.stream) {
             Some(_) => Page::new(Section::Buckets, title, body).below("Buckets", "/buckets"),
             None => Page::new(Section::Streams, title, body).below("Streams", "/streams"),
         }
     }
 
-    fn with_header(&self, current: Tab, body: &Markup) -> Markup {
+    fn with_header(&self, current: Tab, body: &Html) -> Html {
         let (stream, spec) = (&*self.stream, self.spec());
         let (may_read, is_bucket) = (self.allows(Action::Read), buckets::name_of(stream).is_some());
         let may_publish = self.may_write(Action::Publish);
@@ -219,7 +219,7 @@ pub async fn show(call: &Call) -> Outcome {
     selected.page(Tab::Overview, body).live(overview).reply()
 }
 
-fn shard_row(shard: &ShardOverview) -> Markup {
+fn shard_row(shard: &ShardOverview) -> Html {
     let (group, state) = (shard.group.as_deref(), shard.state.as_ref());
     let leader = group.and_then(|group| group.replicas.iter().find(|replica| replica.leader));
     let retained = state.filter(|state| state.floor < state.tail);
@@ -242,7 +242,7 @@ fn shard_row(shard: &ShardOverview) -> Markup {
 }
 
 /// Renders the replicas of a Raft group, with the state and lag of those that are not current.
-pub fn replicas(group: &v1::GroupReport) -> Markup {
+pub fn replicas(group: &v1::GroupReport) -> Html {
     let mut replicas: Vec<_> = group.replicas.iter().collect();
     replicas.sort_by_key(|replica| &replica.node_name);
     html! {

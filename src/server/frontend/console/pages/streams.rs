@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::{Call, Outcome};
 use super::super::view::layout::{Page, Section};
@@ -85,7 +85,7 @@ pub async fn list(call: &Call) -> Outcome {
     Page::new(Section::Streams, "Streams", body).live(&overview).reply()
 }
 
-fn row(overview: &Overview, stream: &StreamOverview) -> Markup {
+fn row(overview: &Overview, stream: &StreamOverview) -> Html {
     let spec = &stream.view.spec;
     let is_unprotected = spec.replicas == 1 && overview.cluster().is_ok_and(|cluster| cluster.nodes.len() >= 3);
     html! {
@@ -122,7 +122,7 @@ pub fn total(stream: &StreamOverview, formatted: String) -> String {
 }
 
 /// Renders a rate with its sparkline.
-pub fn trend(overview: &Overview, rate: &Series) -> Markup {
+pub fn trend(overview: &Overview, rate: &Series) -> Html {
     let timeline = overview.timeline();
     html! { span.trend { (chart::sparkline(timeline, rate)) span { (chart::rate(timeline, rate)) } } }
 }
@@ -133,17 +133,17 @@ pub fn url(stream: &StreamOverview) -> String {
 }
 
 /// Renders the namespace in front of a name, unless it is the default one.
-pub fn qualified(stream: &StreamOverview, name: &str) -> Markup {
+pub fn qualified(stream: &StreamOverview, name: &str) -> Html {
     let namespace = &stream.view.spec.namespace;
     html! { @if namespace != "default" { span.namespace { (namespace) "/" } } (name) }
 }
 
-pub fn link(stream: &StreamOverview) -> Markup {
+pub fn link(stream: &StreamOverview) -> Html {
     html! { a.name href=(url(stream)) { (qualified(stream, &stream.view.spec.name)) } (badges(stream)) }
 }
 
 /// Marks buckets, sealed streams, and streams that this cluster does not write.
-pub fn badges(stream: &StreamOverview) -> Markup {
+pub fn badges(stream: &StreamOverview) -> Html {
     let role = stream.view.copy.as_ref().and_then(|copy| match copy.role() {
         CopyRole::Writer => None,
         CopyRole::Mirror => Some((Tone::Info, format!("mirror of {}", copy.cluster))),
@@ -159,7 +159,7 @@ pub fn badges(stream: &StreamOverview) -> Markup {
     }
 }
 
-pub fn availability(availability: Availability) -> Markup {
+pub fn availability(availability: Availability) -> Html {
     match availability {
         Availability::Healthy => ui::status(Tone::Good, "Healthy"),
         Availability::Starting => ui::status(Tone::Neutral, "Starting"),
@@ -168,7 +168,7 @@ pub fn availability(availability: Availability) -> Markup {
     }
 }
 
-pub fn empty() -> Markup {
+pub fn empty() -> Html {
     ui::empty(
         Icon::STREAMS,
         "No streams",

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::format;
 use crate::service::{HISTORY, Series, Timeline};
@@ -34,7 +34,7 @@ pub fn rate(timeline: &Timeline, series: &Series) -> String {
 }
 
 /// Draws one or two named series over time.
-pub fn chart(timeline: &Timeline, unit: Unit, lines: &[(&str, &Series)]) -> Markup {
+pub fn chart(timeline: &Timeline, unit: Unit, lines: &[(&str, &Series)]) -> Html {
     let ages: Vec<f32> = timeline.ages().collect();
     let oldest = ages.last().copied().unwrap_or(0.0);
     let span = ((oldest / SPAN_MIN).floor() * SPAN_MIN).clamp(SPAN_MIN, HISTORY.as_secs_f32());
@@ -89,7 +89,7 @@ fn points(ages: &[f32], series: &Series, unit: Unit, span: f32, top: f32) -> Vec
 }
 
 /// Draws the recent values of a series without axes.
-pub fn sparkline(timeline: &Timeline, series: &Series) -> Markup {
+pub fn sparkline(timeline: &Timeline, series: &Series) -> Html {
     let samples = timeline.ages().take(SPARKLINE_SAMPLES).count();
     let top = (0..samples).map(|back| series.at(back)).fold(0.0, f32::max);
     let point = |back: usize| {
@@ -103,7 +103,7 @@ pub fn sparkline(timeline: &Timeline, series: &Series) -> Markup {
     }
 }
 
-fn line(points: &[(f32, f32)]) -> Markup {
+fn line(points: &[(f32, f32)]) -> Html {
     let [(right, _), .., (left, _)] = points else {
         return html! {};
     };

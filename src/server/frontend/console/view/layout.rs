@@ -1,8 +1,8 @@
 //! The frame around every page.
 
 use axum::http::StatusCode;
-use axum::response::Html;
-use maud::{DOCTYPE, Markup, html};
+use axum::response::Html as Document;
+use maud::{DOCTYPE, Html, html};
 
 use super::super::call::{Call, Outcome, Reply, url};
 use super::super::routes::ASSET_VERSION;
@@ -51,7 +51,7 @@ pub struct Page {
     title: String,
     /// The titles and URLs of the pages above this one.
     parents: Vec<(String, String)>,
-    body: Markup,
+    body: Html,
     /// For a page with live updates, the age of its data in seconds.
     age: Option<u64>,
     /// The URL of the updates, if it is not the page's own.
@@ -59,7 +59,7 @@ pub struct Page {
 }
 
 impl Page {
-    pub fn new(section: Section, title: impl Into<String>, body: Markup) -> Self {
+    pub fn new(section: Section, title: impl Into<String>, body: Html) -> Self {
         Self {
             status: StatusCode::OK,
             section: Some(section),
@@ -99,10 +99,10 @@ impl Page {
 }
 
 /// Renders a whole document, or only its content for a live update.
-pub fn render(call: &Call, page: &Page) -> Html<String> {
+pub fn render(call: &Call, page: &Page) -> Document<String> {
     let content = html! { div #content data-age=[page.age] data-url=[&page.live_url] { (page.body) } };
     if call.is_live {
-        return Html(content.into_string());
+        return Document(content.into_string());
     }
     let body = html! {
         a.skip href="#main" { "Skip to content" }
@@ -127,7 +127,7 @@ pub fn render(call: &Call, page: &Page) -> Html<String> {
 }
 
 /// Reports the change that redirected to this page. The texts are fixed, so that a link cannot supply its own.
-fn change_notice(call: &Call) -> Markup {
+fn change_notice(call: &Call) -> Html {
     let text = match call.query.get("done") {
         "created" => "Created.",
         "existed" => "Nothing was created, because it already exists with these settings.",
@@ -141,7 +141,7 @@ fn change_notice(call: &Call) -> Markup {
     html! { div #done { (ui::notice(Tone::Good, html! { (text) })) } }
 }
 
-fn sidebar(call: &Call, current: Option<Section>) -> Markup {
+fn sidebar(call: &Call, current: Option<Section>) -> Html {
     html! {
         header.sidebar {
             a.brand href="/" { (logo()) "Mainstem" }
@@ -179,11 +179,11 @@ fn login_url(call: &Call) -> String {
     url("/login", [("next", next.as_str())])
 }
 
-fn logo() -> Markup {
+fn logo() -> Html {
     html! { img src={ "/assets/icon.svg?v=" (*ASSET_VERSION) } alt="" width="28" height="28"; }
 }
 
-fn document(title: &str, class: &str, body: &Markup) -> Html<String> {
+fn document(title: &str, class: &str, body: &Html) -> Document<String> {
     let version = *ASSET_VERSION;
     let document = html! {
         (DOCTYPE)
@@ -200,21 +200,21 @@ fn document(title: &str, class: &str, body: &Markup) -> Html<String> {
             body class=(class) { (body) }
         }
     };
-    Html(document.into_string())
+    Document(document.into_string())
 }
 
 /// Renders a page without navigation, which reveals nothing about the cluster.
-pub fn standalone(title: &str, body: &Markup) -> Html<String> {
+pub fn standalone(title: &str, body: &Html) -> Document<String> {
     let body = html! { main { div.brand { (logo()) "Mainstem" } div.card { (body) } } };
     document(title, "standalone", &body)
 }
 
-pub fn not_found() -> Html<String> {
+pub fn not_found() -> Document<String> {
     let body = html! { h1 { "Page not found" } p { a href="/" { "Go to the overview" } } };
     standalone("Page not found", &body)
 }
 
-pub fn error(call: &Call, error: &ServiceError) -> Html<String> {
+pub fn error(call: &Call, error: &ServiceError) -> Document<String> {
     let status = status_of(error);
     let is_denied = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
     let title = match status {

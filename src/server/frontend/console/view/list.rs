@@ -1,6 +1,6 @@
 //! Searching, sorting and paging of lists. The state is kept in the URL.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::super::call::Call;
 use super::format;
@@ -29,7 +29,7 @@ impl SearchText {
 }
 
 /// A search field that filters the list while the user types. `extra` holds further fields.
-pub fn search_form(call: &Call, label: &str, extra: Markup) -> Markup {
+pub fn search_form(call: &Call, label: &str, extra: Html) -> Html {
     html! {
         form.toolbar #search role="search" data-fixed data-search {
             label.search {
@@ -44,7 +44,7 @@ pub fn search_form(call: &Call, label: &str, extra: Markup) -> Markup {
 }
 
 /// A column header that sorts the list by `key`. The empty key is the default order, by name.
-pub fn sort_header(call: &Call, class: &str, title: &str, key: &str) -> Markup {
+pub fn sort_header(call: &Call, class: &str, title: &str, key: &str) -> Html {
     let direction = if key.is_empty() { "ascending" } else { "descending" };
     html! {
         th class=(class) aria-sort=[(call.query.get("sort") == key).then_some(direction)] {
@@ -54,7 +54,7 @@ pub fn sort_header(call: &Call, class: &str, title: &str, key: &str) -> Markup {
 }
 
 /// Returns the items on the requested page, and the links to the other pages.
-pub fn paginate<'a, T>(call: &Call, items: &'a [T]) -> Result<(&'a [T], Markup), ServiceError> {
+pub fn paginate<'a, T>(call: &Call, items: &'a [T]) -> Result<(&'a [T], Html), ServiceError> {
     let size = call.query.number("size")?.unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE_MAX);
     let pages = items.len().div_ceil(size).max(1);
     let page = call.query.number("page")?.unwrap_or(1_usize).clamp(1, pages);
@@ -77,7 +77,7 @@ pub fn paginate<'a, T>(call: &Call, items: &'a [T]) -> Result<(&'a [T], Markup),
 }
 
 /// A footer with two links, each a title and a URL. A link without a URL is disabled.
-pub fn pager(summary: Markup, back: (&str, Option<String>), forward: (&str, Option<String>)) -> Markup {
+pub fn pager(summary: Html, back: (&str, Option<String>), forward: (&str, Option<String>)) -> Html {
     html! {
         nav.pager aria-label="Pages" {
             span { (summary) }

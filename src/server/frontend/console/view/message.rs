@@ -1,6 +1,6 @@
 //! Displays messages.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::payload::Payload;
 use super::{Tone, format, ui};
@@ -71,7 +71,7 @@ impl Preview {
     }
 
     /// Renders the properties, the headers and the payload.
-    pub fn details(&self, links: Markup) -> Markup {
+    pub fn details(&self, links: Html) -> Html {
         let payload = self.payload();
         html! {
             div.message-body {
@@ -110,7 +110,7 @@ impl Preview {
     }
 
     /// Renders an expandable row with `title` in its first column and `note` in its second.
-    pub fn row(&self, title: &str, note: &str, is_open: bool, links: Markup) -> Markup {
+    pub fn row(&self, title: &str, note: &str, is_open: bool, links: Html) -> Html {
         html! {
             details.message open[is_open] {
                 summary {
@@ -127,7 +127,7 @@ impl Preview {
 }
 
 /// Wraps the rows of messages, with the titles of the first two columns.
-pub fn list(title: &str, note: &str, rows: Markup) -> Markup {
+pub fn list(title: &str, note: &str, rows: Html) -> Html {
     html! {
         div.messages {
             div.message-head aria-hidden="true" {

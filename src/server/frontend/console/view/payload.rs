@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// JSON that is nested more deeply is not indented further, which limits the size of the output.
 const INDENT_LEVELS_MAX: usize = 12;
@@ -58,7 +58,7 @@ impl<'a> Payload<'a> {
         }
     }
 
-    pub fn render(&self) -> Markup {
+    pub fn render(&self) -> Html {
         html! {
             @match self {
                 Self::Empty => p.muted { "The payload is empty." },
@@ -120,7 +120,7 @@ fn json_tokens(mut rest: &str) -> Vec<&str> {
 
 /// Indents and highlights valid JSON. Unlike parsing and printing it, this keeps the order of keys, duplicate keys and
 /// the exact digits of numbers.
-fn pretty_json(text: &str) -> Markup {
+fn pretty_json(text: &str) -> Html {
     let tokens = json_tokens(text);
     let (mut depth, mut previous) = (0_usize, "");
     let mut parts = Vec::with_capacity(tokens.len());

@@ -1,6 +1,6 @@
 //! Small components that many pages use.
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 
 use super::Tone;
 use crate::service::ServiceError;
@@ -33,22 +33,22 @@ impl Icon {
     }
 }
 
-impl Render for Icon {
-    fn render(&self) -> Markup {
-        html! { svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(self.0) {} } }
+impl ToHtml for Icon {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! { svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(self.0) {} } });
     }
 }
 
-pub fn badge(tone: Tone, text: impl Render) -> Markup {
+pub fn badge(tone: Tone, text: impl ToHtml) -> Html {
     html! { span class={ "badge " (tone.class()) } { (text) } }
 }
 
 /// A state, shown as a coloured dot and a word.
-pub fn status(tone: Tone, text: impl Render) -> Markup {
+pub fn status(tone: Tone, text: impl ToHtml) -> Html {
     html! { span class={ "status " (tone.class()) } { (text) } }
 }
 
-pub fn notice(tone: Tone, body: Markup) -> Markup {
+pub fn notice(tone: Tone, body: Html) -> Html {
     html! {
         div class={ "notice " (tone.class()) } role=(if tone == Tone::Bad { "alert" } else { "status" }) {
             (Icon::of(tone))
@@ -57,7 +57,7 @@ pub fn notice(tone: Tone, body: Markup) -> Markup {
     }
 }
 
-pub fn error(error: &ServiceError) -> Markup {
+pub fn error(error: &ServiceError) -> Html {
     notice(
         Tone::Bad,
         html! { (sentence(&error.message)) " " span.reason { (error.reason.word) } },
@@ -65,7 +65,7 @@ pub fn error(error: &ServiceError) -> Markup {
 }
 
 /// Renders a message from the server, with the parts in backticks as code.
-pub fn text(message: &str) -> Markup {
+pub fn text(message: &str) -> Html {
     html! {
         @for (at, part) in message.split('`').enumerate() {
             @if at % 2 == 1 { code { (part) } } @else { (part) }
@@ -74,7 +74,7 @@ pub fn text(message: &str) -> Markup {
 }
 
 /// Like [`text`], but starts with a capital letter.
-pub fn sentence(message: &str) -> Markup {
+pub fn sentence(message: &str) -> Html {
     let mut message = message.to_owned();
     if let Some(first) = message.get_mut(..1) {
         first.make_ascii_uppercase();
@@ -83,7 +83,7 @@ pub fn sentence(message: &str) -> Markup {
 }
 
 /// A titled section. `id` identifies it across live updates.
-pub fn card(id: &str, title: &str, actions: Markup, body: Markup) -> Markup {
+pub fn card(id: &str, title: &str, actions: Html, body: Html) -> Html {
     html! {
         section.card id=(id) {
             header { h2 { (title) } (actions) }
@@ -93,26 +93,26 @@ pub fn card(id: &str, title: &str, actions: Markup, body: Markup) -> Markup {
 }
 
 /// A part of a page that live updates leave alone. Their responses can omit its content.
-pub fn fixed(id: &str, body: Markup) -> Markup {
+pub fn fixed(id: &str, body: Html) -> Html {
     html! { div.fixed id=(id) data-fixed { (body) } }
 }
 
 /// A headline number. Wrap several in `dl.stats`.
-pub fn stat(label: &str, value: impl Render, detail: impl Render) -> Markup {
+pub fn stat(label: &str, value: impl ToHtml, detail: impl ToHtml) -> Html {
     html! { div { dt { (label) } dd.value { (value) } dd.detail { (detail) } } }
 }
 
 /// A row of a `dl.properties` list.
-pub fn property(label: &str, value: impl Render) -> Markup {
+pub fn property(label: &str, value: impl ToHtml) -> Html {
     html! { div { dt { (label) } dd { (value) } } }
 }
 
-pub fn codes<T: Render>(values: impl IntoIterator<Item = T>) -> Markup {
+pub fn codes<T: ToHtml>(values: impl IntoIterator<Item = T>) -> Html {
     html! { span.codes { @for value in values { code { (value) } " " } } }
 }
 
 /// Explains why a list is empty, optionally with a command that fills it.
-pub fn empty(icon: Icon, title: &str, explanation: &str, command: Option<&str>) -> Markup {
+pub fn empty(icon: Icon, title: &str, explanation: &str, command: Option<&str>) -> Html {
     html! {
         div.empty {
             (icon)
@@ -124,7 +124,7 @@ pub fn empty(icon: Icon, title: &str, explanation: &str, command: Option<&str>) 
 }
 
 /// A horizontal bar that is filled to `part` of `whole`.
-pub fn meter(tone: Tone, part: u64, whole: u64) -> Markup {
+pub fn meter(tone: Tone, part: u64, whole: u64) -> Html {
     let percent = (100.0 * part as f64 / whole.max(1) as f64).ceil().min(100.0);
     html! {
         svg class={ "meter " (tone.class()) } viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true" {
@@ -134,6 +134,6 @@ pub fn meter(tone: Tone, part: u64, whole: u64) -> Markup {
 }
 
 /// A table that scrolls sideways if it does not fit.
-pub fn table(head: Markup, rows: Markup) -> Markup {
+pub fn table(head: Html, rows: Html) -> Html {
     html! { div.table { table { thead { tr { (head) } } tbody { (rows) } } } }
 }

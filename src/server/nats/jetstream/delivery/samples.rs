@@ -23,7 +23,7 @@ use crate::wire::v1;
 const ACKED_SUBJECT: &str = "acked";
 /// A node remembers at least this many sampled deliveries, for at least [`SAMPLE_TIMEOUT`].
 const SAMPLES_MAX: usize = 32_768;
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+const SAMPLE_TIMEOUT: Duration = Duration::from_hours(1);
 /// Maximum number of acks in one announcement.
 const ANNOUNCED_ACKS_MAX: usize = 4_096;
 

@@ -152,7 +152,7 @@ impl Source {
     /// Returns the source's cluster, which is empty for the stream's own. Returns `None` if `external` is not a domain.
     pub fn cluster(&self) -> Option<&str> {
         match &self.external {
-            Some(external) => external.api.strip_prefix("$JS.")?.strip_suffix(".API"),
+            Some(external) => external.api.strip_circumfix("$JS.", ".API"),
             None => Some(&self.domain),
         }
     }

@@ -14,7 +14,7 @@ use crate::model::{GroupId, ReplicaId};
 /// Window over which the transfer rate is averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Time after which a rejection for low disk space is forgotten, because the group may have shrunk.
-const REJECTION_TIMEOUT: Duration = Duration::from_secs(3_600);
+const REJECTION_TIMEOUT: Duration = Duration::from_hours(1);
 /// If a snapshot was compared with the local data and then did not fit on the disk, the next comparison is delayed. The
 /// delay is the duration of the failed attempt multiplied by this factor.
 const COMPARISON_BACKOFF_FACTOR: u32 = 4;

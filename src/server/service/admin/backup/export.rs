@@ -324,7 +324,7 @@ impl<'a, S: ExportSource> Export<'a, S> {
                 .erase_deleted()
                 .map_err(|error| ReadError::Storage(error.to_string()))?;
         }
-        let is_dense = batches.windows(2).all(|pair| end_of(&pair[0]) == pair[1].base);
+        let is_dense = batches.array_windows().all(|[one, next]| end_of(one) == next.base);
         let (first, last) = match (batches.first(), batches.last()) {
             (Some(first), Some(last)) if is_dense && first.base <= from => (first, last),
             _ => return Err(interrupted("messages were removed before they were copied")),

@@ -273,8 +273,8 @@ impl<'a> Planner<'a> {
         bytes: usize,
     ) -> Result<(), PieceError> {
         let end_of = |batch: &pb::MirroredBatch| batch.base + stored_count(batch);
-        if let Some(pair) = batches.windows(2).find(|pair| end_of(&pair[0]) != pair[1].base) {
-            return Err(PieceError::Metadata(pair[1].base));
+        if let Some([_, next]) = batches.array_windows().find(|[one, next]| end_of(one) != next.base) {
+            return Err(PieceError::Metadata(next.base));
         }
         let Some(last) = batches.last() else {
             return Ok(());

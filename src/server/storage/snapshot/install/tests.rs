@@ -1,4 +1,5 @@
 #![allow(clippy::unwrap_used)]
+use std::assert_matches;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -237,7 +238,7 @@ fn uninstalled_snapshot_is_invisible_and_expires() {
     drop((staged, to));
     let to = open(dirs[1].path());
     assert_eq!(chunks(&to), before);
-    to.state().sweep_incoming(Duration::from_secs(3_600));
+    to.state().sweep_incoming(Duration::from_hours(1));
     assert_eq!(incoming(dirs[1].path()), 1, "a recent transfer can still resume");
     to.state().sweep_incoming(Duration::ZERO);
     assert_eq!(incoming(dirs[1].path()), 0);
@@ -396,17 +397,17 @@ fn corrupt_or_foreign_records_are_rejected() {
         move || Ok(chunks.next())
     };
     let other = state.stage_group(GroupId::new(8), shards_of(&from), all());
-    assert!(matches!(other, Err(StageError::Rejected(_))), "{other:?}");
+    assert_matches!(other, Err(StageError::Rejected(_)));
     let unknown = state.stage_group(GROUP, ExportedShards::new(), all());
-    assert!(matches!(unknown, Err(StageError::Rejected(_))), "{unknown:?}");
+    assert_matches!(unknown, Err(StageError::Rejected(_)));
     let mut floors = shards_of(&from);
     for floors in floors.values_mut() {
         floors.batches = Sequence::new(1);
     }
     let floors = state.stage_group(GROUP, floors, all());
-    assert!(matches!(floors, Err(StageError::Rejected(_))), "{floors:?}");
+    assert_matches!(floors, Err(StageError::Rejected(_)));
     let ended = state.stage_group(GROUP, shards_of(&from), || Err(StageError::Interrupted));
-    assert!(matches!(ended, Err(StageError::Interrupted)), "{ended:?}");
+    assert_matches!(ended, Err(StageError::Interrupted));
 }
 
 #[test]

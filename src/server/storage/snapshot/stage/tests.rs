@@ -1,11 +1,12 @@
 //! Tests that a snapshot received in several attempts, on top of existing data, always yields the sender's state.
 #![allow(clippy::unwrap_used)]
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::machine::port::ShardSink as _;
@@ -326,7 +327,7 @@ fn interrupted_transfer_resumes() {
     let ended = staging.receive(&[ExportRange::everything()], || {
         some.next().map(Some).ok_or(StageError::Interrupted)
     });
-    assert!(matches!(ended, Err(StageError::Interrupted)), "{ended:?}");
+    assert_matches!(ended, Err(StageError::Interrupted));
     let there: usize = all[..half].iter().map(|(_, data)| data.len()).sum();
     assert_eq!(staging.bytes(), there as u64, "everything received is kept");
     drop((staging, to));
@@ -420,7 +421,7 @@ fn concurrent_staging_of_a_group_is_rejected() {
     let (_, from, to) = pair(&dirs, 18, 400);
     let first = begin(&to, &from);
     let second = Staging::open(to.state(), GROUP, shards_of(&from));
-    assert!(matches!(second, Err(StageError::Busy(GROUP))), "{second:?}");
+    assert_matches!(second, Err(StageError::Busy(GROUP)));
     drop(first);
     begin(&to, &from);
 }

@@ -119,7 +119,9 @@ fn decode(bytes: &[u8]) -> Result<(u64, Producer), String> {
     let digests = record.digests.iter().copied().chain(std::iter::repeat(0));
     let responses = record
         .answers
-        .chunks_exact(4)
+        .as_chunks()
+        .0
+        .iter()
         .zip(digests.map(Digest))
         .map(|(numbers, digest)| Some((decode_response(&record, numbers)?, digest)))
         .collect::<Option<VecDeque<_>>>()
@@ -158,10 +160,7 @@ fn encode_response(record: &pb::ProducerRecord, response: &BatchResponse) -> [u6
     }
 }
 
-fn decode_response(record: &pb::ProducerRecord, numbers: &[u64]) -> Option<BatchResponse> {
-    let &[kind, value, time, term] = numbers else {
-        return None;
-    };
+fn decode_response(record: &pb::ProducerRecord, &[kind, value, time, term]: &[u64; 4]) -> Option<BatchResponse> {
     if kind % 2 == 1 {
         return PublishRejection::from_stored(kind / 2, value).map(BatchResponse::Rejected);
     }

@@ -1,6 +1,6 @@
 //! Creates, edits, resets and deletes consumers.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::fields::{self, Field, field};
 use super::form::Form;
@@ -37,7 +37,7 @@ fn form<'a>(call: &'a Call, selected: &Selected, consumer: &v1::Consumer, title:
         title,
         name,
         version: format!("{}.{}", consumer.id, consumer.revision),
-        fields: Markup::default(),
+        fields: Html::default(),
         button: "Continue",
         cancel_url: format!("{}/consumers/{name}", selected.url),
     }

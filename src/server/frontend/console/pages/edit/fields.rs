@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::console::bad_request;
 use crate::console::call::Fields;
@@ -105,7 +105,7 @@ fn store(slot: Slot<'_>, text: &str) -> ParseResult<()> {
     Ok(())
 }
 
-fn control(slot: &Slot<'_>, name: &str, text: &str) -> Markup {
+fn control(slot: &Slot<'_>, name: &str, text: &str) -> Html {
     let select = |choices: &[&str]| {
         html! { select name=(name) { @for choice in choices { option selected[*choice == text] { (choice) } } } }
     };
@@ -147,7 +147,7 @@ fn exact_size(bytes: u64) -> String {
 }
 
 /// Renders the fields with their submitted values, or else with the values in `current`.
-pub fn render<T: Clone>(fields: &[Field<T>], current: &T, form: &Fields) -> Markup {
+pub fn render<T: Clone>(fields: &[Field<T>], current: &T, form: &Fields) -> Html {
     let mut current = current.clone();
     html! {
         div.fields.settings {

@@ -1,6 +1,6 @@
 //! The steps that all forms share: detecting concurrent changes, confirming data loss, and showing the result.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::base::{RetryClass, reason};
 use crate::console::bad_request;
@@ -16,7 +16,7 @@ pub struct Form<'a> {
     pub name: &'a str,
     /// The object's current ID and revision. A form that was opened for another version is rejected.
     pub version: String,
-    pub fields: Markup,
+    pub fields: Html,
     pub button: &'a str,
     pub cancel_url: String,
 }
@@ -37,7 +37,7 @@ impl From<ServiceError> for Incomplete {
 
 impl<'a> Form<'a> {
     /// Returns the form for a new object.
-    pub fn create(call: &'a Call, title: &'a str, fields: Markup, cancel_url: String) -> Self {
+    pub fn create(call: &'a Call, title: &'a str, fields: Html, cancel_url: String) -> Self {
         Self {
             call,
             title,
@@ -78,7 +78,7 @@ impl<'a> Form<'a> {
     }
 
     /// Redirects to the URL that a completed change returned, or else shows the next step on a page built by `page`.
-    pub async fn reply(&self, result: Result<String, Incomplete>, page: impl FnOnce(&str, Markup) -> Page) -> Outcome {
+    pub async fn reply(&self, result: Result<String, Incomplete>, page: impl FnOnce(&str, Html) -> Page) -> Outcome {
         let call = self.call;
         let (effects, error) = match result {
             Ok(location) => {
@@ -121,7 +121,7 @@ impl<'a> Form<'a> {
     }
 
     /// Asks for the name. The submitted values are hidden, so they cannot change after their effects were shown.
-    fn confirmation(&self, effects: &[String]) -> Markup {
+    fn confirmation(&self, effects: &[String]) -> Html {
         html! {
             @for (name, value) in &self.call.form.0 {
                 @if name != "version" && name != "confirm" { input type="hidden" name=(name) value=(value); }

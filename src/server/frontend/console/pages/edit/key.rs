@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use mainstem_protocol::kv::BucketName;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::fields::{self, Field, field};
 use super::form::Form;
@@ -79,13 +79,13 @@ fn form<'a>(call: &'a Call, selected: &Selected, stored: &v1::StoredMessage, tit
         title,
         name: call.query.get("key"),
         version: format!("{}.{}", selected.stream.view.id, stored.sequence),
-        fields: Markup::default(),
+        fields: Html::default(),
         button: "Continue",
         cancel_url: format!("{}/keys", selected.url),
     }
 }
 
-fn value_fields(values: &Fields) -> Markup {
+fn value_fields(values: &Fields) -> Html {
     html! {
         // HTML parsers drop a newline that directly follows `<textarea>`.
         label { "Value" textarea.mono name="payload" rows="12" { "\n" (values.get("payload")) } }

@@ -1,7 +1,7 @@
 //! Creates and edits streams.
 
 use mainstem_protocol::wire::losses::{Loss, of_edit};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::fields;
 use super::form::Form;
@@ -32,7 +32,7 @@ pub(super) fn form<'a>(call: &'a Call, selected: &'a Selected, stream: &v1::Stre
         title,
         name: &selected.spec().name,
         version: format!("{}.{}", stream.stream_id, stream.revision),
-        fields: Markup::default(),
+        fields: Html::default(),
         button: "Continue",
         cancel_url: format!("{}/settings", selected.url),
     }
