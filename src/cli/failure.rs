@@ -119,6 +119,12 @@ impl Failure {
         if self.quiet {
             return ExitCode::SUCCESS;
         }
+        self.print();
+        ExitCode::from(self.code.unwrap_or(self.exit as u8))
+    }
+
+    /// Prints a failure that does not end the command.
+    pub(crate) fn print(&self) {
         let mut err = io::stderr().lock();
         // If standard error is closed too, there is nowhere to report that.
         let _ = writeln!(err, "error: {}", crate::output::printable_lines(&redact(&self.message)));
@@ -128,7 +134,6 @@ impl Failure {
         if let Some(hint) = &self.hint {
             let _ = writeln!(err, "  next: {}", crate::output::printable_lines(&redact(hint)));
         }
-        ExitCode::from(self.code.unwrap_or(self.exit as u8))
     }
 }
 

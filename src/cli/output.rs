@@ -30,11 +30,24 @@ pub(super) struct FormatArg {
     pub(super) format: Format,
 }
 
-/// Writes to the standard output.
+/// Writes to the standard output. If the reader has closed the pipe, as `head` does, the output is discarded. The command
+/// then still finishes its work, and exits with its real status.
 pub(super) fn data(bytes: &[u8]) -> Result<(), Failure> {
+    match write(bytes) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => Ok(written?),
+    }
+}
+
+/// Writes a line of a command that has no purpose without a reader, such as a watch. A closed pipe ends the command.
+pub(super) fn feed_line(text: impl std::fmt::Display) -> Result<(), Failure> {
+    Ok(write(format!("{text}\n").as_bytes())?)
+}
+
+fn write(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)?;
-    Ok(out.flush()?)
+    out.flush()
 }
 
 /// Writes a line to the standard output.
@@ -64,11 +77,6 @@ pub(crate) fn json_text(value: &impl Serialize) -> String {
 /// Writes an indented JSON document to standard output.
 pub(crate) fn json(value: &impl Serialize) -> Result<(), Failure> {
     line(format_args!("{:#}", json_value(value)))
-}
-
-/// Writes one line of JSON to standard output.
-pub(crate) fn json_line(value: &impl Serialize) -> Result<(), Failure> {
-    line(json_value(value))
 }
 
 /// Prints a status message to standard error.

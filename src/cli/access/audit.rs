@@ -82,7 +82,7 @@ impl AuditArgs {
             if held.len() > window
                 && let Some((_, line)) = held.pop_first()
             {
-                output::line(line)?;
+                output::feed_line(line)?;
             }
         }
         held.into_values().try_for_each(output::line)?;

@@ -137,9 +137,9 @@ impl<'a> NewKey<'a> {
                 document["key"] = json!(secret);
                 document["key_id"] = json!(self.key.id());
                 document["key_file"] = json!(self.file.map(|file| file.display().to_string()));
-                output::json(&document)
+                output::feed_line(format_args!("{document:#}"))
             }
-            Format::Table => secret.map_or(Ok(()), output::line),
+            Format::Table => secret.map_or(Ok(()), output::feed_line),
         }
     }
 

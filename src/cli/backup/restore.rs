@@ -160,7 +160,7 @@ impl RestoreArgs {
                     });
                     let failure = failure.context(qualified(&plan.spec.namespace, &plan.spec.name));
                     if let Some(previous) = last_failure.replace(failure) {
-                        previous.report();
+                        previous.print();
                     }
                 }
             }
@@ -179,7 +179,7 @@ impl RestoreArgs {
                     let mut failure = Failure::from(e).context("cannot restore the users");
                     failure.outcome = "some users, roles and quotas may have been restored".into();
                     if let Some(previous) = last_failure.replace(failure) {
-                        previous.report();
+                        previous.print();
                     }
                 }
             }

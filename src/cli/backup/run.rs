@@ -94,9 +94,7 @@ impl RunArgs {
                 Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::Terminated) => return Ok(()),
                 // The cause is probably a wrong flag, credential or location.
                 Err(failure) if !has_succeeded && failure.exit != Exit::Unavailable => return Err(failure),
-                Err(failure) => {
-                    failure.report();
-                }
+                Err(failure) => failure.print(),
             }
             tokio::select! {
                 biased;

@@ -85,8 +85,8 @@ impl EventsArgs {
 
     fn print(&self, event: &ClusterEvent) -> Result<(), Failure> {
         match self.format.format {
-            Format::Json => output::json_line(&event_json(event)),
-            Format::Table => output::line(format!("{}  {}", show_time_ms(event.time_us), event.text)),
+            Format::Json => output::feed_line(output::json_value(&event_json(event))),
+            Format::Table => output::feed_line(format!("{}  {}", show_time_ms(event.time_us), event.text)),
         }
     }
 }

@@ -122,7 +122,11 @@ impl HealthArgs {
             };
             // Prints each change once.
             if text != last_text {
-                output::data(text.as_bytes())?;
+                if self.watch {
+                    output::feed_line(text.trim_suffix('\n'))?;
+                } else {
+                    output::data(text.as_bytes())?;
+                }
                 last_text = text;
             }
             let left = self.within.map(|within| within.saturating_sub(started.elapsed()));

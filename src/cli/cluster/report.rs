@@ -58,14 +58,20 @@ impl ReportArgs {
     }
 
     fn show(&self, report: &GetReportResponse, planned: &PlanResponse) -> Result<(), Failure> {
-        match self.format.format {
-            Format::Json => output::json(&json::report_json(report, planned)),
+        let text = match self.format.format {
+            Format::Json => format!("{:#}", output::json_value(&json::report_json(report, planned))),
             Format::Table => {
                 if self.watch {
                     output::clear_screen()?;
                 }
-                output::data(show::report(report, planned, self.problems, self.groups).as_bytes())
+                show::report(report, planned, self.problems, self.groups)
             }
+        };
+        let text = text.trim_suffix('\n');
+        if self.watch {
+            output::feed_line(text)
+        } else {
+            output::line(text)
         }
     }
 }

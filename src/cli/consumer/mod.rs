@@ -205,7 +205,7 @@ async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -
                 let mut line = message_json(&message);
                 line["attempt"] = letter.attempt.into();
                 line["reason"] = Some(letter.reason).filter(|reason| !reason.is_empty()).into();
-                output::line(line)?;
+                output::feed_line(line)?;
                 continue;
             }
             let payload = output::printable(&message.payload, 200);

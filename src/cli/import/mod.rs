@@ -55,7 +55,7 @@ async fn import_each(
         match import(name).await {
             Ok(outcome) => output::line(format!("{name}: {outcome}"))?,
             Err(failure) => {
-                failure.context(name).report();
+                failure.context(name).print();
                 failed.push(name.as_str());
             }
         }

@@ -354,14 +354,14 @@ impl WatchArgs {
         while let Some(event) = watch.next_event().await.map_err(failed)? {
             if let WatchEvent::Entry(entry) = &event {
                 if self.jsonl {
-                    output::line(entry_json(entry))?;
+                    output::feed_line(entry_json(entry))?;
                 } else {
-                    output::line(entry_text(entry))?;
+                    output::feed_line(entry_text(entry))?;
                 }
             } else if event == WatchEvent::CaughtUp {
                 match (self.caught_up, self.jsonl) {
-                    (true, true) => output::line(json!({ "caught_up": true }))?,
-                    (true, false) => output::line("caught up")?,
+                    (true, true) => output::feed_line(json!({ "caught_up": true }))?,
+                    (true, false) => output::feed_line("caught up")?,
                     (false, _) => output::status("caught up; waiting for changes"),
                 }
             }

@@ -18,7 +18,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from broker import PASSWORD, USER, broker, running  # noqa: F401
-from servers import cli, program, until
+from servers import cli, program, released_program, until
 from support import (
     TIMEOUT,
     Members,
@@ -419,3 +419,29 @@ def test_a_reader_of_imported_offsets_learns_that_later_records_were_deleted(nod
     produce(config(node), topic, ["later"] * 2)
     admin(config(node), "delete_records", TopicPartition(topic, 0, 4))
     assert "AUTO_OFFSET_RESET" in error_of(read, config(node), topic, 1)
+
+
+def test_an_import_continues_after_its_output_is_closed(node, other, topic):
+    later = f"{topic}z"
+    for name in (topic, later):
+        create(config(other), name)
+        produce(config(other), name, ["value"])
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as closed:
+        subprocess.run(command(node, other.kafka, topic, "--topic", later), stdout=closed, timeout=120, check=True)
+    assert contents(node, later) == contents(other, later)
+
+
+def test_an_import_that_a_release_began_is_resumed(other, topic, tmp_path, monkeypatch):
+    create(config(other), topic, settings={"cleanup.policy": "compact,delete", "retention.ms": "86400000"})
+    produce(config(other), topic, [{"key": "first", "value": "old"}])
+    monkeypatch.setenv("MAINSTEM_PROGRAM", released_program())
+    with listener(tmp_path) as node:
+        succeed(node, other, topic, "--no-finish")
+        node.stop()
+        monkeypatch.undo()
+        node.start()
+        produce(config(other), topic, [{"key": "second", "value": "new"}])
+        succeed(node, other, topic)
+        assert contents(node, topic) == contents(other, topic)

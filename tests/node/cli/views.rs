@@ -247,6 +247,26 @@ async fn edit_changes_only_named_metadata() {
     );
 }
 
+#[tokio::test]
+async fn closed_stdout_neither_hides_a_failure_nor_interrupts_a_change() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    let exit_code = |words: &[&str]| {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        cli.command(words).stdout(writer).output().unwrap().status.code()
+    };
+    let file = node.place().join("declared.toml");
+    std::fs::write(&file, "[streams.declared]\n").unwrap();
+    assert_eq!(exit_code(&["apply", file.to_str().unwrap()]), Some(0));
+    cli.ok(&["stream", "info", "declared"]);
+
+    let unhealthy = ["cluster", "health", "--nodes", "2"];
+    let expected = cli.command(&unhealthy).output().unwrap().status.code();
+    assert_ne!(expected, Some(0));
+    assert_eq!(exit_code(&unhealthy), expected);
+}
+
 /// Commands work with an unusable home directory, and with a closed standard output.
 #[tokio::test]
 async fn commands_tolerate_bad_home_and_closed_stdout() {
