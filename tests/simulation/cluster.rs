@@ -42,7 +42,11 @@ pub struct ClusterState {
     pub failed: BTreeSet<ReplicaId>,
     /// Groups that have had at least half of their voters on removed nodes.
     lost: BTreeSet<GroupId>,
+    /// The rare situations that have occurred, so that a test can check that its seed still reaches one.
+    pub reached: BTreeSet<&'static str>,
 }
+
+pub const CATALOG_REPLICA_REPLACED: &str = "a catalog replica is replaced on its own node";
 
 impl ClusterState {
     fn record_lost_groups(&mut self) {
@@ -105,7 +109,11 @@ impl World {
                         self.invariants.catalog.node_removed(node.node_id);
                     }
                     let meta = ReplicaId::new(node.meta_replica_id);
-                    self.places.insert(meta, node.node_id as NodeNo);
+                    let no = node.node_id as NodeNo;
+                    let is_new = self.places.insert(meta, no).is_none();
+                    if is_new && meta.get() != 0 && self.invariants.catalog.has_catalog_replica(node.node_id) {
+                        self.cluster.reached.insert(CATALOG_REPLICA_REPLACED);
+                    }
                     self.invariants.catalog.node_of_catalog(meta, node.node_id);
                 }
                 MetaChange::Group(group) => {

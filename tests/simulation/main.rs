@@ -53,6 +53,7 @@ fn scenario(name: &str) -> Scenario {
         control_plane: false,
         admin_bursts: false,
         replica_failures: false,
+        loses_empty_group: false,
     };
     let short = LogRetention::with_bytes(1);
     let planted = |planted| Scenario {
@@ -121,6 +122,12 @@ fn scenario(name: &str) -> Scenario {
         // Like `whole_cluster`, with replicas that fail permanently while their nodes keep running.
         "ending_replicas" => Scenario {
             replica_failures: true,
+            ..scenario("whole_cluster")
+        },
+        // No random faults, but a scripted loss of an empty group's quorum.
+        "lost_empty_group" => Scenario {
+            loses_empty_group: true,
+            chaos: Duration::ZERO,
             ..scenario("whole_cluster")
         },
         // A short fault phase, followed by bursts of operator commands while a node is down.
@@ -371,11 +378,20 @@ fn ending_replicas() {
     assert_passes("ending_replicas", &seeds(4));
 }
 
-/// Seed 53 replaces a catalog voter on its own node. In seed 95, an empty group loses its quorum to a node removal and
-/// an unrecoverable replica.
+/// Any change to the server or its libraries can change what a seed does, so this test searches for one.
 #[test]
-fn cluster_converges_after_rare_replica_failures() {
-    run_seeds("ending_replicas", &[53, 95]);
+fn cluster_converges_after_a_catalog_replica_is_replaced() {
+    let reaches_replacement = |seed| {
+        let outcome = simulate(seed, "ending_replicas");
+        assert_eq!(outcome.violation, None, "seed {seed}\n{}", last_lines(&outcome.trace));
+        outcome.counts.contains_key(cluster::CATALOG_REPLICA_REPLACED)
+    };
+    assert!((1..=CAUGHT_WITHIN).any(reaches_replacement));
+}
+
+#[test]
+fn lost_empty_group() {
+    run_seeds("lost_empty_group", &seeds(4));
 }
 
 #[test]

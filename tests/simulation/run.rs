@@ -36,7 +36,7 @@ pub struct Outcome {
     pub bundles: u64,
     /// Number of message removals that needed another entry.
     pub continued: u64,
-    /// Number of events of each kind in a simulation of two regions.
+    /// Number of events of each kind.
     pub counts: BTreeMap<String, u64>,
 }
 
@@ -137,7 +137,9 @@ fn run(seed: u64, scenario: Scenario, dir: &Path) -> Outcome {
         snapshots: world.snapshots,
         bundles: world.bundles,
         continued: world.trims.continued,
-        counts: BTreeMap::new(),
+        counts: (world.cluster.reached.iter())
+            .map(|&event| (event.to_owned(), 1))
+            .collect(),
     };
     for node in &mut world.nodes {
         if let Some(run) = node.run.take() {
@@ -198,6 +200,9 @@ fn run_phases(world: &mut World) -> Verdict {
         settle(world)?;
         world.run_burst()?;
         settle(world)?;
+    }
+    if world.scenario.loses_empty_group {
+        world.lose_empty_group()?;
     }
     world.note(format_args!("final power failure on all nodes"));
     for no in 1..=world.nodes.len() {

@@ -57,6 +57,8 @@ pub struct Scenario {
     pub admin_bursts: bool,
     /// Enables permanent replica failures on running nodes. Requires `control_plane`.
     pub replica_failures: bool,
+    /// Whether an empty group finally loses its quorum to a node removal and a failed replica.
+    pub loses_empty_group: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

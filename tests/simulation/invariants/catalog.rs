@@ -42,6 +42,10 @@ impl Catalog {
         self.nodes_removed.insert(node);
     }
 
+    pub fn has_catalog_replica(&self, node: u64) -> bool {
+        (self.replicas.iter()).any(|((group, _), on)| *group == GroupId::META && *on == node)
+    }
+
     /// Records a node's catalog replica, which replaces any earlier one. Replica 0 means none.
     pub fn node_of_catalog(&mut self, replica: ReplicaId, node: u64) {
         let is_former = |id: ReplicaId, on: u64| on == node && id != replica;

@@ -5,12 +5,20 @@
 
 use std::collections::BTreeSet;
 
+use mainstem::control::Origin;
 use mainstem::model::{GroupId, ReplicaId};
+use mainstem_core::wire::internal as pb;
+use mainstem_core::wire::v1::StreamSpec;
+use pb::meta_command::Op;
 
-use crate::env::net::NodeNo;
-use crate::invariants::Verdict;
+use super::admin::reply_of;
+use crate::env::net::{MS, NodeNo};
+use crate::invariants::{Verdict, violation};
 use crate::node::NodeState;
 use crate::world::World;
+
+const LOST_GROUP: &str = "an empty group without a quorum is deleted";
+const STEP_TIMEOUT: u64 = 20_000 * MS;
 
 impl World {
     /// Permanently fails one replica of a group that can tolerate it because all its voters are healthy.
@@ -32,6 +40,59 @@ impl World {
             return Ok(());
         }
         let (group, replica, no) = *self.rng.pick(&found);
+        self.fail(group, replica, no)
+    }
+
+    /// Removes the node of one voter of an empty pooled group, and fails another voter. The catalog must delete the group.
+    pub fn lose_empty_group(&mut self) -> Verdict {
+        let spec = StreamSpec {
+            name: "brief".to_owned(),
+            replicas: 3,
+            ..StreamSpec::default()
+        };
+        self.call_control("create and remove a stream".to_owned(), |control| async move {
+            let streams = control.streams();
+            if let Err(error) = streams.create_stream(spec, Origin::default()).await {
+                return reply_of::<()>(Err(error));
+            }
+            let any_revision = (String::new(), None);
+            reply_of(
+                streams
+                    .remove_stream("default", "brief", Some(0), any_revision, Origin::default())
+                    .await,
+            )
+        })?;
+        let is_empty = |group: &pb::GroupRecord| group.pooled && group.shards == 0 && group.replicas.len() == 3;
+        self.run_until(self.now + STEP_TIMEOUT / 2)?;
+        let empty = self
+            .cluster
+            .catalog
+            .group_records()
+            .into_iter()
+            .find(|group| is_empty(group));
+        let empty = empty.ok_or_else(|| violation(LOST_GROUP, "no group is empty".to_owned()))?;
+        let group = GroupId::new(empty.group_id);
+        let (removed, failed) = (&empty.replicas[0], &empty.replicas[1]);
+        self.crash(removed.node_id as NodeNo, false)?;
+        self.fail(group, ReplicaId::new(failed.replica_id), failed.node_id as NodeNo)?;
+        let remove = pb::RemoveNode {
+            node_id: removed.node_id,
+            force: true,
+            ..pb::RemoveNode::default()
+        };
+        let end = self.now + STEP_TIMEOUT;
+        while self.cluster.catalog.group(group).is_some() {
+            if self.now > end {
+                return Err(violation(LOST_GROUP, format!("{group} still exists")));
+            }
+            self.propose(format!("{remove:?}"), Op::RemoveNode(remove.clone()))?;
+            self.run_until(self.now + 1_000 * MS)?;
+            self.reconcile_nodes()?;
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, group: GroupId, replica: ReplicaId, no: NodeNo) -> Verdict {
         let Some(run) = self.nodes[no - 1].run.as_ref() else {
             return Ok(());
         };

@@ -37,7 +37,7 @@ run() {
     replay+=${TORTURE_PROFILE:+ TORTURE_PROFILE=$profile}
     # The tests of planted bugs and of past failures choose their own seeds.
     local skipped=()
-    [[ -z ${3:-} ]] || skipped=(--skip caught --skip injected_bugs --skip rare_replica_failures)
+    [[ -z ${3:-} ]] || skipped=(--skip caught --skip injected_bugs --skip catalog_replica_is_replaced)
     echo "=== $replay"
     runs=$((runs + 1))
     env ROUNDS="$2" ${3:+SEED=$3 PROPTEST_RNG_SEED=$3} "${cargo_test[@]}" --quiet ${arguments[$1]} "${skipped[@]}" --nocapture ||
