@@ -2,7 +2,7 @@
 
 use super::{Delivery, Prefetched, ShardReader, damaged};
 use crate::error::ReadError;
-use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES, has_long_subjects};
+use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
 use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::model::schedule::waits;
 use crate::model::{Sequence, StoredBatch};
@@ -56,24 +56,24 @@ impl ShardReader {
         let size = if self.decoding {
             header.body_bytes as usize
         } else {
-            batch.batch.len() + POSITION_BYTES * batch.rejected.len()
+            batch.batch.len()
         };
         let may_skip = self.may_skip_scheduled();
-        let is_whole =
-            !may_skip && self.filters.is_none() && self.only.is_empty() && holes.is_empty() && end == batch.end();
-        let whole = is_whole && !self.is_in_snapshot() && wanted <= messages && size as u64 <= bytes;
+        // A record that the reader must not see may have been deleted, so its bytes must not leave the node.
+        let is_complete = from <= batch.base && end == batch.end() && holes.is_empty() && batch.rejected.is_empty();
+        let is_unfiltered = !may_skip && self.filters.is_none() && self.only.is_empty() && !self.is_in_snapshot();
+        let fits = wanted <= messages && size as u64 <= bytes;
         let delivery = Delivery {
             base: batch.base,
             append_time: batch.append_time,
             term: batch.term,
             batch: batch.batch.clone(),
-            absent: batch.rejected.clone(),
+            absent: Vec::new(),
             offsets: Vec::new(),
-            skip_below: (from > batch.base).then_some(from),
+            skip_below: None,
             messages: wanted,
         };
-        // An older client can read the end of a batch if the long subjects are in the part that it skips.
-        if whole && is_accepted && (from <= batch.base || !has_long_subjects(&batch.batch)) {
+        if is_complete && is_unfiltered && fits && is_accepted {
             return Ok(Some((delivery, batch.end())));
         }
         let view = BatchView::trusted(batch.batch.clone()).map_err(damaged)?;
@@ -130,9 +130,7 @@ impl ShardReader {
         Ok(Some((
             Delivery {
                 batch: cut,
-                absent: Vec::new(),
                 offsets,
-                skip_below: None,
                 messages,
                 ..delivery
             },

@@ -108,6 +108,24 @@ async fn trim_after_sampling_positions_is_reported_as_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn bytes_of_trimmed_messages_are_not_delivered() {
+    for recent_bytes in [0, 1 << 20] {
+        let lab = TestBroker::start(recent_bytes).await;
+        lab.publish(&["secret", "a", "b"], 0).await;
+        lab.purge(Some(2), "").await;
+        let (mut reader, _shown) = lab.reader(None);
+        let gap = events(reader.step(9, 1 << 20).await.unwrap(), 0);
+        assert_eq!(gap, [ReceivedEvent::Truncated(1..2)]);
+        let Step::Deliver(delivery) = reader.step(9, 1 << 20).await.unwrap() else {
+            panic!("nothing was delivered");
+        };
+        assert!(!delivery.batch.array_windows().any(|bytes| bytes == b"secret"));
+        assert_eq!(events(Step::Deliver(delivery), 0), [message(2, "a"), message(3, "b")]);
+        lab.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deleted_messages_stay_hidden_when_prefetched_batch_is_trimmed() {
     for recent_bytes in [0, 1 << 20] {
         let lab = TestBroker::start(recent_bytes).await;
