@@ -67,6 +67,14 @@ impl Store {
         loop {
             let before = parity.repaired_tables();
             let opened = Self::open_locked(opts.clone(), expected_node, lock.clone(), parity.clone());
+            // A directory that cannot be opened may not be a data directory, so its modes stay as they are.
+            if opened.is_ok() {
+                crate::datadir::modes::make_private(&opts.dir).map_err(|e| OpenError::Io {
+                    dir: opts.dir.clone(),
+                    what: "restricting access to the directory",
+                    detail: e.to_string(),
+                })?;
+            }
             if let Err(error) = &opened {
                 parity.repair_table(&error.to_string());
             }

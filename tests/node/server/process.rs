@@ -146,3 +146,27 @@ async fn ephemeral_dev_node_removes_its_data() {
     assert!(child.wait().unwrap().success());
     assert!(is_empty());
 }
+
+#[tokio::test]
+async fn other_users_cannot_read_a_new_or_an_existing_data_directory() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let mut node = Node::start(Options::plain()).await;
+    let data = node.data().to_owned();
+    let accessible = |depth: &str| {
+        let find = Command::new("find")
+            .arg(&data)
+            .args(["-maxdepth", depth, "-perm", "/077"])
+            .output()
+            .unwrap();
+        String::from_utf8(find.stdout).unwrap()
+    };
+    assert_eq!(accessible("9"), "");
+
+    node.kill9().await;
+    for dir in [data.clone(), data.join("log")] {
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    node.restart().await;
+    assert_eq!(accessible("1"), "");
+}

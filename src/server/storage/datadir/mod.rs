@@ -9,6 +9,7 @@ pub(super) mod founding_vote;
 pub(super) mod identity;
 pub(super) mod lock;
 pub(super) mod manifest_check;
+pub(super) mod modes;
 pub(super) mod rebuild;
 pub(super) mod removed_nodes;
 pub(super) mod upgrade_hold;
