@@ -33,7 +33,7 @@ pub struct ApplyArgs {
     /// With --dry-run, exit with 10 if there is a change to make
     #[arg(long, requires = "dry_run")]
     exit_code: bool,
-    /// Also delete what the file omits
+    /// Also delete the streams, buckets, consumers and roles that the file omits
     #[arg(long)]
     prune: bool,
     /// Like --prune, but only for these kinds, separated by commas
@@ -72,7 +72,9 @@ impl ApplyArgs {
         let file = File::read(&self.file)?;
         let client = self.connect.client(globals)?;
         let steps = Planner::plan(&client, &file, self.connect.namespace(globals)?).await?;
-        let is_selected = |step: &Step| self.prune || !step.is_removal() || self.prune_only.contains(&step.kind());
+        // A declared list of roles or grants is complete, so that removing an entry from the file ends the access.
+        let is_pruned = |kind| self.prune || kind == Kind::Grants || self.prune_only.contains(&kind);
+        let is_selected = |step: &Step| !step.is_removal() || is_pruned(step.kind());
         let (steps, kept): (Vec<_>, Vec<_>) = steps.into_iter().partition(is_selected);
         match self.format.format {
             Format::Table => steps.iter().try_for_each(output::line)?,

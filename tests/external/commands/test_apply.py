@@ -110,7 +110,7 @@ def test_deletion_needs_a_flag_and_a_confirmation(applied):
         run(applied, line)
     before = run(applied, "export")
     narrower = FILE.replace('stream = "orders" }', 'stream = "orders", subjects = ["orders.eu"] }')
-    assert run(applied, "apply - --yes", narrower) == ""
+    assert "not confirmed" in run(applied, "apply -", narrower, code=2)
     assert run(applied, "apply - --prune --yes", "") == ""
     smaller = narrower.replace("history = 5", "history = 1")
     assert "would delete messages" in run(applied, "apply - --prune --yes", smaller, code=2)
@@ -121,6 +121,14 @@ def test_deletion_needs_a_flag_and_a_confirmation(applied):
     assert "old" not in after
     assert "orders.eu" in after
     assert run(applied, "apply - --prune", smaller) == ""
+
+
+def test_a_declared_list_of_rights_is_complete(applied):
+    withdrawn = "[users.billing]\nroles = []\ngrants = []"
+    run(applied, "apply - --dry-run --exit-code", withdrawn, code=10)
+    assert "- role worker" in run(applied, "apply - --yes", withdrawn)
+    assert "KV_status" not in run(applied, "user info billing")
+    assert run(applied, "apply - --dry-run --exit-code", withdrawn) == ""
 
 
 def test_indirect_deletions_are_prevented(applied):
