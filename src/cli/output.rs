@@ -39,6 +39,15 @@ pub(super) fn data(bytes: &[u8]) -> Result<(), Failure> {
     }
 }
 
+/// Writes a stored payload: unchanged to a pipe or a file, and with its control characters escaped to a terminal.
+pub(super) fn payload(bytes: &[u8]) -> Result<(), Failure> {
+    if !io::stdout().is_terminal() {
+        return data(bytes);
+    }
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    lines.try_for_each(|text| line(printable(text, usize::MAX)))
+}
+
 /// Writes a line of a command that has no purpose without a reader, such as a watch. A closed pipe ends the command.
 pub(super) fn feed_line(text: impl std::fmt::Display) -> Result<(), Failure> {
     Ok(write(format!("{text}\n").as_bytes())?)

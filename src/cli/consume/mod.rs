@@ -328,9 +328,11 @@ impl ConsumeArgs {
                     }
                 }
                 None => {
-                    self.print(&mut out, &taken.message, taken.attempt)?;
                     // Flush first, so that a message is never acknowledged before it is written.
-                    out.flush()?;
+                    let printed = self
+                        .print(&mut out, &taken.message, taken.attempt)
+                        .and_then(|()| out.flush());
+                    printed.map_err(|error| self.output_failure(error, spec, done))?;
                     if self.ack { Outcome::Done } else { Outcome::Unused }
                 }
             };
@@ -392,7 +394,19 @@ impl ConsumeArgs {
         })
     }
 
-    fn print(&self, out: &mut impl io::Write, message: &StoredMessage, attempt: u32) -> Result<(), Failure> {
+    /// A closed pipe is an error if messages were settled, because the reader may have left some of them in the pipe.
+    fn output_failure(&self, error: io::Error, spec: &ConsumerSpec, done: &ConsumeStats) -> Failure {
+        if !self.ack && spec.ack() != AckPolicy::None {
+            return error.into();
+        }
+        let mut failure = Failure::new(Exit::Failed, format!("cannot write the output: {error}"));
+        let count = show_count(done.messages);
+        failure.outcome =
+            format!("{count} messages were printed and will not be redelivered, even if they were not read").into();
+        failure.hint("--count N takes only N messages, and --exec acknowledges each one after it is processed")
+    }
+
+    fn print(&self, out: &mut impl io::Write, message: &StoredMessage, attempt: u32) -> io::Result<()> {
         if self.raw {
             out.write_all(&message.payload)?;
         } else if self.jsonl {
@@ -409,7 +423,7 @@ impl ConsumeArgs {
             let payload = annotations::prefix_of(message) + &printable(&message.payload, usize::MAX);
             write!(out, "{shard}:{sequence} {time} {}{again} {payload}", message.subject)?;
         }
-        Ok(out.write_all(b"\n")?)
+        out.write_all(b"\n")
     }
 }
 

@@ -41,7 +41,7 @@ struct GetArgs {
     /// Print this revision from the key's history
     #[arg(long, value_name = "N")]
     revision: Option<u64>,
-    /// Print only the value's bytes, without a final newline on a terminal
+    /// Print only the value's bytes, even on a terminal, where control characters are otherwise escaped
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
@@ -299,11 +299,12 @@ impl GetArgs {
             object["expires_us"] = json!(ttl_us.map(|ttl| details.entry.time_us.saturating_add(ttl)));
             return output::json(&object);
         }
-        output::data(&details.entry.value.unwrap_or_default())?;
-        if io::stdout().is_terminal() && !self.raw {
-            output::data(b"\n")?;
+        let value = details.entry.value.unwrap_or_default();
+        if self.raw {
+            output::data(&value)
+        } else {
+            output::payload(&value)
         }
-        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Checks of the input that depend on the stream or on earlier records.
 
 use std::collections::HashSet;
+use std::os::unix::fs::FileTypeExt as _;
 
 use super::{PubArgs, RecordSeparator};
 use crate::annotations::headers_of;
@@ -9,6 +10,7 @@ use crate::client::model::subject::{texts_overlap, validate_subject};
 use crate::client::proto::StreamSpec;
 use crate::client::proto::partitioning::By;
 use crate::client::{Client, Message};
+use crate::failure::Failure;
 use crate::input::{Defaults, parse_json};
 use crate::output;
 use crate::scheduled::{Schedule, Scheduled};
@@ -19,6 +21,11 @@ use crate::units::show_time_s;
 const SCHEDULE_NAMES_MAX: usize = 100_000;
 /// Maximum number of individual warnings about replaced schedules.
 const REPLACEMENTS_REPORTED: u64 = 5;
+
+/// Returns whether the standard input is a file or a pipe.
+fn is_input_redirected() -> bool {
+    std::fs::metadata("/dev/stdin").is_ok_and(|input| input.is_file() || input.file_type().is_fifo())
+}
 
 fn target_of(message: &Message) -> Option<&str> {
     let mut headers = message.headers.iter();
@@ -77,7 +84,7 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    pub(super) async fn new(args: &PubArgs, client: &Client) -> Self {
+    pub(super) async fn new(args: &PubArgs, client: &Client) -> Result<Self, Failure> {
         let mut checks = Checks {
             has_subject_option: args.subject.is_some(),
             quiet: args.quiet,
@@ -106,14 +113,23 @@ impl Checks {
             }
             checks.spec = stream.spec;
         }
-        if let Some(message) = possible_subject.filter(|message| checks.accepts(message)) {
+        if let Some(message) = possible_subject
+            && checks.accepts(message)
+        {
             let stream = &args.stream;
+            let hint = format!("to use it as the subject, run `mainstem pub {stream} --subject {message}`");
+            if is_input_redirected() {
+                let why =
+                    format!("{message} is a subject of stream {stream}, but would be published instead of the input");
+                return Err(Failure::usage(why).hint(format!(
+                    "{hint}; to publish it as the payload, add `--subject {stream}`"
+                )));
+            }
             output::warning(format!(
-                "{message} is a subject of stream {stream}, but it is published as the payload, and the standard input is \
-                 not read; to use it as the subject, run `mainstem pub {stream} --subject {message}`"
+                "{message} is a subject of stream {stream}, but it is published as the payload; {hint}"
             ));
         }
-        checks
+        Ok(checks)
     }
 
     /// Parses record number `record` of `--jsonl` input.

@@ -243,7 +243,7 @@ impl PubArgs {
     async fn publish(self, client: &Client) -> Result<(), Failure> {
         self.check_schedule_name()?;
         self.check_start_time(client).await?;
-        let checks = Checks::new(&self, client).await;
+        let checks = Checks::new(&self, client).await?;
         match &self.message {
             _ if self.atomic => Arc::new(self).publish_atomic(client, checks).await,
             Some(message) if message != "-" => self.publish_one(client, checks, message.clone()).await,

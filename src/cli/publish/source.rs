@@ -77,10 +77,11 @@ impl PubArgs {
             ));
         }
         if is_document && self.record_separator == RecordSeparator::Newline {
-            output::warning(
-                "the input looks like a JSON document that spans several lines, and each line becomes a message; \
-                 --delimiter '' publishes it as one message, and `jq -c` prints one document per line",
-            );
+            let why = "the input is a JSON document of several lines, so splitting it into lines would corrupt it";
+            return Err(Failure::usage(why).hint(
+                "--delimiter '' publishes it as one message, `jq -c` prints one document per line, and \
+                 --delimiter '\\n' splits it anyway",
+            ));
         }
         if let Encoding::Utf8(bom_len @ 1..) = encoding {
             // The byte order mark belongs to the file, not to its first message.

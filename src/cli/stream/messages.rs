@@ -259,11 +259,7 @@ impl GetArgs {
             };
         }
         output::status(describe(&message).trim_end());
-        output::data(&message.payload)?;
-        if io::stdout().is_terminal() {
-            output::data(b"\n")?;
-        }
-        Ok(())
+        output::payload(&message.payload)
     }
 
     /// Selects the message at `position` or, with `--next-by-subject`, the first match at or after it.

@@ -85,8 +85,16 @@ async fn probable_mistakes_in_the_input_are_reported() {
     cli.stdout("pub s --file x.gz --delimiter ''");
 
     assert_contains(&cli.stderr("pub s s.new"), "--subject s.new");
-    let indented = cli.stderr_with_input("pub s", b"{\n  \"id\": 1\n}\n");
-    assert_contains(&indented, "--delimiter ''");
+    let document = cli.write("document.json", b"{\n  \"id\": 1\n}\n");
+    let before = cli.ok(&["sub", "s", "--raw"]);
+    assert_contains(&cli.error(2, "pub s --file document.json"), "--delimiter ''");
+    let mut with_input = cli.command(&["pub", "s", "s.new"]);
+    let refused = with_input
+        .stdin(std::fs::File::open(document).unwrap())
+        .output()
+        .unwrap();
+    assert_eq!(refused.status.code(), Some(2));
+    assert_eq!(cli.ok(&["sub", "s", "--raw"]), before);
     let rows = "1,\"say \"\"hi\"\"\"\n2,5\" disk\n".repeat(400) + "3,\"two\nlines\"\n";
     for command in ["pub s", "pub s --atomic"] {
         assert_contains(

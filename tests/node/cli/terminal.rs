@@ -188,6 +188,21 @@ async fn tables_fit_the_terminal_without_splitting_values() {
 }
 
 #[tokio::test]
+async fn stored_escape_sequences_do_not_reach_the_terminal() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create s");
+    cli.stdout("kv create b");
+    cli.ok(&["pub", "s", "\x1b[2Jone\ntwo"]);
+    cli.ok(&["kv", "put", "b", "k", "\x1b[2Jone\ntwo"]);
+    for line in ["stream get s 1", "kv get b k"] {
+        let (_, shown) = Terminal::start(&cli, &words(line)).finish();
+        assert_contains(&shown, "\\u{1b}[2Jone\ntwo\n");
+        assert_eq!(cli.stdout(line), "\x1b[2Jone\ntwo");
+    }
+}
+
+#[tokio::test]
 async fn irreversible_edit_asks_for_confirmation() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };

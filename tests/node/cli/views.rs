@@ -261,6 +261,10 @@ async fn closed_stdout_neither_hides_a_failure_nor_interrupts_a_change() {
     assert_eq!(exit_code(&["apply", file.to_str().unwrap()]), Some(0));
     cli.ok(&["stream", "info", "declared"]);
 
+    cli.ok(&["pub", "declared", "job"]);
+    cli.ok(&["consumer", "create", "declared", "worker"]);
+    assert_eq!(exit_code(&["consume", "declared", "worker", "--ack"]), Some(1));
+
     let unhealthy = ["cluster", "health", "--nodes", "2"];
     let expected = cli.command(&unhealthy).output().unwrap().status.code();
     assert_ne!(expected, Some(0));
