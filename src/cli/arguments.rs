@@ -19,7 +19,6 @@ const MAY_BE_EMPTY: &[&str] = &[
     "description",
     "command",
     "prefix",
-    "namespace",
     "server",
     "global_server",
 ];

@@ -258,15 +258,6 @@ impl Connect {
         self.namespace.is_some()
     }
 
-    /// Returns the effective namespace for a grant. An empty flag is rejected, because an unset shell variable would
-    /// otherwise give a user access to the default namespace.
-    pub(super) fn grant_namespace(&self, globals: &Globals) -> Result<String, Failure> {
-        if self.namespace.as_deref() == Some("") {
-            return Err(Failure::usage("--namespace must not be empty").hint("check for an unset shell variable"));
-        }
-        self.namespace(globals)
-    }
-
     fn without_namespace(&self) -> Self {
         Connect {
             namespace: None,
@@ -323,6 +314,16 @@ impl Connect {
 
     /// Returns the client's settings, and the context. The context has a key only if that key is meant for the servers.
     fn config(&self, env: impl Fn(&str) -> Option<String>) -> Result<(ClientConfig, Context), Failure> {
+        for (name, flag) in [
+            ("MAINSTEM_CONTEXT", &self.context),
+            ("MAINSTEM_NAMESPACE", &self.namespace),
+        ] {
+            // Otherwise a command would use the default, and could delete the wrong stream.
+            if flag.is_none() && std::env::var_os(name).is_some_and(|value| value.is_empty()) {
+                let hint = format!("check for an unset shell variable, or unset {name}");
+                return Err(Failure::usage(format!("{name} must not be empty")).hint(hint));
+            }
+        }
         // An explicitly requested context takes precedence over an address from the environment.
         let from_env = if self.context.is_none() {
             env("MAINSTEM_SERVER")
@@ -339,8 +340,6 @@ impl Connect {
             None => match context::current() {
                 // An unreadable current context is ignored if the server address was given explicitly.
                 Err(_) if is_addressed => Context::default(),
-                // A command with its own CA must not acquire the deployment's admin key.
-                Ok(None) if self.tls_ca.is_none() => context::fallback::load(&servers).unwrap_or_default(),
                 context => context?.unwrap_or_default(),
             },
         };

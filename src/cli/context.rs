@@ -1,7 +1,5 @@
 //! `mainstem context`: named connection settings, stored as one TOML file per context.
 
-pub(super) mod fallback;
-
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -193,8 +191,7 @@ fn current_in(home: &Path) -> Result<Option<String>, Failure> {
 
 /// Selects a context, or none if `name` is empty.
 fn set_current(home: &Path, name: &str) -> Result<(), Failure> {
-    write(&home.join("current-context"), name)?;
-    fallback::clear(home)
+    write(&home.join("current-context"), name)
 }
 
 /// Reads a context.
@@ -300,7 +297,6 @@ pub(super) fn save_generated(region: &str, servers: Vec<String>, ca: &Path, key:
             "the context of region {region} is named {name}, because the name {region} was taken"
         ));
     }
-    fallback::record(&home, &name, names.is_empty())?;
     Ok(name)
 }
 
@@ -406,7 +402,6 @@ impl ContextArgs {
                 })?;
                 confirm_dropping_key(home, &name, yes, "Remove")?;
                 std::fs::remove_file(path_of(home, &name)?)?;
-                fallback::forget(home, &name)?;
                 if current_in(home)?.as_deref() == Some(name.as_str()) {
                     set_current(home, "")?;
                 }

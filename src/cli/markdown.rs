@@ -12,8 +12,7 @@ const INTRODUCTION: &str = "\
 
 Commands write data to standard output, and status messages and errors to standard error.
 
-Destructive commands ask for confirmation. Without a terminal they fail unless you pass `--yes`. The exception is
-`mainstem stream edit`, which proceeds and reports on standard error how many messages the new limits remove.
+Destructive commands ask for confirmation. Without a terminal they fail unless you pass `--yes`.
 
 ## Exit codes
 

@@ -165,7 +165,7 @@ impl GrantArgs {
     fn to_grant(&self, globals: &Globals) -> Result<Grant, Failure> {
         let mut grant = Grant {
             actions: self.actions.iter().map(|action| action.to_proto().into()).collect(),
-            namespace: self.connect.grant_namespace(globals)?,
+            namespace: self.connect.namespace(globals)?,
             stream: self.stream.clone().unwrap_or_default(),
             subjects: subjects_or_all(&self.subject),
         };

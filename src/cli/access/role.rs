@@ -64,7 +64,7 @@ impl RoleArgs {
         let client = self.connect.client(globals)?;
         match self.command {
             RoleCommand::Create { name, grants, format } => {
-                let grants = grants.grants(&self.connect.grant_namespace(globals)?)?;
+                let grants = grants.grants(&self.connect.namespace(globals)?)?;
                 let role = Role {
                     name: name.clone(),
                     grants: grants.clone(),

@@ -172,7 +172,7 @@ impl UserArgs {
     pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
         match self.command {
-            UserCommand::Create(args) => args.run(&client, &self.connect.grant_namespace(globals)?).await,
+            UserCommand::Create(args) => args.run(&client, &self.connect.namespace(globals)?).await,
             UserCommand::Ls(format) => list(&client.list_users().await?, format.format),
             UserCommand::Info { name, format } => {
                 let user = client.get_user(&name).await?;

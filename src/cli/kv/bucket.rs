@@ -202,11 +202,10 @@ impl EditArgs {
         if let Some(level) = self.durability {
             config = config.durability(level.into());
         }
-        let mut losses = None;
         if let Some(age) = self.max_age {
             let mut wanted = spec.clone();
             wanted.limits.get_or_insert_default().max_age_us = Some(micros(age));
-            losses = Losses::review(client, &wanted, &["limits.max_age_us".to_owned()], self.yes).await?;
+            Losses::review(client, &wanted, &["limits.max_age_us".to_owned()], self.yes).await?;
             config = config.max_age(Some(age).filter(|age| !age.is_zero()));
         }
         if let Some(size) = self.max_value_size {
@@ -234,7 +233,6 @@ impl EditArgs {
         }
         let edited = client.meaning(&stream).edit_stream(config).await;
         let edited = edited.map_err(|error| failure(bucket, error))?;
-        losses.iter().for_each(Losses::warn_unless_asked);
         show(bucket, edited, Format::Table)
     }
 }

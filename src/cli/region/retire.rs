@@ -4,7 +4,7 @@ use mainstem_protocol::kv::BucketName;
 
 use crate::client::Client;
 use crate::client::proto::Grant;
-use crate::confirm::{can_ask, confirm};
+use crate::confirm::confirm;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
@@ -36,7 +36,7 @@ pub(super) fn overlaps(grant: &Grant, pattern: &str) -> bool {
     })
 }
 
-/// Names the users carried from `cluster` that a change takes a grant from, and asks for confirmation in a terminal.
+/// Names the users carried from `cluster` that a change takes a grant from, and asks for confirmation.
 pub(crate) async fn confirm_lockouts(
     client: &Client,
     cluster: &str,
@@ -61,5 +61,5 @@ pub(crate) async fn confirm_lockouts(
     output::warning(format!(
         "this locks out {users}; to keep their keys, first run `mainstem region adopt --from {cluster} --users`"
     ));
-    confirm(yes || !can_ask(), question)
+    confirm(yes, question)
 }

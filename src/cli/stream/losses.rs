@@ -1,4 +1,4 @@
-//! Estimates how many stored messages an edit would delete, and tells the user.
+//! Estimates how many stored messages an edit would delete, and asks for confirmation.
 
 use mainstem_protocol::wire::losses::{Loss, of_edit};
 
@@ -6,9 +6,8 @@ use crate::client::proto::get_request::By;
 use crate::client::proto::{GetFirstAtTime, Shard, Stream, StreamSpec};
 use crate::client::wire::options::{self, STREAM};
 use crate::client::{Client, ClientError};
-use crate::confirm::{can_ask, confirm};
+use crate::confirm::confirm;
 use crate::failure::Failure;
-use crate::output;
 use crate::units::show_count;
 
 /// The messages that exceed the new limits.
@@ -60,7 +59,7 @@ impl Losses {
         }))
     }
 
-    /// Estimates the losses of an edit unless `yes` is set, and asks a user at a terminal to confirm them.
+    /// Estimates the losses of an edit unless `yes` is set, and fails unless the user confirms them.
     pub async fn review(
         client: &Client,
         wanted: &StreamSpec,
@@ -70,12 +69,8 @@ impl Losses {
         if yes {
             return Ok(None);
         }
-        let losses = match Self::estimate(client, wanted, paths).await {
-            Err(error) if error.is_unavailable() => return Err(error.into()),
-            // The edit itself reports any other error.
-            estimated => estimated.ok().flatten(),
-        };
-        if let Some(losses) = losses.as_ref().filter(|_| can_ask()) {
+        let losses = Self::estimate(client, wanted, paths).await?;
+        if let Some(losses) = &losses {
             let question = format!(
                 "The new limits remove {}. This cannot be undone. Continue?",
                 losses.describe()
@@ -83,13 +78,6 @@ impl Losses {
             confirm(false, &question)?;
         }
         Ok(losses)
-    }
-
-    /// Tells a script about the losses of an edit that was made without a prompt.
-    pub fn warn_unless_asked(&self) {
-        if !can_ask() {
-            output::warning(format_args!("the new limits remove {}", self.describe()));
-        }
     }
 
     pub fn count(&self) -> String {

@@ -309,7 +309,6 @@ impl StreamArgs {
                     warnings::about_limits(spec);
                 }
                 warnings::about_sources(&client, &edit.spec.sources).await;
-                losses.iter().for_each(Losses::warn_unless_asked);
                 match edit.format {
                     Format::Json => output::json(&stream_json(&stream))?,
                     Format::Table => output::data(show::describe(&stream).as_bytes())?,

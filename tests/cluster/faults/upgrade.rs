@@ -69,7 +69,7 @@ async fn administer(cluster: &Cluster, name: &str) {
         }
     }
     ok(&servers[1], &format!("stream purge {name} --filter {name}.old --yes"));
-    ok(&servers[2], &format!("stream edit {name} --max-messages 2"));
+    ok(&servers[2], &format!("stream edit {name} --max-messages 2 --yes"));
     for server in &servers {
         until("the limit holds at every node", async || {
             let held = ok(server, &format!("sub {name} --raw -q --no-learn"));

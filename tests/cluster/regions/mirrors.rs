@@ -91,7 +91,7 @@ async fn mirror_matches_its_origin() {
     assert!(left < 500);
     us.wait_for_messages("orders", left).await;
     assert_eq!(us.read("orders").await, eu.read("orders").await);
-    eu.says("stream edit orders --max-messages 20");
+    eu.says("stream edit orders --max-messages 20 --yes");
     until("the mirror has the new limit", async || {
         let stream = us.client().get_stream("orders").await.unwrap();
         stream.spec.unwrap().limits.unwrap().max_messages == Some(20)

@@ -172,7 +172,7 @@ async fn removal_and_sealing_from_the_command_line() {
     assert!(says("stream seal s").contains("not confirmed"));
     assert!(says("stream seal s --yes").contains("stream s is sealed"));
     assert!(says("pub s x").contains("STREAM_SEALED"));
-    let said = says("stream edit s --max-age 1s");
+    let said = says("stream edit s --max-age 1s --yes");
     assert!(said.contains("the stream is sealed"), "{said}");
     assert!(says("stream edit s --description done").contains("done"));
     says("stream create w --retention work-queue");

@@ -29,11 +29,12 @@ def client(server, stream):  # noqa: F811
         yield client
 
 
-def test_a_script_is_warned_of_the_keys_that_a_lower_age_deletes(run):
+def test_a_script_needs_yes_for_an_age_that_deletes_keys(run):
     run("kv create settings")
     run("kv put settings key value")
     time.sleep(0.3)
-    assert "warning: the new limits remove about 1 of 1" in run("kv edit settings --max-age 200ms").stderr
+    assert "remove about 1 of 1" in run("kv edit settings --max-age 200ms", code=2).stderr
+    assert run("kv get settings key").stdout == "value"
 
 
 def test_an_edit_cannot_expire_a_held_lock(run, client):

@@ -143,6 +143,7 @@ def test_lost_region_is_retired(regions: tuple[Server, Server], tmp_path: Path, 
     admin(us, "region failover --from eu --force --yes")
     if not adopt:
         assert "locks out eu/admin, eu/guest, eu/shop" in says(us, "gateway rm eu")
+        assert "not confirmed" in says(us, "gateway rm eu")
         return
     admin(us, "key revoke --yes " + (tmp_path / "guest.key").read_text().split("_")[1])
     line = "region adopt --from eu --users --yes"
@@ -207,5 +208,5 @@ def test_backup_has_carried_users(regions, tmp_path):
 
 def test_narrower_policy_or_link_names_the_locked_out_users(regions):
     _, us = regions
-    assert "locks out eu/admin, eu/shop" in says(us, "region unprotect --from eu orders")
+    assert "locks out eu/admin, eu/shop" in says(us, "region unprotect --from eu orders --yes")
     assert "locks out eu/admin, eu/guest, eu/shop" in says(us, "gateway add eu --share names")

@@ -51,6 +51,7 @@ async fn empty_argument_never_selects_everything() {
     for line in [
         "stream purge s --filter '' -y",
         "stream purge s --subject '' -y",
+        "stream purge s --namespace '' -y",
         "stream get s --next-by-subject ''",
         "stream report ''",
         "stream rm s --cluster '' -y",
@@ -59,6 +60,10 @@ async fn empty_argument_never_selects_everything() {
         "mirror status ''",
     ] {
         assert_contains(&cli.error(2, line), "must not be empty");
+    }
+    for name in ["MAINSTEM_CONTEXT", "MAINSTEM_NAMESPACE"] {
+        let out = cli.command(&words("stream purge s -y")).env(name, "").output().unwrap();
+        assert_eq!(out.status.code(), Some(2), "{name}");
     }
     assert!(Purge::matching("").is_err());
     cli.stdout("pub s ''");

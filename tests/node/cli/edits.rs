@@ -29,9 +29,8 @@ impl Cli<'_> {
     }
 }
 
-/// Without a terminal, the edit proceeds and prints a warning.
 #[tokio::test]
-async fn tighter_limits_report_removed_messages() {
+async fn script_needs_yes_for_limits_that_remove_messages() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -42,9 +41,9 @@ async fn tighter_limits_report_removed_messages() {
         "",
         "existing messages are kept"
     );
-    let stderr = cli.stderr_of("stream edit s --discard old");
+    let stderr = cli.error(2, "stream edit s --discard old");
     assert!(
-        stderr.contains("the new limits remove about 995 of 1,000 messages from stream s"),
+        stderr.contains("The new limits remove about 995 of 1,000 messages from stream s"),
         "{stderr}"
     );
 
@@ -52,12 +51,13 @@ async fn tighter_limits_report_removed_messages() {
         cli.ok(&["stream", "create", name]);
         cli.piped(&["pub", name, "-q"], "x\n".repeat(100).as_bytes());
     }
-    let stderr = cli.stderr_of("stream edit bytes --max-bytes 100");
+    let stderr = cli.error(2, "stream edit bytes --max-bytes 100");
     assert!(stderr.contains("of 100 messages from stream bytes"), "{stderr}");
+    assert_eq!(cli.text(&["sub", "bytes", "--raw"]).lines().count(), 100);
     assert_eq!(cli.stderr_of("stream edit silent --max-messages 5 --yes"), "");
     tokio::time::sleep(Duration::from_secs(3)).await;
     cli.piped(&["pub", "old", "-q"], b"new");
-    let stderr = cli.stderr_of("stream edit old --max-age 3s");
+    let stderr = cli.error(2, "stream edit old --max-age 3s");
     assert!(stderr.contains("about 100 of 101 messages"), "{stderr}");
 }
 
