@@ -221,7 +221,7 @@ async fn carried_users_stay_within_the_link_and_the_policy() {
     proxy.set(Flow::Broken);
     eu_admin.run(&format!("key revoke {}", late.key_id()));
     let session = follow(&late).await;
-    us_admin.run("gateway add eu --allow take-over");
+    us_admin.run("gateway add eu --allow take-over --yes");
     assert_eq!(end_of(session).await, "PERMISSION_DENIED");
     assert_fails(&root, "pub private x", "needs the right `publish`");
     proxy.set(Flow::Open);

@@ -183,7 +183,7 @@ async fn destroyed_region_gets_back_its_streams_and_users() {
     run(&eu, "cluster health --within 20s", 0);
     run(&us, "cluster health --within 20s", 0);
 
-    run(&us, "gateway add eu --share none", 0);
+    run(&us, "gateway add eu --share none --yes", 0);
     shows(
         &us,
         "region failover --from eu --force --dry-run",

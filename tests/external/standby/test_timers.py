@@ -12,7 +12,7 @@ def test_ignored_ttl_stays_ignored(deployment):
     eu.run("stream create recent --source archive --allow-ttl")
     eu.run("pub offers.a kept --ttl 2s")
     eventually(lambda: eu.payloads("archive") == ["kept"])
-    eu.run("stream edit archive --allow-ttl=true")
+    eu.run("stream edit archive --allow-ttl=true --yes")
     us.protect(eu)
     us.wait_for_mirror("archive")
     eventually(lambda: us.payloads("archive") == ["kept"])
@@ -29,7 +29,7 @@ def test_delivery_during_a_suspension_expires_at_the_writer_too(deployment):
     eu.run("pub jobs.a job --ttl 200ms --delay 2s")
     eu.run("stream edit jobs --allow-ttl=false")
     eventually(lambda: eu.tail("jobs") == 3)
-    eu.run("stream edit jobs --allow-ttl=true")
+    eu.run("stream edit jobs --allow-ttl=true --yes")
 
     eventually(lambda: not eu.payloads("jobs"), 10)
 

@@ -250,10 +250,10 @@ async fn existing_commands_need_only_their_own_grant() {
     anna.user("read")
         .reports(7, "seq 3 | mainstem pub orders", "mainstem grant read publish orders");
 
-    // A user who cannot count the expiring messages is still told that the edit deletes some.
+    // A user who cannot count the expiring messages must still confirm the edit.
     anna.ok("mainstem pub team1 old");
     let edit = "sleep 1; mainstem stream edit team1 --max-age 1s";
-    anna.user("manage").reports(0, edit, "up to 1 of 1 messages");
+    anna.user("manage").reports(2, edit, "up to 1 of 1 messages");
 
     // The command under the lock revokes its own grant, and is stopped.
     let revoke = "mainstem revoke app publish --bucket locks --key-file anna.key; sleep 60";

@@ -84,7 +84,9 @@ async fn probable_mistakes_in_the_input_are_reported() {
     assert_eq!(cli.stdout("sub s --raw"), "");
     cli.stdout("pub s --file x.gz --delimiter ''");
 
-    assert_contains(&cli.stderr("pub s s.new"), "--subject s.new");
+    let warned = cli.run(&["pub", "s", "s.new"]);
+    assert!(warned.status.success());
+    assert_contains(&String::from_utf8(warned.stderr).unwrap(), "--subject s.new");
     let document = cli.write("document.json", b"{\n  \"id\": 1\n}\n");
     let before = cli.ok(&["sub", "s", "--raw"]);
     assert_contains(&cli.error(2, "pub s --file document.json"), "--delimiter ''");
