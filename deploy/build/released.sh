@@ -34,7 +34,9 @@ else
     fi
     export ROCKSDB_LIB_DIR
 fi
-(cd "$tree" && cargo build --locked --workspace --bin mainstem "${options[@]}")
+echo "building $commit with the $profile profile, which takes several minutes" >&2
+# Cargo also has lints, and warns of profile settings for packages that the commit does not have.
+(cd "$tree" && cargo build --quiet --locked --workspace --bin mainstem "${options[@]}")
 mkdir -p "$(dirname "$file")"
 cp -- "$CARGO_TARGET_DIR/$profile/mainstem" "$file.new"
 mv -- "$file.new" "$file"
