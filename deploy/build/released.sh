@@ -35,7 +35,8 @@ else
     export ROCKSDB_LIB_DIR
 fi
 echo "building $commit with the $profile profile, which takes several minutes" >&2
-# Cargo also has lints, and warns of profile settings for packages that the commit does not have.
+# Cargo warns of a manifest without lints, and of profile settings for packages that the commit does not have.
+grep -rL --include=Cargo.toml "^\[lints" "$tree" | xargs -r sed -i '$a [lints]'
 (cd "$tree" && cargo build --quiet --locked --workspace --bin mainstem "${options[@]}")
 mkdir -p "$(dirname "$file")"
 cp -- "$CARGO_TARGET_DIR/$profile/mainstem" "$file.new"
