@@ -80,8 +80,8 @@ enum StreamCommand {
     /// Change a stream's settings; omitted settings stay unchanged
     ///
     /// Lower limits remove the stored messages that exceed them, and --deny-purge and --deny-delete cannot be undone.
-    /// In a terminal, both cases ask for confirmation. Otherwise the command proceeds and reports the effect on
-    /// standard error.
+    /// Both cases ask for confirmation in a terminal. Without a terminal, an edit that removes messages needs
+    /// --yes.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
     /// Move a stream's subjects to a new stream with the same settings and consumers, but other shards
