@@ -180,6 +180,17 @@ features! {
     Recovery = 6, "`cluster recover`";
     CarriedUserKeys = 6, "A carried user can have keys of its own in a standby.";
     EvenShards = 6, "The number of pooled groups that a stream uses is a multiple of its nodes.";
+
+    AutomaticReplicas = 7, "A stream without a replica count has three replicas, or one per node, and gains them as nodes join.";
+    RejectingQueues = 7, "A full work queue or interest stream rejects new messages.";
+    KeysInCompaction = 7, "Compaction never lets a message replace one that has another key.";
+    SubjectIds = 7, "A message ID that another subject has used does not discard a message.";
+    LastingSchedules = 7, "Neither the age limit nor an ordinary publish ends a schedule.";
+    Declarations = 7, "`ensure_` calls apply a changed declaration, and keep an operator's edits otherwise.";
+    OrderedConsumers = 7, "An exclusive consumer keeps its order after a failure, and a backoff never shortens the ack wait.";
+    Owners = 7, "A source, schedule, mirror or `republish` stops when its owner loses the right that it needs.";
+    SourceRetention = 7, "Acks delete no message that a source has yet to copy.";
+    PromotionGap = 7, "A forced promotion reuses no sequence.";
 }
 
 #[cfg(test)]
