@@ -22,7 +22,6 @@ x-node: &node
 
 x-environment: &environment
   MAINSTEM_CLUSTER_NAME: compose
-  MAINSTEM_DEFAULT_REPLICAS: "3"
   MAINSTEM_TOKEN_FILE: /run/secrets/token
   MAINSTEM_ADMIN_KEY_FILE: /run/secrets/admin_key
   MAINSTEM_LISTEN: 0.0.0.0:7411

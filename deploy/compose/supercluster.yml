@@ -30,7 +30,6 @@ x-node: &node
       condition: service_completed_successfully
 
 x-environment: &environment
-  MAINSTEM_DEFAULT_REPLICAS: "3"
   MAINSTEM_REJOIN: "true"
   MAINSTEM_TOKEN_FILE: /run/secrets/token
   MAINSTEM_ADMIN_KEY_FILE: /run/secrets/admin_key

@@ -140,7 +140,7 @@ run cluster nodes | sed 's/^/    /'
 
 chapter '3  Publish the file to a stream with three replicas'
 began=$(now_us)
-run stream create PACKAGES --replicas 3 >"$dir/create.txt" 2>&1 || { cat "$dir/create.txt" >&2; fail 'no stream'; }
+run stream create PACKAGES >"$dir/create.txt" 2>&1 || { cat "$dir/create.txt" >&2; fail 'no stream'; }
 good "created in $((($(now_us) - began) / 1000)) ms, including the client's startup"
 began=$(now_us)
 run pub PACKAGES --file "$dir/records" --record-separator "$records" 2>"$dir/pub.txt" || { cat "$dir/pub.txt" >&2; fail 'publishing failed'; }
@@ -154,7 +154,7 @@ cmp "$dir/records" "$dir/back" || fail 'the data read differs from the data publ
 good "read $(shown "$total") $what back: $(shown $((total * 1000000 / us))) per second, $((bytes / us)) MB/s; every byte is the same"
 
 chapter '4  Kill the leader during a publish'
-run stream create AGAIN --replicas 3 >"$dir/create.txt" 2>&1 || { cat "$dir/create.txt" >&2; fail 'no stream'; }
+run stream create AGAIN >"$dir/create.txt" 2>&1 || { cat "$dir/create.txt" >&2; fail 'no stream'; }
 run shard ls AGAIN | sed 's/^/    /'
 enough_acks=$((total / 4))
 acked() { [[ -s "$dir/acks" ]] && tail -n 2 "$dir/acks" | sed -nE 's/.*"last" *: *([0-9]+).*/\1/p' | tail -1; }

@@ -107,7 +107,6 @@ spec:
             - { name: MAINSTEM_BOOTSTRAP, value: "true" }
             # A pod with an empty volume, or with that of a removed node, joins as a new node if no quorum is at risk.
             - { name: MAINSTEM_REJOIN, value: "true" }
-            - { name: MAINSTEM_DEFAULT_REPLICAS, value: "3" }
             - name: MAINSTEM_JOIN
               value: mainstem-0.mainstem-nodes:7412,mainstem-1.mainstem-nodes:7412,mainstem-2.mainstem-nodes:7412
             - { name: MAINSTEM_TOKEN_FILE, value: /etc/mainstem/token }

@@ -45,7 +45,9 @@ impl RestoreOptions {
             spec.kafka_topic.clear();
             spec.key_prefix.clear();
         }
-        spec.replicas = self.replicas.unwrap_or(spec.replicas);
+        if let Some(replicas) = self.replicas {
+            spec.fix_replicas(replicas);
+        }
         if self.no_tier {
             (spec.local_age_us, spec.local_bytes) = (None, None);
         }

@@ -15,8 +15,6 @@ use super::{output, units};
 use crate::client::{Bucket, BucketSettings, Client, ClientError, Lock, RetryClass};
 
 pub(crate) const DEFAULT_LOCK_BUCKET: &str = "locks";
-/// Maximum number of replicas of an automatically created bucket.
-const REPLICAS_MAX: u32 = 3;
 const LEASE_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Shell exit codes for a program that is not executable (126) or not found (127).
@@ -218,12 +216,7 @@ impl LockArgs {
     async fn acquire(&self, client: &Client) -> Result<Option<Lock>, Failure> {
         let mut creation_denial = None;
         if !client.buckets().await?.contains(&self.bucket) {
-            let nodes = u32::try_from(client.server_info().await?.nodes.len()).unwrap_or(REPLICAS_MAX);
-            let settings = BucketSettings {
-                replicas: nodes.clamp(1, REPLICAS_MAX),
-                ..BucketSettings::default()
-            };
-            match client.create_bucket(&self.bucket, settings).await {
+            match client.create_bucket(&self.bucket, BucketSettings::default()).await {
                 // The bucket may exist but be hidden from this user, who then needs other grants than `manage`.
                 Err(error) if error.is_access_denied() => creation_denial = Some(error),
                 created => created?,

@@ -84,8 +84,9 @@ impl Client {
         self.declare_stream(spec, false).await
     }
 
-    /// Like [`create_stream`](Self::create_stream), but keeps the edits of an existing stream. Fails only if that stream
-    /// does not have the subjects, or differs in a setting that cannot be edited.
+    /// Like [`create_stream`](Self::create_stream), but applies the settings that have changed since the last call,
+    /// and keeps an operator's other edits. Fails if that needs a setting that cannot be edited, or deletes messages, or if
+    /// an operator has removed the subjects.
     pub async fn ensure_stream(&self, spec: v1::StreamSpec) -> Result<(v1::Stream, bool), ClientError> {
         match self.declare_stream(spec.clone(), true).await {
             Err(error) if error.may_be_unknown_method() => self.create_stream(spec).await,

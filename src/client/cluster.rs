@@ -343,8 +343,23 @@ impl Client {
 
     /// Holds, releases or finishes an upgrade.
     pub async fn update_upgrade(&self, action: v1::UpgradeAction) -> Result<v1::Upgrade, ClientError> {
-        let request = message!(v1::UpdateUpgradeRequest { action: action.into() });
-        let call = async |c| UpgradeServiceClient::new(c).update_upgrade(self.request(request)).await;
+        self.send_upgrade(message!(v1::UpdateUpgradeRequest { action: action.into() }))
+            .await
+    }
+
+    /// Finishes an upgrade. The streams in `one_replica`, each named as `NAMESPACE/NAME`, gain no replicas.
+    pub async fn finish_upgrade(&self, one_replica: Vec<String>) -> Result<v1::Upgrade, ClientError> {
+        let action = v1::UpgradeAction::Finish.into();
+        self.send_upgrade(message!(v1::UpdateUpgradeRequest { action, one_replica }))
+            .await
+    }
+
+    async fn send_upgrade(&self, request: v1::UpdateUpgradeRequest) -> Result<v1::Upgrade, ClientError> {
+        let call = async |c| {
+            UpgradeServiceClient::new(c)
+                .update_upgrade(self.request(request.clone()))
+                .await
+        };
         required(self.connection.call(Idempotency::Safe, call).await?.upgrade)
     }
 

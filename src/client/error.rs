@@ -257,15 +257,6 @@ impl ClientError {
         self.code == Code::Unavailable
     }
 
-    /// Returns `true` if a consumer exists whose other settings could be the result of edits.
-    pub(crate) fn differs_only_by_edits(&self) -> bool {
-        let metadata = &self.details.metadata;
-        // An older server does not list the fields that differ.
-        self.reason == "CONSUMER_DIFFERS"
-            && metadata.contains_key("fields")
-            && metadata.get("immutable").is_none_or(String::is_empty)
-    }
-
     pub(crate) fn from_batch_error(e: &v1::BatchError) -> Self {
         let code = Code::from_i32(e.code);
         let retry = match e.retry() {

@@ -122,7 +122,11 @@ impl<'a> Transfer<'a> {
     }
 
     /// Creates the stream, or updates the positions of its sources. Returns `true` if its import has finished.
-    async fn begin(&mut self, spec: StreamSpec) -> Result<bool, Error> {
+    async fn begin(&mut self, mut spec: StreamSpec) -> Result<bool, Error> {
+        // The restore key depends on the converted spec, so only this copy records the choice.
+        if let Some(replicas) = self.options.replicas {
+            spec.fix_replicas(replicas);
+        }
         let request = BeginRestoreRequest {
             spec: Some(spec),
             restore_key: self.restore_key.clone(),

@@ -183,8 +183,7 @@ features! {
 
     AutomaticReplicas = 7, "A stream without a replica count has three replicas, or one per node, and gains them as nodes join.";
     RejectingQueues = 7, "A full work queue or interest stream rejects new messages.";
-    KeysInCompaction = 7, "Compaction never lets a message replace one that has another key.";
-    SubjectIds = 7, "A message ID that another subject has used does not discard a message.";
+    SubjectIds = 7, "A message ID is unique within its subject, except for NATS clients.";
     LastingSchedules = 7, "Neither the age limit nor an ordinary publish ends a schedule.";
     Declarations = 7, "`ensure_` calls apply a changed declaration, and keep an operator's edits otherwise.";
     OrderedConsumers = 7, "An exclusive consumer keeps its order after a failure, and a backoff never shortens the ack wait.";

@@ -27,6 +27,7 @@ async fn start(nodes: usize) -> (Cluster, Client) {
 async fn create(client: &Client, change: impl FnOnce(&mut v1::StreamSpec)) -> v1::Stream {
     let mut spec = v1::StreamSpec {
         name: "orders".into(),
+        replicas: 1,
         ..Default::default()
     };
     change(&mut spec);

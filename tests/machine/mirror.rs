@@ -170,7 +170,7 @@ impl Pair {
 
     /// Checks that both copies detect the same duplicates, among the messages that the mirror has received.
     fn compare_ids(&mut self) {
-        let places = self.origin.ids();
+        let places = self.origin.ids_where(|subject| subject == "a");
         for id in (0..30).map(|id| format!("id-{id}")) {
             let was_sent = places.get(&id).is_some_and(|at| self.sent.contains(at));
             let (there, here) = (
@@ -379,7 +379,7 @@ fn mirror_bounds_ids_when_origin_clock_was_fast() {
         mirror.mirror(&origin.part(mirror.machine.tail(), usize::MAX));
     }
     assert_eq!(mirror.machine.tail().get(), 1_100_001);
-    assert_eq!(mirror.ids().len(), 1_000_000);
+    assert_eq!(mirror.machine.ids(), 1_000_000);
 }
 
 #[test]

@@ -4,7 +4,6 @@
   "MAINSTEM_CLUSTER_NAME" (include "mainstem.clusterName" .)
   "MAINSTEM_BOOTSTRAP" "true"
   "MAINSTEM_REJOIN" "true"
-  "MAINSTEM_DEFAULT_REPLICAS" "3"
   "MAINSTEM_JOIN" (include "mainstem.seeds" (list . 7412))
   "MAINSTEM_TOKEN_FILE" "/etc/mainstem/token"
   "MAINSTEM_ADMIN_KEY_FILE" "/etc/mainstem/admin.key"

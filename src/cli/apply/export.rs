@@ -7,7 +7,7 @@ use toml::Value as Toml;
 use super::access::action_name;
 use super::plan::{is_durable, streams};
 use super::settings::{Spec, bucket_of};
-use crate::client::proto::{ConsumerSpec, Grant, StreamSpec, start_position::At};
+use crate::client::proto::{ConsumerSpec, DiscardPolicy, Grant, StreamSpec, start_position::At};
 use crate::client::{BucketSettings, DUPLICATE_WINDOW_DEFAULT_US};
 use crate::connect::{Connect, Globals};
 use crate::failure::Failure;
@@ -82,6 +82,16 @@ impl ExportArgs {
             if spec.duplicate_ids_max.is_none_or(|max| max == DUPLICATE_IDS_DEFAULT) {
                 // The server gives a new bucket this limit.
                 default.duplicate_ids_max = spec.duplicate_ids_max;
+            }
+            if spec.target_replicas > 1 {
+                // The cluster has chosen the number.
+                default.replicas = spec.replicas;
+            }
+            if spec.is_queue() {
+                // The other per-subject settings depend on whether the file names a policy.
+                let is_new = spec.limits.unwrap_or_default().discard() == DiscardPolicy::New;
+                let other = if is_new { DiscardPolicy::Old } else { DiscardPolicy::New };
+                default.limits.get_or_insert_default().set_discard(other);
             }
             // A failover changes the standby.
             default.standby.clone_from(&spec.standby);

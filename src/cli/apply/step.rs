@@ -8,7 +8,7 @@ use crate::client::{Client, proto};
 use crate::failure::Failure;
 use crate::output;
 use crate::stream::messages::explain_unmatched_filters;
-use crate::stream::warnings::{about_replicas, about_sources};
+use crate::stream::warnings::about_sources;
 
 pub(super) enum Action {
     CreateStream(Box<proto::StreamSpec>),
@@ -116,9 +116,7 @@ impl Action {
         match self {
             Self::CreateStream(spec) => {
                 about_sources(client, &spec.sources).await;
-                let name = spec.name.clone();
                 client.create_stream(*spec).await?;
-                about_replicas(client, &name).await;
             }
             Self::UpdateStream(stream, paths) => {
                 let client = client.meaning(&stream);

@@ -112,7 +112,7 @@ fn rows(s: &SettingValues) -> [(&'static str, String, &'static str); 4] {
         (
             DEFAULT_REPLICAS,
             s.default_replicas().to_string(),
-            "replicas of a new stream or bucket that specifies none; 1 to 7",
+            "replicas of a new stream or bucket that specifies none, at most one per node; 1 to 7",
         ),
         (
             REPLACE_AFTER,

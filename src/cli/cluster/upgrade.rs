@@ -4,10 +4,13 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::client::proto::{Upgrade, UpgradeAction, UpgradeNode};
+use crate::client::proto::{Upgrade, UpgradeAction, UpgradeChange, UpgradeNode};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
-use crate::units::show_time_s;
+use crate::units::{show_quantity, show_size, show_time_s};
+
+/// Maximum number of streams in the table of one change. JSON output lists more.
+const SHOWN_STREAMS_MAX: usize = 20;
 
 /// Show the active cluster version, and hold or finish an upgrade
 #[derive(Debug, Args)]
@@ -21,20 +24,24 @@ pub(super) struct UpgradeArgs {
     /// Activate the next version now. Nodes can then no longer return to their previous binary
     #[arg(long, group = "action")]
     finish: bool,
+    /// With --finish, a stream that keeps its single replica, as NAMESPACE/NAME unless it is in the namespace `default`;
+    /// repeatable
+    #[arg(long, value_name = "STREAM", requires = "finish", conflicts_with_all = ["hold", "release"])]
+    one_replica: Vec<String>,
     #[command(flatten)]
     format: FormatArg,
 }
 
 impl UpgradeArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let actions = [
-            (self.hold, UpgradeAction::Hold),
-            (self.release, UpgradeAction::Release),
-            (self.finish, UpgradeAction::Finish),
-        ];
-        let upgrade = match actions.into_iter().find(|(is_given, _)| *is_given) {
-            Some((_, action)) => client.update_upgrade(action).await?,
-            None => client.upgrade().await?,
+        let upgrade = if self.hold {
+            client.update_upgrade(UpgradeAction::Hold).await?
+        } else if self.release {
+            client.update_upgrade(UpgradeAction::Release).await?
+        } else if self.finish {
+            client.finish_upgrade(self.one_replica).await?
+        } else {
+            client.upgrade().await?
         };
         if self.format.format == Format::Json {
             return output::json(&upgrade_json(&upgrade));
@@ -49,8 +56,32 @@ impl UpgradeArgs {
             table.add_row([node.name.clone(), node.version.clone(), supports]);
         }
         output::line(table)?;
+        upgrade.changes.iter().try_for_each(show_change)?;
         output::line(format_args!("\n{}", summary(&upgrade).join("\n")))
     }
+}
+
+fn show_change(change: &UpgradeChange) -> Result<(), Failure> {
+    let mut table = output::table(&["stream", "size"]);
+    for stream in change.streams.iter().take(SHOWN_STREAMS_MAX) {
+        table.add_row([format!("{}/{}", stream.namespace, stream.name), show_size(stream.bytes)]);
+    }
+    let total = format!("total of {}", show_quantity(change.stream_count.into(), "stream"));
+    table.add_row([total, show_size(change.bytes)]);
+    output::line(format_args!("\n{}\n\n{table}", change.description))
+}
+
+fn change_json(change: &UpgradeChange) -> Value {
+    let streams = change
+        .streams
+        .iter()
+        .map(|stream| json!({ "namespace": stream.namespace, "name": stream.name, "bytes": stream.bytes }));
+    json!({
+        "description": change.description,
+        "stream_count": change.stream_count,
+        "bytes": change.bytes,
+        "streams": Vec::from_iter(streams),
+    })
 }
 
 fn upgrade_json(upgrade: &Upgrade) -> Value {
@@ -67,6 +98,7 @@ fn upgrade_json(upgrade: &Upgrade) -> Value {
         "newest_version": upgrade.newest_version,
         "held": upgrade.held,
         "activates_us": upgrade.activates_us,
+        "changes": Vec::from_iter(upgrade.changes.iter().map(change_json)),
         "nodes": nodes.collect::<Vec<_>>(),
     })
 }

@@ -54,15 +54,6 @@ pub(super) fn warnings(region: &Region, previous: &Configs, current: &Configs) -
         let (Some(old), Some(new)) = (previous.get(&node.name), current.get(&node.name)) else {
             continue;
         };
-        let [old_replicas, new_replicas] = [old, new].map(|config| config.get("cluster", "default_replicas"));
-        if let Some(replicas) = new_replicas
-            && old_replicas != new_replicas
-        {
-            warnings.insert(format!(
-                "if {name} is already running, run `mainstem cluster set default-replicas={replicas}` there; existing \
-                 streams keep their replica count"
-            ));
-        }
         if old.get("node", "data_dir") != new.get("node", "data_dir") {
             warnings.insert(format!(
                 "node.data_dir has changed in {name}; move each node's data before it starts again"

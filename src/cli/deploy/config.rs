@@ -174,7 +174,6 @@ impl Config {
         if node.bootstraps {
             config.set("cluster", "bootstrap", true);
             config.set("cluster", "admin_key_file", file(ADMIN_KEY_FILE));
-            config.set("cluster", "default_replicas", region.nodes.len().min(3) as i64);
         }
 
         config.set("listen", "client", address.bound(Listener::Client));

@@ -51,7 +51,7 @@ pub(super) struct CreateArgs {
     /// Revisions to keep per key, 1 to 64
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     history: u32,
-    /// Number of replicas [default: the cluster's `default-replicas`, initially 1]
+    /// Number of replicas [default: 3, or one per node in a smaller cluster]
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
     /// Number of shards; cannot be changed later
@@ -148,7 +148,6 @@ impl CreateArgs {
                 if let Some(warning) = duplicate {
                     output::warning(warning);
                 }
-                crate::stream::warnings::about_replicas(client, &name).await;
                 return output::line(format!("bucket {bucket} is ready"));
             }
             Err(error) if error.reason == "STREAM_DIFFERS" => error,

@@ -41,18 +41,6 @@ impl Metadata {
 }
 
 impl Edit {
-    pub(super) fn changes_limits(&self) -> bool {
-        let others = [
-            "max_per_subject",
-            "compact_after_us",
-            "compact_by_key",
-            "tombstone_ttl_us",
-        ];
-        self.paths
-            .iter()
-            .any(|path| path.starts_with("limits.") || others.contains(&path.as_str()))
-    }
-
     /// If the edit newly denies purges or deletes, returns the current stream and a description for the prompt.
     pub(super) async fn new_denial(&self, client: &Client) -> Result<Option<(Stream, String)>, ClientError> {
         if self.yes || !(self.spec.deny_purge || self.spec.deny_delete) {

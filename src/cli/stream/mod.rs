@@ -187,10 +187,6 @@ impl StreamArgs {
                 if !existed && let Some(warning) = duplicate {
                     output::warning(warning);
                 }
-                if !existed {
-                    warnings::about_replicas(&client, &spec.name).await;
-                }
-                warnings::about_limits(&spec);
                 warnings::about_sources(&client, &spec.sources).await;
                 if format == Format::Json {
                     return output::json(&serde_json::json!({ "existed": existed, "stream": stream_json(&stream) }));
@@ -302,11 +298,6 @@ impl StreamArgs {
                 let stream = edit.apply(&client).await.map_err(flag_names::failure)?;
                 if !is_interactive && let Some((_, denial)) = denial {
                     output::status(format!("{denial}; this cannot be undone"));
-                }
-                if edit.changes_limits()
-                    && let Some(spec) = &stream.spec
-                {
-                    warnings::about_limits(spec);
                 }
                 warnings::about_sources(&client, &edit.spec.sources).await;
                 match edit.format {

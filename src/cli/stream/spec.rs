@@ -174,7 +174,7 @@ pub(super) struct CreateArgs {
     /// Number of shards; messages are ordered within a shard. Only a stream with --explicit-shards can gain more
     #[arg(long, alias = "partitions", value_name = "N", default_value_t = 1, value_parser = units::shards())]
     shards: u32,
-    /// Replicas per shard, 1 to 7 [default: the cluster's `default-replicas`, initially 1]
+    /// Replicas per shard, 1 to 7 [default: 3, or one per node in a smaller cluster]
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
     /// How a message's shard is chosen: by `subject`, by `key`, or by subject tokens, e.g. `tokens:1,3`. Cannot be

@@ -61,7 +61,6 @@ fn obstacle(stream: &Stream, spec: &StreamSpec) -> Option<&'static str> {
         (!stream.written_in.is_empty(), "another cluster writes it"),
         (BucketName::of_stream(&spec.name).is_some(), "it stores a bucket"),
         (spec.sealed, "it is sealed"),
-        (spec.compact_by_key, "the values of a key could be in different shards"),
         (spec.allow_rollup, "its rollups would not apply to the copies"),
         (spec.counters, "its counters would restart"),
         (spec.transform.is_some(), "its subject transform needs its subjects"),
@@ -72,6 +71,27 @@ fn obstacle(stream: &Stream, spec: &StreamSpec) -> Option<&'static str> {
         ),
     ];
     obstacles.into_iter().find(|(applies, _)| *applies).map(|(_, why)| why)
+}
+
+/// Returns the subject of a message whose key is not that of its subject. The subject selects the shard of a successor, so
+/// the values of such a key could be in different shards, and would not replace each other.
+async fn find_stray_key(client: &Client, spec: &StreamSpec) -> Result<Option<String>, Failure> {
+    let prefix = format!("{}.", key_prefix(spec));
+    let mut reader = client
+        .reader(&spec.name)
+        .from(Start::Beginning)
+        .stop_at_tail()
+        .open()
+        .await?;
+    while let Some(batch) = reader.next_batch().await? {
+        for (_, message) in &batch {
+            let implied = message.subject.strip_prefix(&prefix).map(str::as_bytes);
+            if message.key.is_some() && message.key != implied {
+                return Ok(Some(message.subject.to_owned()));
+            }
+        }
+    }
+    Ok(None)
 }
 
 impl SuccessorArgs {
@@ -85,6 +105,14 @@ impl SuccessorArgs {
             )));
         }
         if old_spec.shards == 1 && self.spec(&old, &old_spec).shards > 1 {
+            if old_spec.compact_by_key
+                && let Some(subject) = find_stray_key(client, &old_spec).await?
+            {
+                return Err(Failure::usage(format!(
+                    "stream {old_name} cannot have a successor: a message on {subject:?} has a key that is not in its \
+                     subject, so the values of a key could be in different shards"
+                )));
+            }
             let consumers = client.list_consumers(old_name).await?;
             let mut specs = consumers.into_iter().filter_map(|consumer| consumer.spec);
             if let Some(spec) = specs.find(|spec| spec.metadata.contains_key(CONFIG_KEY)) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::messages::explain_unmatched_filters;
 use crate::client::Client;
-use crate::client::proto::{DiscardPolicy, RetentionPolicy, StreamSource, StreamSpec};
+use crate::client::proto::StreamSource;
 use crate::{output, suggest};
 
 /// Time that a command spends on a lookup that it needs only for a warning.
@@ -24,45 +24,6 @@ pub(crate) async fn for_duplicate(client: &Client, name: &str) -> Option<String>
         "{owner} a stream {name}; the new stream is separate, and shares no messages, keys or locks. To use one stream, \
          remove the new one, and run `mainstem gateway add CLUSTER --share names` in both clusters"
     ))
-}
-
-/// Warns if the new stream `name` has one replica in a cluster that could hold three.
-pub(crate) async fn about_replicas(client: &Client, name: &str) {
-    let lookup = async {
-        let stream = client.get_stream(name).await.ok()?;
-        let is_single = stream.written_in.is_empty() && stream.spec?.replicas == 1;
-        Some(is_single && client.nodes(false).await.ok()?.len() >= 3)
-    };
-    if tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await == Ok(Some(true)) {
-        output::warning(format!(
-            "{name} has one replica, so the loss of one disk loses its messages. Run `mainstem stream edit {name} \
-             --replicas 3`; for new streams, run `mainstem cluster set default-replicas=3`"
-        ));
-    }
-}
-
-/// Warns about limits that delete messages, if the retention or discard policy would lead the user to expect that no
-/// message is lost.
-pub(super) fn about_limits(spec: &StreamSpec) {
-    let limits = spec.limits.unwrap_or_default();
-    let discards_new = limits.discard() == DiscardPolicy::New;
-    let is_queue = matches!(spec.retention(), RetentionPolicy::Interest | RetentionPolicy::WorkQueue);
-    if spec.max_per_subject > 0 && !spec.discard_new_per_subject && (discards_new || is_queue) {
-        output::warning(format!(
-            "when a subject has {} messages (--max-per-subject), a new message deletes the oldest one, even if no consumer \
-             has acknowledged it; `--discard new-per-subject` rejects the new message instead",
-            spec.max_per_subject
-        ));
-    }
-    if is_queue && !discards_new && (limits.max_messages.is_some() || limits.max_bytes.is_some()) {
-        output::warning(
-            "when the stream is full, its oldest messages are deleted, even if no consumer has acknowledged them; \
-             `--discard new` rejects new messages instead",
-        );
-    }
-    if is_queue && limits.max_age_us.is_some() {
-        output::warning("messages older than --max-age are deleted, even if no consumer has acknowledged them");
-    }
 }
 
 /// Warns about sources that will deliver nothing. They are allowed, because a source may be created later.

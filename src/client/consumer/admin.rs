@@ -31,8 +31,18 @@ impl Client {
         stream: &str,
         spec: v1::ConsumerSpec,
     ) -> Result<(v1::Consumer, bool), ClientError> {
+        self.declare_consumer(stream, spec, false).await
+    }
+
+    async fn declare_consumer(
+        &self,
+        stream: &str,
+        spec: v1::ConsumerSpec,
+        ensure: bool,
+    ) -> Result<(v1::Consumer, bool), ClientError> {
         let newer = requirement(CONSUMER, &spec, None);
         let request = message!(v1::CreateConsumerRequest {
+            ensure,
             spec: Some(message!(v1::ConsumerSpec {
                 namespace: self.namespace(),
                 stream: stream.to_owned(),
@@ -47,18 +57,14 @@ impl Client {
         Ok((required(response.consumer)?, response.existed))
     }
 
-    /// Like [`create_consumer`](Self::create_consumer), but keeps the edits of an existing consumer, including those of
-    /// its filters. Fails only if that consumer differs in a setting that cannot be edited.
+    /// Like [`create_consumer`](Self::create_consumer), but applies the settings that have changed since the last
+    /// call, and keeps an operator's other edits. Fails if that needs a setting that cannot be edited, or deletes messages.
     pub async fn ensure_consumer(
         &self,
         stream: &str,
         spec: v1::ConsumerSpec,
     ) -> Result<(v1::Consumer, bool), ClientError> {
-        let name = spec.name.clone();
-        match self.create_consumer(stream, spec).await {
-            Err(error) if error.differs_only_by_edits() => Ok((self.get_consumer(stream, &name).await?, true)),
-            result => result,
-        }
+        self.declare_consumer(stream, spec, true).await
     }
 
     /// Returns a consumer and its progress in each shard.

@@ -14,8 +14,8 @@ impl Client {
         created.map(drop).map_err(|error| about_bucket(name, error))
     }
 
-    /// Like [`create_bucket`](Self::create_bucket), but keeps the edits of an existing bucket. Fails only if that bucket
-    /// differs in a setting that cannot be edited.
+    /// Like [`create_bucket`](Self::create_bucket), but treats an existing bucket as
+    /// [`ensure_stream`](Self::ensure_stream) treats a stream.
     pub async fn ensure_bucket(&self, name: &str, settings: BucketSettings) -> Result<(), ClientError> {
         BucketName::parse(name).map_err(invalid("BAD_SPEC"))?;
         let ensured = self.ensure_stream(settings.stream_spec(name)).await;

@@ -229,7 +229,8 @@ reasons! {
         in the expectation matches more than 1,000 subjects. Use a narrower filter, or expect the shard's last \
         sequence instead.";
     SUBJECT_FULL: ResourceExhausted, CannotWork | DidNotHappen, "The subject already has `max_per_subject` messages, \
-        and the stream has `discard_new_per_subject`. The retry class is `did_not_happen` if the rest of the batch \
+        and the stream has `discard_new_per_subject`. Or the subject names a schedule, which the message would \
+        cancel. The retry class is `did_not_happen` if the rest of the batch \
         can be resent without this message.";
     SUBJECT_NOT_IN_STREAM: InvalidArgument, CannotWork, "The stream does not accept this subject.";
     TIER_UNAVAILABLE: Unavailable, DidNotHappen, "The store for [offloaded messages](../operate/tiering.md#the-store-fails) cannot be used now. Retry later.";

@@ -158,10 +158,11 @@ pub enum PublishRejection {
     /// The stream is sealed, which makes it permanently read-only.
     #[error("the stream is sealed and does not accept new messages")]
     Sealed,
-    /// A subject has reached the per-subject message limit, and the stream rejects new messages at that limit.
+    /// A subject has reached the per-subject message limit, and the stream rejects new messages at that limit. A
+    /// subject that names a schedule also takes no further message. No stream has both rules.
     #[error(
         "message {position}: its subject has reached the stream's limit of messages per subject, and the stream \
-         discards new messages"
+         discards new messages; or the subject names a schedule, which the message would cancel"
     )]
     SubjectFull {
         position: u32,

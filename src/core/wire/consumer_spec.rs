@@ -166,6 +166,13 @@ fn fields(spec: &ConsumerSpec) -> Vec<(&'static str, String)> {
     options::texts(CONSUMER, spec)
 }
 
+/// Returns whether a request differs from a consumer in a setting that cannot be edited.
+pub fn differs_immutably(current: &ConsumerSpec, requested: &ConsumerSpec) -> bool {
+    !differing(current, &as_declared(CONSUMER, requested, current), is_fixed)
+        .0
+        .is_empty()
+}
+
 /// Compares two normalised specs. Returns the names of the differing settings, and a description with both values.
 ///
 /// Released command-line clients parse the description, so its format must not change.

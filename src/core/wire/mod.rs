@@ -8,6 +8,7 @@ pub mod connector;
 pub mod consumer_history;
 pub mod consumer_spec;
 pub mod counterpart;
+pub mod declaration;
 pub mod fencing;
 pub mod jetstream;
 pub mod kafka;

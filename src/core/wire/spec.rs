@@ -5,6 +5,8 @@ mod constraints;
 mod details;
 mod growth;
 mod ids;
+mod queues;
+mod replicas;
 
 use std::collections::BTreeMap;
 
@@ -37,6 +39,8 @@ pub use details::{create_details, update_details};
 pub use growth::{adds_shards, with_shards};
 pub use ids::{as_declared, for_level, ids_max};
 pub use mainstem_protocol::wire::newer_settings;
+pub use queues::{converted_queue, reject_at_subject_limit, with_queue_default};
+pub use replicas::{REPLICAS_DEFAULT, has_former_default, target_of_copy, target_of_edit, target_of_request};
 
 /// The mask of an update that replaces all settings. Options that are added later are not listed, so that such an
 /// update keeps them.
@@ -463,6 +467,7 @@ fn apply_mask_with(
     }
     let is_named = |name: &str| paths.iter().any(|path| path.as_ref() == name);
     let mut spec = current.clone();
+    let wanted = &queues::with_current_discard(wanted, current);
     let wanted_limits = wanted.limits.unwrap_or_default();
     // Older clients do not know `discard_new_per_subject`. Changing the discard policy therefore clears that field,
     // unless the update names it too.
@@ -496,6 +501,14 @@ fn apply_mask_with(
     }
     // The paths `limits`, `placement` and `sources` replace whole messages, with fields that the client may not know.
     options::inherit(table, &mut spec, current, |option| is_named(option.path));
+    // NATS clients always name this field.
+    if !is_named("discard_new_per_subject") {
+        if is_named("limits.discard") {
+            reject_at_subject_limit(&mut spec);
+        } else {
+            queues::follow_subject_limit(&mut spec, current);
+        }
+    }
     if !is_named("sources") {
         // Replacing the metadata must not change how the sources are copied.
         super::jetstream::inherit(&mut spec, current);

@@ -44,7 +44,10 @@ pub async fn run(
     let groups = source.groups(&topic).await?;
     let request = describe(source, &topic, &groups, options).await?;
     let restore_key = request.restore_key.clone();
-    let converted = client.convert_kafka_topic(request.clone()).await?;
+    let mut converted = client.convert_kafka_topic(request.clone()).await?;
+    if let (Some(spec), Some(1)) = (&mut converted.spec, options.replicas) {
+        spec.fix_replicas(1);
+    }
     let mut problems = converted.problems;
     let collides = |other: &&String| *other != name && other.replace('.', "_") == name.replace('.', "_");
     let collisions = options.streams.iter().filter(collides);

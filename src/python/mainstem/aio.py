@@ -347,9 +347,9 @@ class Client(Live):
         return StreamInfo.of(created.stream)
 
     async def ensure_stream(self, name: str, **settings: Unpack[NewStreamSettings]) -> StreamInfo:
-        """Like `create_stream`, but keeps the edits of an existing stream.
+        """Like `create_stream`, but applies the settings that have changed since the last call, and keeps other edits.
 
-        Fails only if that stream does not have the subjects, or differs in a setting that cannot be edited.
+        Fails if that needs a setting that cannot be edited, or deletes messages, or if an operator has removed the subjects.
         """
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
@@ -453,12 +453,9 @@ class Client(Live):
         return self.bucket(name)
 
     async def ensure_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
-        """Like `create_bucket`, but keeps the edits of an existing bucket.
-
-        Fails only if that bucket differs in a setting that cannot be edited, such as `shards`.
-        """
+        """Like `create_bucket`, but treats an existing bucket as `ensure_stream` treats a stream."""
         try:
-            return await self.create_bucket(name, **settings)
+            await self.create_bucket(name, **settings)
         except MainstemError as error:
             if error.reason != "STREAM_DIFFERS":
                 raise
@@ -525,24 +522,23 @@ class Client(Live):
 
     async def create_consumer(self, stream: str, name: str, **settings: Unpack[NewConsumerSettings]) -> ConsumerInfo:
         """Creates a consumer. Succeeds if an identical consumer exists."""
+        return await self._declare_consumer(stream, name, settings, ensure=False)
+
+    async def ensure_consumer(self, stream: str, name: str, **settings: Unpack[NewConsumerSettings]) -> ConsumerInfo:
+        """Like `create_consumer`, but applies the settings that have changed since the last call, and keeps other edits.
+
+        Fails if that deletes messages, or needs a setting that cannot be edited: the start, ack policy or sharing.
+        """
+        return await self._declare_consumer(stream, name, settings, ensure=True)
+
+    async def _declare_consumer(
+        self, stream: str, name: str, settings: NewConsumerSettings, *, ensure: bool
+    ) -> ConsumerInfo:
         spec, _ = consumer_spec(self._namespace, stream, name, settings)
-        request = wire.CreateConsumerRequest(spec=spec)
+        request = wire.CreateConsumerRequest(spec=spec, ensure=ensure)
         newer = "strict_order" if spec.strict_order else ""
         response = await self._connection.call(rpc.CREATE_CONSUMER, request, newer=newer, version=5)
         return ConsumerInfo.of(response.consumer)
-
-    async def ensure_consumer(self, stream: str, name: str, **settings: Unpack[NewConsumerSettings]) -> ConsumerInfo:
-        """Like `create_consumer`, but keeps the edits of an existing consumer, including those of its filters.
-
-        Fails only if that consumer differs in a setting that cannot be edited: its start, ack policy or sharing.
-        """
-        try:
-            return await self.create_consumer(stream, name, **settings)
-        except MainstemError as error:
-            # An older server does not list the fields that differ.
-            if error.reason != "CONSUMER_DIFFERS" or "fields" not in error.metadata or error.metadata.get("immutable"):
-                raise
-        return await self.consumer_info(stream, name)
 
     async def update_consumer(self, stream: str, name: str, **settings: Unpack[ConsumerSettings]) -> ConsumerInfo:
         """Changes the given settings of a consumer."""

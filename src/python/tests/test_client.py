@@ -563,7 +563,7 @@ def test_ensure_stream_keeps_the_edits_of_an_operator(client, stream):
     client.ensure_stream(stream, subjects=f"{stream}.a", max_age=60)
     client.update_stream(stream, subjects=f"{stream}.*", max_age=600)
     assert client.ensure_stream(stream, subjects=f"{stream}.a", max_age=60).proto.spec.limits.max_age_us == 600e6
-    for settings in ({"subjects": f"{stream}.a.b"}, {"subjects": f"{stream}.a", "shards": 2}):
+    for settings in ({}, {"subjects": f"{stream}.a", "shards": 2}):
         with pytest.raises(mainstem.MainstemError) as refusal:
             client.ensure_stream(stream, **settings)
         assert refusal.value.reason == "STREAM_DIFFERS"

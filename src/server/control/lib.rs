@@ -38,6 +38,7 @@ mod reconcile;
 pub mod recovery;
 pub mod region;
 mod remotes;
+mod replicas;
 pub mod reports;
 mod rescue;
 mod start;

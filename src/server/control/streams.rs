@@ -12,7 +12,6 @@ use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
 use crate::base::abbreviate_list;
 use crate::base::boxed;
-use crate::machine::placement::Settings;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{Revision, Sequence, ShardId, StreamId};
 use crate::wire::options;
@@ -143,23 +142,30 @@ impl StreamAdmin {
         requested: v1::StreamSpec,
         origin: Origin,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
-        let spec = spec::normalise(&requested).and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
-        let mut spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
+        let view = &self.local.view;
+        let validate = |spec: &v1::StreamSpec| {
+            let spec = spec::normalise(spec).and_then(|spec| spec::for_level(spec, view.feature_level()));
+            spec.map_err(|e| AdminError::Invalid(e.to_string()))
+        };
+        let namespace = spec::namespace(&requested.namespace).map_err(|e| AdminError::Invalid(e.to_string()))?;
+        let name = requested.name.clone();
+        if requested.replicas == 0 || requested.is_queue() {
+            // The defaults depend on the cluster's settings, and on whether the stream exists.
+            self.catalog.barrier().await?;
+        }
+        let current = view.stream(&namespace, &name);
+        let current = current.as_ref().map(|stream| &stream.spec);
+        let mut spec = spec::with_queue_default(&requested, current, view.feature_level());
+        self.choose_replicas(&mut spec);
+        let spec = validate(&spec)?;
         self.check_feature_level(&spec)?;
         if spec.sealed {
             let why = "sealed: a stream cannot be created sealed; create it, publish its messages, then seal it with \
                 an update";
             return Err(AdminError::Invalid(why.into()));
         }
-        let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
-        if requested.replicas == 0 {
-            // A stale copy of the catalog could have a lower default.
-            self.catalog.barrier().await?;
-            spec.replicas = match self.local.view.stream(&namespace, &name) {
-                Some(existing) => existing.spec.replicas,
-                None => Settings::of(&self.local.view.cluster().unwrap_or_default()).default_replicas,
-            };
-        }
+        let is_remembered = Feature::Declarations.is_active(view.feature_level());
+        let declaration = is_remembered.then(|| pb::Declaration::of_stream(&requested, &spec));
         let outcome = self
             .catalog
             .propose_as(
@@ -167,6 +173,7 @@ impl StreamAdmin {
                 pb::meta_command::Op::CreateStream(pb::CreateStream {
                     stream_id: uuid::Uuid::now_v7().simple().to_string(),
                     spec: Some(spec.clone()),
+                    declaration,
                     ..pb::CreateStream::default()
                 }),
             )
@@ -441,12 +448,15 @@ impl StreamAdmin {
             let (name, cluster) = (requested.name.clone(), copy.cluster.clone());
             return Err(AdminError::IsMirror { name, cluster });
         }
-        let spec = spec::apply_mask(&current.spec, requested, paths);
+        let spec = spec::apply_mask(&current.spec, requested, paths).map(|mut spec| {
+            if requested.replicas == 0 {
+                spec.replicas = current.spec.replicas;
+            }
+            self.set_replica_target(&mut spec, spec::target_of_edit(&current.spec, requested, paths));
+            spec
+        });
         let spec = spec.and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
         let mut spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
-        if requested.replicas == 0 {
-            spec.replicas = current.spec.replicas;
-        }
         if spec.subjects != current.spec.subjects && Feature::KeptKeyPrefix.is_active(self.local.view.feature_level()) {
             spec.key_prefix = mainstem_protocol::wire::topics::key_prefix_after(&current.spec, &spec);
         }

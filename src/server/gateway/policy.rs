@@ -234,26 +234,19 @@ impl Policies {
             return Ok(());
         }
         let policy = catalog.region_policy(cluster).and_then(|record| record.policy.as_ref());
-        let nodes = view.nodes();
-        let nodes = nodes
-            .iter()
-            .filter(|node| node.state() != pb::NodeState::Removed)
-            .count();
-        let wanted = spec::normalise(&v1::StreamSpec {
-            replicas: match policy.map_or(0, |policy| policy.replicas) {
-                0 => theirs.replicas.min(u32::try_from(nodes).unwrap_or(u32::MAX).max(1)),
-                replicas => replicas,
-            },
+        let mut wanted = v1::StreamSpec {
             placement: None,
             sources: localize_sources(&theirs, (cluster, &self.local.cluster_name)),
             ..theirs
-        })?;
+        };
+        let streams = self.local.control.streams();
+        streams.choose_mirror_replicas(&mut wanted, policy.map_or(0, |policy| policy.replicas));
+        let wanted = spec::normalise(&wanted)?;
         let copy = pb::StreamCopy {
             role: pb::CopyRole::Mirror.into(),
             cluster: cluster.to_owned(),
             ..pb::StreamCopy::default()
         };
-        let streams = self.local.control.streams();
         streams
             .create_mirror(wanted, origin.stream_id, copy, Origin::default())
             .await?;

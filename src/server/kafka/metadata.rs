@@ -12,7 +12,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::error::{Code, Result};
-use crate::replication::{factor_of, list_two_replicas};
+use crate::replication::{factor_of, list_replicas};
 use crate::request::{Request, distinct, each, text, topic_id};
 use crate::service::StreamView;
 use crate::wire::kafka::topic_name;
@@ -168,8 +168,11 @@ impl Request<'_> {
 
     pub fn describe_topic(&self, stream: &StreamView, brokers: &Brokers) -> MetadataResponseTopic {
         let mut partitions = self.describe_partitions(stream, brokers);
-        if factor_of(&stream.spec) < stream.spec.replicas {
-            partitions.iter_mut().for_each(list_two_replicas);
+        let factor = factor_of(&stream.spec);
+        if factor < stream.spec.replicas {
+            partitions
+                .iter_mut()
+                .for_each(|partition| list_replicas(partition, factor));
         }
         MetadataResponseTopic::default()
             .with_name(Some(text(topic_name(&stream.spec))))

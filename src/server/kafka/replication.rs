@@ -19,6 +19,7 @@ use crate::model::limits::REPLICAS_MAX;
 use crate::request::{Request, distinct, each};
 use crate::service::Service;
 use crate::topic_config::TopicConfig;
+use crate::wire::spec::REPLICAS_DEFAULT;
 use crate::wire::v1::StreamSpec;
 
 /// The key in `kafka_config` that marks a stream whose factor differs from its replicas.
@@ -26,18 +27,20 @@ const FACTOR: &str = "replication.factor";
 
 /// Returns the replication factor that Kafka clients see.
 pub fn factor_of(spec: &StreamSpec) -> u32 {
-    if spec.replicas == 3 && spec.kafka_config.contains_key(FACTOR) {
-        2
-    } else {
-        spec.replicas
+    // An operator's own number of replicas ends the declared factor.
+    let applies = spec.replicas == 3 || spec.target_replicas != 0;
+    let declared = spec.kafka_config.get(FACTOR).and_then(|factor| factor.parse().ok());
+    match declared {
+        Some(factor @ 1..=2) if applies => spec.replicas.min(factor),
+        Some(_) | None => spec.replicas,
     }
 }
 
-/// Reduces the replicas of a partition to its leader and one other. An offline one is preferred, so that monitors see it.
-pub fn list_two_replicas(partition: &mut MetadataResponsePartition) {
+/// Reduces the replicas of a partition to `factor`, starting with its leader. An offline one is next, so that monitors see it.
+pub fn list_replicas(partition: &mut MetadataResponsePartition, factor: u32) {
     let mut listed = partition.replica_nodes.clone();
     listed.sort_by_key(|node| (*node != partition.leader_id, !partition.offline_replicas.contains(node)));
-    listed.truncate(2);
+    listed.truncate(factor as usize);
     partition.replica_nodes.retain(|node| listed.contains(node));
     partition.isr_nodes.retain(|node| listed.contains(node));
     partition.offline_replicas.retain(|node| listed.contains(node));
@@ -65,7 +68,8 @@ fn requested_factor(topic: &ReassignableTopic, partitions: usize) -> Result<usiz
     }
 }
 
-/// Sets the replicas of a stream from a replication factor.
+/// Sets the replicas of a stream from a replication factor. A factor of 1 is the default of many tools, and a majority of
+/// two replicas survives no failure, so both get the cluster's default.
 pub fn set_factor(service: &Service, spec: &mut StreamSpec, factor: i64) -> Result<()> {
     let nodes = service.nodes().len() as u32;
     let max = REPLICAS_MAX.min(nodes);
@@ -74,11 +78,15 @@ pub fn set_factor(service: &Service, spec: &mut StreamSpec, factor: i64) -> Resu
         return Err(Error::new(Code::InvalidReplicationFactor, why));
     }
     spec.kafka_config.remove(FACTOR);
-    spec.replicas = factor as u32;
-    if factor == 2 && nodes > 2 && Feature::KafkaConfig.is_active(service.feature_level()) {
-        spec.kafka_config.insert(FACTOR.to_owned(), factor.to_string());
-        spec.replicas = 3;
+    let factor = factor as u32;
+    if factor < REPLICAS_DEFAULT && Feature::KafkaConfig.is_active(service.feature_level()) {
+        service.streams.set_default_replicas(spec);
+        if spec.replicas >= factor {
+            spec.kafka_config.insert(FACTOR.to_owned(), factor.to_string());
+            return Ok(());
+        }
     }
+    (spec.replicas, spec.target_replicas) = (factor, 0);
     Ok(())
 }
 

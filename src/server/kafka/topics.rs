@@ -12,7 +12,6 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsRequest,
     DeleteRecordsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
 };
-use mainstem_core::machine::placement::Settings;
 use uuid::Uuid;
 
 use crate::base::reason;
@@ -57,11 +56,11 @@ impl Request<'_> {
         CreateTopicsResponse::default().with_topics(topics.await)
     }
 
-    /// Clients and connectors rarely choose a replication factor, so the default must survive the loss of a node.
+    /// Returns the replication factor of a new topic that specifies none.
     pub fn default_replicas(&self) -> u32 {
-        Settings::of(&self.service.cluster_record())
-            .default_replicas
-            .max(self.service.nodes().len().min(3) as u32)
+        let mut spec = v1::StreamSpec::default();
+        self.service.streams.set_default_replicas(&mut spec);
+        spec.replicas
     }
 
     pub async fn create_topic(&self, topic: &CreatableTopic, validate_only: bool) -> Result<CreatableTopicResult> {
@@ -99,7 +98,7 @@ impl Request<'_> {
             }
         };
         let mut spec = topic_spec(self.namespace, wanted, shards);
-        spec.replicas = self.default_replicas();
+        self.service.streams.set_default_replicas(&mut spec);
         if topic.replication_factor != -1 {
             set_factor(self.service, &mut spec, topic.replication_factor.into())?;
         }

@@ -260,7 +260,6 @@ impl Service {
                 operations: operations.clone(),
                 admission: admission.clone(),
                 resolver: resolver.clone(),
-                topology: topology.clone(),
                 streams: streams.clone(),
                 directory: directory.clone(),
             }),
@@ -297,6 +296,7 @@ impl Service {
             upgrades: Arc::new(UpgradeHandler {
                 upgrades,
                 admission: admission.clone(),
+                streams: streams.clone(),
             }),
             overview: OverviewHandler::new(operations.clone(), admission.clone()),
             stream_metrics: Arc::new(StreamMetricsHandler::new(broker.clone())),

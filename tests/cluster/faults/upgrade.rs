@@ -491,3 +491,54 @@ async fn mirrored_durability_holds_between_releases() {
         "0\n1\n2\n3\n"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a released binary: make test-upgrade"]
+async fn upgrade_replicates_streams_and_stops_queues_from_dropping_jobs() {
+    let options = Options {
+        program: Some(released()),
+        ..Options::plain()
+    };
+    let mut cluster = Cluster::start(3, options).await;
+    if released_version(&cluster[0]).await < 6 {
+        return;
+    }
+    let queue = "stream create jobs --retention work-queue --max-messages 2";
+    let server = cluster[0].client_addr();
+    for line in ["stream create orders", "stream create scratch", queue] {
+        ok(&server, line);
+    }
+    for line in ["pub orders first --msg-id 1", "pub jobs a", "pub jobs b"] {
+        ok(&server, line);
+    }
+    for i in 0..3 {
+        restart_with(&mut cluster, i, None).await;
+        cluster.addresses().iter().for_each(|server| drop(ok(server, queue)));
+    }
+    let server = cluster[0].client_addr();
+    let preview = ok(&server, "cluster upgrade");
+    for text in ["default/orders", "total of 3 streams", "--one-replica", "--discard old"] {
+        assert!(preview.contains(text), "{preview}");
+    }
+    ok(&server, "cluster upgrade --finish --one-replica scratch");
+    cluster.wait().settled().await;
+    cluster.wait().healthy().await;
+    for line in [
+        queue,
+        "stream create orders --replicas 1",
+        "pub orders again --msg-id 1",
+    ] {
+        ok(&server, line);
+    }
+    assert!(cluster[0].cli_output("pub jobs c").contains("STREAM_FULL"));
+    let client = Client::new(ClientConfig::new([server])).unwrap();
+    assert_eq!(client.get_stream("scratch").await.unwrap().spec.unwrap().replicas, 1);
+    for lost in 0..3 {
+        cluster.kill(lost).await;
+        let survivor = cluster[(lost + 1) % 3].client_addr();
+        assert!(ok(&survivor, "sub orders --raw -q").lines().eq(["first"]));
+        assert!(ok(&survivor, "sub jobs --raw -q").lines().eq(["a", "b"]));
+        cluster[lost].restart().await;
+        cluster.wait().healthy().await;
+    }
+}

@@ -1,6 +1,7 @@
 //! Changes to the set of nodes: joining, maintenance, removal, and the operator commands and TLS keys that they need.
 
 pub(super) mod admin_key;
+mod growth;
 pub(super) mod joining;
 pub(super) mod maintenance;
 pub(super) mod operations;

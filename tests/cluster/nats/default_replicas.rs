@@ -33,7 +33,7 @@ async fn default_applies_only_to_new_streams_without_a_number() {
     node.cli_output("stream create later");
     assert_eq!(replicas("later").await, 1);
     for (line, error) in [
-        ("stream create cli --replicas 1", "STREAM_DIFFERS"),
+        ("stream create cli --replicas 3", "STREAM_DIFFERS"),
         ("cluster set default-replicas=0", "1-7"),
         ("cluster set default-replicas=8", "1-7"),
     ] {

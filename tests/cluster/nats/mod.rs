@@ -38,7 +38,7 @@ async fn connect(node: &Node) -> Client {
     options.connect(address(&node.ports_file()).unwrap()).await.unwrap()
 }
 
-async fn jetstream(node: &Node) -> jetstream::Context {
+pub async fn jetstream(node: &Node) -> jetstream::Context {
     jetstream::ContextBuilder::new()
         .timeout(TIMEOUT)
         .build(connect(node).await)
@@ -52,7 +52,7 @@ async fn start_cluster() -> Cluster {
     Cluster::start(3, with_listener(Options::plain())).await
 }
 
-fn config(name: &str, num_replicas: usize) -> stream::Config {
+pub fn config(name: &str, num_replicas: usize) -> stream::Config {
     stream::Config {
         name: name.into(),
         subjects: vec![format!("{name}.>")],

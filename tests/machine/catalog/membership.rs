@@ -223,7 +223,12 @@ fn catalog_keeps_its_quorum() {
 #[test]
 fn cluster_version_rises_only_when_all_nodes_support_it() {
     let mut catalog = Catalog::new(2);
-    let set = |version| Op::SetClusterVersion(pb::SetClusterVersion { version });
+    let set = |version| {
+        Op::SetClusterVersion(pb::SetClusterVersion {
+            version,
+            ..Default::default()
+        })
+    };
     let rejection = catalog.apply_rejected(set(2));
     assert!(rejection.to_string().contains("node-1, node-2"), "{rejection}");
     for id in [1, 2] {

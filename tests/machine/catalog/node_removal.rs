@@ -252,7 +252,10 @@ fn removal_checks_membership_after_pending_change() {
         NodeState::Removed,
         "cluster version 1 allows the removal"
     );
-    catalog.apply_ok(Op::SetClusterVersion(pb::SetClusterVersion { version: 2 }));
+    catalog.apply_ok(Op::SetClusterVersion(pb::SetClusterVersion {
+        version: 2,
+        ..Default::default()
+    }));
     assert!(matches!(
         catalog.apply_rejected(forced(other)),
         MetaRejection::WouldBreakQuorum { live: 1, needed: 2, .. }

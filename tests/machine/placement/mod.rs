@@ -7,6 +7,7 @@ mod faults;
 mod leaders;
 mod maintenance;
 mod pools;
+mod replicas;
 mod reports;
 mod world;
 

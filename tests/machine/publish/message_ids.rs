@@ -152,3 +152,40 @@ fn window_matches_model_across_levels_restarts_and_purges() {
         }
     }
 }
+
+#[test]
+fn id_of_another_subject_discards_no_message() {
+    let id = |subject| record(subject, Some("1001".into()));
+    let mut replica = replica(7);
+    assert_eq!(publish(&mut replica, 1, &[id("eu"), id("us"), id("eu")]), [2]);
+    replica.restart();
+    assert_eq!(publish(&mut replica, 2, &[id("us"), id("asia")]), [0]);
+}
+
+#[test]
+fn id_from_level_6_keeps_its_scope_until_it_expires() {
+    let id = |subject| record(subject, Some("1001".into()));
+    let mut replica = replica(6);
+    assert_eq!(publish(&mut replica, 1, &[id("eu"), id("us")]), [1]);
+    replica.level = 7;
+    for _ in 0..2 {
+        assert_eq!(publish(&mut replica, 2, &[id("eu"), id("us")]), [0, 1]);
+        replica.restart();
+    }
+    assert_eq!(publish(&mut replica, 2 + WINDOW, &[id("eu"), id("us")]), NONE);
+}
+
+#[test]
+fn id_of_a_nats_client_is_unique_in_the_shard() {
+    let id = |subject, id: &str| record(subject, Some(id.into()));
+    let mut replica = replica(7);
+    assert_eq!(publish(&mut replica, 1, &[id("eu", "native")]), NONE);
+    let item = pb::PublishItem {
+        batch: encode(&[id("eu", "nats"), id("us", "nats"), id("eu", "native")], Codec::None),
+        is_jetstream: true,
+        ..pb::PublishItem::default()
+    };
+    replica.publish_items(2, vec![item]);
+    assert_eq!(replica.shard().messages(), 2);
+    assert_eq!(publish(&mut replica, 3, &[id("us", "nats")]), NONE);
+}

@@ -64,7 +64,10 @@ impl Cluster {
             cluster_version_max: 2,
             ..pb::JoinNode::default()
         }));
-        cluster.propose(Op::SetClusterVersion(pb::SetClusterVersion { version: 2 }));
+        cluster.propose(Op::SetClusterVersion(pb::SetClusterVersion {
+            version: 2,
+            ..Default::default()
+        }));
         let spec = StreamSpec {
             name: "orders".into(),
             shards: SHARDS as u32,

@@ -12,6 +12,7 @@ use crate::support::SHARD;
 use crate::support::copies::mirrored;
 use crate::support::replica::Replica;
 
+mod lasting;
 mod model;
 
 const AT: Timing = Timing {

@@ -48,7 +48,10 @@ impl Catalog {
                 ..node(id)
             }));
         }
-        self.apply_ok(Op::SetClusterVersion(pb::SetClusterVersion { version }));
+        self.apply_ok(Op::SetClusterVersion(pb::SetClusterVersion {
+            version,
+            ..Default::default()
+        }));
     }
 
     /// Returns an independent catalog with the same records.

@@ -1,5 +1,6 @@
 //! Copies of a shard in several clusters.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use mainstem::machine::port::{ShardSink, ShardView as _};
@@ -9,9 +10,28 @@ use mainstem::model::{Revision, Sequence, StoredBatch, Term, TimeUs};
 use mainstem::raft::{DeletionLog, Positions};
 use mainstem_core::wire::internal::v1 as pb;
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use super::{Deferred, GROUP, Record, SHARD, Store, encode};
-use mainstem::model::batch::Codec;
+use mainstem::model::batch::{BatchView, Codec};
+
+thread_local! {
+    /// The subject and the ID of each published message, by its fingerprint.
+    static PUBLISHED_IDS: RefCell<BTreeMap<Vec<u8>, (String, String)>> = RefCell::default();
+}
+
+/// Computes the fingerprints of a batch's IDs. They are part of the storage format.
+fn remember_ids(item: &pb::PublishItem) {
+    let Ok(view) = BatchView::trusted(item.batch.clone()) else {
+        return;
+    };
+    for record in view.records().flatten() {
+        if let Some(id) = record.message_id {
+            let fingerprint = [&[0x10], &Sha256::digest(format!("{} {id}", record.subject))[..15]].concat();
+            PUBLISHED_IDS.with_borrow_mut(|known| known.insert(fingerprint, (record.subject.into(), id.into())));
+        }
+    }
+}
 
 pub struct Copy {
     pub machine: ShardMachine,
@@ -63,6 +83,7 @@ impl Copy {
     }
 
     pub fn publish(&mut self, time: u64, items: Vec<pb::PublishItem>) -> Vec<ItemOutcome> {
+        items.iter().for_each(remember_ids);
         let publish = pb::Publish {
             time_us: time,
             items,
@@ -114,22 +135,26 @@ impl Copy {
         }
     }
 
-    /// Returns the sequence of each stored message id. The ids must be short enough to be stored verbatim.
+    /// Returns the sequence of each stored message ID.
     pub fn ids(&self) -> BTreeMap<String, u64> {
+        self.ids_where(|_| true)
+    }
+
+    /// Like [`ids`](Self::ids), for the subjects that `is_selected` accepts.
+    pub fn ids_where(&self, is_selected: impl Fn(&str) -> bool) -> BTreeMap<String, u64> {
         let state = self.store.0.borrow();
         let blocks = state.ids.values().map(|block| pb::IdBlock::decode(&block[..]).unwrap());
         let mut ids = BTreeMap::new();
         for block in blocks {
-            let texts = block
-                .fingerprints
-                .chunks(16)
-                .map(|id| id[1..=usize::from(id[0])].to_vec());
             let mut end = 0;
             let sequences = block.runs.chunks(2).flat_map(|run| {
                 end += run[0] + run[1];
                 end - run[1]..end
             });
-            ids.extend(texts.map(|text| String::from_utf8(text).unwrap()).zip(sequences));
+            for (fingerprint, sequence) in block.fingerprints.chunks(16).zip(sequences) {
+                let (subject, id) = PUBLISHED_IDS.with_borrow(|known| known[fingerprint].clone());
+                ids.extend(is_selected(&subject).then_some((id, sequence)));
+            }
         }
         ids
     }

@@ -21,6 +21,7 @@ pub struct Message {
 
 #[derive(Debug, Clone)]
 pub struct Remembered {
+    pub subject: String,
     pub id: String,
     pub sequence: u64,
     pub time: u64,
@@ -252,7 +253,9 @@ impl Naive {
         for (position, record) in item.records.iter().enumerate() {
             let sequence = self.tail + stored.len() as u64;
             if let Some(id) = record.id.as_ref().filter(|_| self.config.duplicate_window_us > 0) {
-                if let Some(known) = self.ids.iter().chain(&fresh).find(|known| known.id == *id) {
+                let is_same =
+                    |known: &&Remembered| known.id == *id && (self.level < 7 || known.subject == record.subject);
+                if let Some(known) = self.ids.iter().chain(&fresh).find(is_same) {
                     duplicates.push(Duplicate {
                         position: position as u32,
                         original: (known.sequence >= self.call_floor()).then_some(Sequence::new(known.sequence)),
@@ -260,6 +263,7 @@ impl Naive {
                     continue;
                 }
                 fresh.push(Remembered {
+                    subject: record.subject.clone(),
                     id: id.clone(),
                     sequence,
                     time: self.clock,

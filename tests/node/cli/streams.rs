@@ -5,22 +5,19 @@ use crate::cli::arguments::{assert_contains, words};
 use crate::harness::{Node, Options};
 
 #[tokio::test]
-async fn limits_that_delete_unacknowledged_messages_get_a_warning() {
+async fn queue_rejects_at_its_limit_per_subject_unless_it_discards_old_messages() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
-    let warning = cli.stderr("stream create a --retention work-queue --max-per-subject 2 --discard new");
-    assert_contains(&warning, "`--discard new-per-subject` rejects");
-    assert_contains(
-        &cli.stdout("stream info a"),
-        "a full subject deletes its oldest message",
-    );
-    assert_eq!(cli.stderr("stream edit a --discard new-per-subject"), "");
-
-    assert!(!cli.stderr("stream create b --retention interest").contains("warning"));
-    assert_contains(&cli.stderr("stream edit b --max-messages 2"), "`--discard new` rejects");
-    assert_eq!(cli.stderr("stream edit b --discard new"), "");
-    assert_contains(&cli.stderr("stream edit b --max-age 1h"), "older than --max-age");
-    assert!(!cli.stderr("stream create c --max-messages 2").contains("warning"));
+    let create = "stream create a --retention work-queue --max-per-subject 1 --discard new";
+    for line in [create, create, "pub a first"] {
+        cli.stdout(line);
+    }
+    assert_contains(&cli.error(4, "pub a second"), "SUBJECT_FULL");
+    cli.stdout("stream edit a --discard old --yes");
+    cli.stdout("pub a second");
+    cli.stdout("stream edit a --discard new");
+    assert_contains(&cli.error(4, "pub a third"), "SUBJECT_FULL");
+    assert_eq!(cli.stdout("sub a --raw").trim(), "second");
 }
 
 #[tokio::test]

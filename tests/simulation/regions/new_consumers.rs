@@ -48,8 +48,14 @@ async fn send(api: &Api, writer: Region, name: &str, resets: bool) -> Result<(),
         start: (!resets).then(|| start.clone()),
         ..v1::ConsumerSpec::default()
     };
-    api.create_consumer(writer, v1::CreateConsumerRequest { spec: Some(spec) })
-        .await?;
+    api.create_consumer(
+        writer,
+        v1::CreateConsumerRequest {
+            spec: Some(spec),
+            ensure: false,
+        },
+    )
+    .await?;
     if resets {
         api.pause(400).await;
         let request = v1::ResetConsumerRequest {

@@ -187,7 +187,10 @@ pub async fn create_consumer(api: &Api, region: Region, stream: &str) -> Result<
         ack_wait_us: Some(2_000_000),
         ..v1::ConsumerSpec::default()
     };
-    let request = v1::CreateConsumerRequest { spec: Some(spec) };
+    let request = v1::CreateConsumerRequest {
+        spec: Some(spec),
+        ensure: false,
+    };
     api.create_consumer(region, request).await.map(drop)
 }
 

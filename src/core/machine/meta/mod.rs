@@ -8,6 +8,7 @@ mod audit;
 mod backups;
 mod cluster;
 mod commit;
+mod conversions;
 mod copies;
 mod dedicated;
 mod directory;
@@ -28,6 +29,7 @@ mod recovery;
 mod region;
 mod region_failover;
 mod remotes;
+mod replicas;
 mod requests;
 mod rescue;
 mod reuse;
@@ -63,6 +65,7 @@ pub use audit::{
 pub use backups::is_backup_overdue;
 use cluster::ClusterState;
 use commit::{Applied, Commit};
+pub use conversions::gains_replicas;
 pub use copies::{accepts_publishes, epoch_mark};
 pub use directory::{StoredDirectory, StoredNames};
 pub use durability::RequiredStandbys;
@@ -281,6 +284,9 @@ impl MetaMachine {
             && let Some(cluster) = self.cluster.remember_removed_mirror(stream)
         {
             self.put_cluster(sink, cluster);
+        }
+        if outcome.is_ok() && replicas::changes_hosts(op) {
+            self.fit_replicas(sink);
         }
         outcome.unwrap_or_else(MetaOutcome::Rejected)
     }

@@ -354,6 +354,13 @@ impl MetaMachine {
         if !Feature::Republish.is_active(now) && Feature::Republish.is_active(set.version) {
             self.streams.remove_unchecked_republish(sink);
         }
+        let is_activated = |feature: Feature| !feature.is_active(now) && feature.is_active(set.version);
+        if is_activated(Feature::RejectingQueues) {
+            self.stop_dropping_jobs(sink);
+        }
+        if is_activated(Feature::AutomaticReplicas) {
+            self.add_replica_targets(sink, &mut cluster, &set.one_replica);
+        }
         cluster.cluster_version = set.version;
         Ok(Commit::Cluster(cluster))
     }

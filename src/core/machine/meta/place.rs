@@ -12,7 +12,7 @@ use super::node_table::NodeTable;
 use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaRejection};
 use crate::machine::placement::{
-    NodeShape, Nodes, Request, may_have_changed, place, voters_after, voters_of, wanted_replicas,
+    NodeShape, Nodes, Request, may_have_changed, place, pool_size, voters_after, voters_of, wanted_replicas,
 };
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
@@ -240,15 +240,13 @@ impl GroupBuilder<'_> {
     /// Returns the shared groups that the stream may use.
     ///
     /// The *pool* consists of the shared groups with the stream's replica count and placement. More groups are created
-    /// while the pool is below its target size and has fewer groups with room than the stream has shards. The target
-    /// size is the number of single-replica shared groups without a placement.
+    /// while the pool is below its target size and has fewer groups with room than the stream has shards.
     fn pool(&mut self, cluster: &mut pb::ClusterRecord) -> BTreeMap<GroupId, pb::GroupRecord> {
         let alike = |group: &pb::GroupRecord| {
             group.pooled && wanted_replicas(group) == self.spec.replicas && group.placement == self.spec.placement
         };
-        let plain = |group: &pb::GroupRecord| group.pooled && wanted_replicas(group) == 1 && group.placement.is_none();
         let groups = || self.placer.groups.iter();
-        let target = groups().filter(|group| plain(group)).count().max(1);
+        let target = pool_size(cluster, groups().map(|group| &**group)).max(1);
         let mut size = groups().filter(|group| alike(group)).count();
         // A group that has lost its quorum gets no new shards.
         let mut pool: BTreeMap<GroupId, pb::GroupRecord> = groups()

@@ -48,6 +48,16 @@ impl StreamTable {
         stream
     }
 
+    /// Stores the next revision of a stream, whose spec differs only in settings that its shards do not use.
+    pub fn put_spec(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord, spec: StreamSpec) {
+        let changed = pb::StreamRecord {
+            revision: stream.next_revision(),
+            spec: Some(spec),
+            ..stream.clone()
+        };
+        self.put(sink, changed);
+    }
+
     fn insert(&mut self, id: StreamId, stream: &Arc<pb::StreamRecord>) {
         if let Some(old) = self.by_id.insert(id, stream.clone()) {
             self.moves.remove(&old);

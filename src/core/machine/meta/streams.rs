@@ -34,6 +34,7 @@ impl MetaMachine {
             .spec
             .as_ref()
             .ok_or_else(|| bad("the command contains no spec"))?;
+        let spec = &*self.nodes.fitted(spec);
         if let Some(stream) = self.streams.named(&spec.namespace, &spec.name) {
             // A mirror and a regular stream never count as the same stream, even if their specs are equal.
             let is_mirror =
@@ -123,6 +124,7 @@ impl MetaMachine {
                 shards,
                 copy: create.copy.clone(),
                 inherited: create.inherited.clone(),
+                declaration: create.declaration.clone(),
                 shared_with: self.cluster.shared_with(create.copy.as_ref()),
                 ..pb::StreamRecord::default()
             },
@@ -143,6 +145,7 @@ impl MetaMachine {
         let new = update.spec.as_ref().ok_or_else(|| MetaRejection::BadSpec {
             why: "the command contains no spec".into(),
         })?;
+        let new = &*self.nodes.fitted(new);
         let old = spec_of(&stream);
         if let Some(fields) = spec::fixed_difference(old, new, self.cluster.version()) {
             return Err(MetaRejection::Fixed { name: name(), fields });
@@ -153,6 +156,7 @@ impl MetaMachine {
             || standby_change != stream.standby_change
             || old.is_mirrored() != new.is_mirrored();
         let inherited = update.inherited.clone().or_else(|| stream.inherited.clone());
+        let declaration = update.declaration.clone().or_else(|| stream.declaration.clone());
         let awaits_standby =
             self.cluster.has(Feature::CompleteCopies) && new.is_mirrored() && spec::changes_confirmed(old, new);
         let settings_revision = match update.settings_revision {
@@ -165,6 +169,7 @@ impl MetaMachine {
             && stream.rescued_revision == 0
             && !changes_level
             && inherited == stream.inherited
+            && declaration == stream.declaration
             && settings_revision == stream.settings_revision
         {
             return Ok(Commit::Done(MetaOutcome::StreamUpdated(stream)));
@@ -229,6 +234,7 @@ impl MetaMachine {
                 lowered_until_us,
                 standby_change,
                 inherited,
+                declaration,
                 settings_revision,
                 spec: Some(new.clone()),
                 shards,

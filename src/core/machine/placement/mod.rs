@@ -8,8 +8,8 @@ mod choose;
 mod shape;
 
 pub use choose::{Choice, Request, Verdict, VerdictKind, place};
-pub(in crate::machine) use shape::wanted_replicas;
 pub use shape::{
-    ChangeShape, ClusterShape, GroupShape, MetaShape, MoveShape, NodeShape, Nodes, ReplicaShape, Settings, SplitShape,
-    is_lost, may_have_changed, voters_after, voters_of,
+    ChangeShape, ClusterShape, GroupShape, Hosts, MetaShape, MoveShape, NodeShape, Nodes, ReplicaShape, Settings,
+    SplitShape, is_lost, may_have_changed, voters_after, voters_of,
 };
+pub(in crate::machine) use shape::{pool_size, wanted_replicas};

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_protocol::feature::Feature;
+
 use super::choose::{VerdictKind, allows};
 use crate::model::limits::META_VOTERS_MAX;
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, ChangeReason, MoveStep, NodeState, ReplicaRole};
-use crate::wire::v1::{Placement, StreamState};
+use crate::wire::spec::REPLICAS_DEFAULT;
+use crate::wire::v1::{Placement, StreamSpec, StreamState};
 
 /// All nodes by ID.
 pub type Nodes = BTreeMap<NodeId, NodeShape>;
@@ -53,6 +56,40 @@ impl NodeShape {
     /// Checks that `placement` allows this node, regardless of the node's state.
     pub fn allowed_by(&self, placement: Option<&Placement>) -> Result<(), VerdictKind> {
         allows(placement, self)
+    }
+}
+
+/// The nodes that keep replicas: those that are active or in maintenance, whether or not they are online.
+pub struct Hosts(Vec<NodeShape>);
+
+impl Hosts {
+    pub fn among<'a>(nodes: impl IntoIterator<Item = &'a pb::NodeRecord>) -> Self {
+        let keeps_replicas = |node: &&pb::NodeRecord| node.state() == NodeState::Active || node.leaders_only;
+        Self(nodes.into_iter().filter(keeps_replicas).map(NodeShape::of).collect())
+    }
+
+    /// Returns the number of replicas that a stream needs on these nodes.
+    pub fn replicas_for(&self, spec: &StreamSpec) -> u32 {
+        if spec.target_replicas == 0 {
+            return spec.replicas;
+        }
+        let allowed = self
+            .0
+            .iter()
+            .filter(|node| node.allowed_by(spec.placement.as_ref()).is_ok());
+        allowed.take(spec.target_replicas as usize).count().max(1) as u32
+    }
+}
+
+/// Returns the number of groups to which a pool grows.
+pub(in crate::machine) fn pool_size<'a>(
+    cluster: &pb::ClusterRecord,
+    groups: impl Iterator<Item = &'a pb::GroupRecord>,
+) -> usize {
+    let is_plain = |group: &&pb::GroupRecord| group.pooled && wanted_replicas(group) == 1 && group.placement.is_none();
+    match cluster.pool_size {
+        0 => groups.filter(is_plain).count(),
+        size => size as usize,
     }
 }
 
@@ -238,7 +275,7 @@ pub struct Settings {
     pub replace_after_us: u64,
     /// Maximum number of replicas that may move to or from one node concurrently.
     pub moves_per_node_max: u32,
-    /// Number of replicas of a new stream that specifies none.
+    /// Number of replicas of a new stream that specifies none, once the cluster has that many nodes.
     pub default_replicas: u32,
 }
 
@@ -248,7 +285,7 @@ impl Default for Settings {
             meta_voters_max: META_VOTERS_MAX,
             replace_after_us: 300_000_000,
             moves_per_node_max: 2,
-            default_replicas: 1,
+            default_replicas: REPLICAS_DEFAULT,
         }
     }
 }
@@ -266,7 +303,11 @@ impl Settings {
                 us => us,
             },
             moves_per_node_max: or(set.moves_per_node_max, default.moves_per_node_max),
-            default_replicas: or(set.default_replicas, default.default_replicas),
+            default_replicas: match set.default_replicas {
+                // Earlier versions stored their default, which cannot be told from a choice.
+                1 if !Feature::AutomaticReplicas.is_active(cluster.cluster_version) => default.default_replicas,
+                replicas => or(replicas, default.default_replicas),
+            },
         }
     }
 }
@@ -280,6 +321,8 @@ pub struct ClusterShape {
     pub splits: Vec<SplitShape>,
     pub meta: MetaShape,
     pub settings: Settings,
+    /// The number of groups to which a pool grows.
+    pub pool_size: usize,
     /// The active cluster version.
     pub version: u32,
 }
@@ -294,7 +337,9 @@ impl ClusterShape {
     ) -> Self {
         let meta = cluster.meta.clone().unwrap_or_default();
         let ids = |raw: &[u64]| raw.iter().map(|id| ReplicaId::new(*id)).collect();
+        let groups = Vec::from_iter(groups);
         let mut shape = Self {
+            pool_size: pool_size(cluster, groups.iter().copied()),
             nodes: nodes
                 .into_iter()
                 .map(|node| (NodeId::new(node.node_id), NodeShape::of(node)))

@@ -6,7 +6,7 @@ use mainstem_protocol::feature::Feature;
 
 use super::ids::deleted::DeletedIds;
 use super::ids::mirrored::OriginIds;
-use super::ids::{IdWindow, decode_runs, sequences_of};
+use super::ids::{IdWindow, MessageId, decode_runs, sequences_of};
 use super::publish::producers::{BatchResponse, Check, Digest, ProducerLimits, Producers};
 use crate::machine::LoadError;
 use crate::machine::port::ShardSink;
@@ -151,7 +151,7 @@ impl Deduplication {
 
     /// Adds a message ID. If the ID is a duplicate, returns the sequence of the original message as the error.
     #[inline]
-    pub fn insert_id(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
+    pub fn insert_id(&mut self, level: u32, id: MessageId<'_>, sequence: Sequence) -> Result<(), Sequence> {
         self.ids.insert(level, id, sequence)
     }
 
@@ -388,8 +388,8 @@ impl Deduplication {
     }
 
     /// See [`IdWindow::insert_mirrored`].
-    pub fn insert_mirrored_id(&mut self, level: u32, id: &str, sequence: Sequence) {
-        self.ids.insert_mirrored(level, id, sequence);
+    pub fn insert_mirrored_id(&mut self, level: u32, subject: &[u8], id: &str, sequence: Sequence) {
+        self.ids.insert_mirrored(level, subject, id, sequence);
     }
 
     pub fn write_superseded_ids(&mut self, sink: &mut dyn ShardSink) {

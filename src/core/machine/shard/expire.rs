@@ -3,7 +3,9 @@
 use mainstem_protocol::feature::Feature;
 
 use super::ShardMachine;
+use super::budget::WorkBudget;
 use super::retention::markers::ExpiredSubjects;
+use super::schedules::{Delivery, Renewals};
 use super::store::trim::Trimmed;
 use crate::machine::outcome::ExpireOutcome;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -110,9 +112,20 @@ impl ShardMachine {
         // leader's clock was ahead.
         let is_current =
             !Feature::StaleExpiry.is_active(level) || expire.revision == 0 || expire.revision == self.revision.get();
-        let aged = if is_current {
+        let mut renewals = Renewals::default();
+        let renews = Feature::LastingSchedules.is_active(level)
+            && self.schedules.has_timers()
+            && self.retention.bounds().max_age_us.is_some();
+        // A renewed schedule skips the deliveries that are due, so they come first.
+        let early = if renews {
+            Some(self.take_due(view, sink, level, expire, &mut work)?)
+        } else {
+            None
+        };
+        let aged = if is_current && !early.as_ref().is_some_and(|delivery| delivery.more) {
+            let noted = (&mut emptied, renews.then_some(&mut renewals));
             self.retention
-                .expire_aged(view, sink, &mut self.store, time, &mut work, &mut emptied)?
+                .expire_aged(view, sink, &mut self.store, time, &mut work, noted)?
         } else {
             Trimmed::default()
         };
@@ -144,18 +157,12 @@ impl ShardMachine {
         }
         let messages = aged.messages + before - self.store.messages();
         let mut new = emptied.into_markers(view, &self.store, &self.config)?;
-        // An inherited schedule that the origin has displaced could overwrite the message that displaced it.
-        let is_inheriting =
-            self.retention.is_trimming_history(&self.store) && self.store.excess.end <= epoch_start.get();
-        let delivery = self.at_level(level, |shard| {
-            if is_inheriting && Feature::CompleteCopies.is_active(level) {
-                return Ok(Default::default());
-            }
-            shard
-                .schedules
-                .take_due(view, sink, &mut shard.store, &shard.config, expire, &mut work)
-        })?;
+        let delivery = match early {
+            Some(delivery) => delivery,
+            None => self.take_due(view, sink, level, expire, &mut work)?,
+        };
         new.extend(delivery.items);
+        new.extend(renewals.into_items(view, &self.store)?);
         if !new.is_empty() {
             self.publish_own(view, sink, (level, term), &new)?;
         }
@@ -168,6 +175,28 @@ impl ShardMachine {
                 || over.more
                 || delivery.more
                 || self.retention.has_pending_work(&self.store, epoch_start),
+        })
+    }
+
+    /// Returns the copies of the scheduled messages that are due.
+    fn take_due(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        expire: &pb::Expire,
+        work: &mut WorkBudget,
+    ) -> Result<Delivery, ViewError> {
+        // An inherited schedule that the origin has displaced could overwrite the message that displaced it.
+        let is_inheriting =
+            self.retention.is_trimming_history(&self.store) && self.store.excess.end <= self.mirror.epoch_start().get();
+        if is_inheriting && Feature::CompleteCopies.is_active(level) {
+            return Ok(Delivery::default());
+        }
+        self.at_level(level, |shard| {
+            shard
+                .schedules
+                .take_due(view, sink, &mut shard.store, &shard.config, expire, work)
         })
     }
 }

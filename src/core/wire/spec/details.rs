@@ -1,7 +1,9 @@
 //! The bounds of a stream's numeric fields, and the error details of a rejected stream spec.
 
 use super::timed::MARKER_TTL_MIN_US;
-use super::{apply_mask, as_declared, fields, for_level, is_fixed, normalise, permanent_setting_error};
+use super::{
+    apply_mask, as_declared, fields, for_level, is_fixed, normalise, permanent_setting_error, with_queue_default,
+};
 use crate::model::limits::{
     DUPLICATE_IDS_MAX, DUPLICATE_WINDOW_MAX_US, FIRST_SEQUENCE_MAX, MAX_AGE_MIN_US, MESSAGE_BYTES_MAX, PER_SUBJECT_MAX,
     REPLICAS_MAX, SHARDS_MAX,
@@ -29,6 +31,11 @@ pub(super) fn bounded(spec: &StreamSpec) -> Vec<Bounded> {
         ),
         ("shards", Some(spec.shards.max(1).into()), 1..=SHARDS_MAX.into()),
         ("replicas", Some(spec.replicas.max(1).into()), 1..=REPLICAS_MAX.into()),
+        (
+            "target_replicas",
+            Some(spec.target_replicas.into()),
+            0..=REPLICAS_MAX.into(),
+        ),
         ("limits.max_age_us", limits.max_age_us, MAX_AGE_MIN_US..=u64::MAX),
         ("limits.max_bytes", limits.max_bytes, 1..=u64::MAX),
         ("limits.max_messages", limits.max_messages, 1..=u64::MAX),
@@ -44,6 +51,7 @@ pub(super) fn bounded(spec: &StreamSpec) -> Vec<Bounded> {
 
 /// Describes why `requested` is invalid at a feature level, or how it differs from the `current` stream.
 pub fn create_details(current: Option<&StreamSpec>, requested: &StreamSpec, level: u32) -> Option<Details> {
+    let requested = &with_queue_default(requested, current, level);
     Some(match normalise(requested).and_then(|spec| for_level(spec, level)) {
         Err(error) => invalid(error, bounded(requested)),
         Ok(mut spec) => {

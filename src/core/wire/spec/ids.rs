@@ -58,6 +58,10 @@ pub fn as_declared(requested: &StreamSpec, current: &StreamSpec) -> StreamSpec {
         .filter(|max| *max == DUPLICATE_IDS_DEFAULT_LEVEL_2);
     let mut spec = requested.clone();
     spec.duplicate_ids_max = requested.duplicate_ids_max.or(earlier_default);
+    // The cluster may have added replicas since the program created the stream.
+    if current.target_replicas != 0 && requested.replicas <= current.replicas {
+        (spec.replicas, spec.target_replicas) = (current.replicas, current.target_replicas);
+    }
     // A failover changes the standby.
     spec.standby.clear();
     options::inherit(STREAM, &mut spec, current, |_| false);

@@ -8,7 +8,7 @@ use super::value::{choice, nonzero, number, optional};
 use super::{Slot, SpecOption, Value};
 use crate::feature::Feature::{self, ExtendedStreamOptions};
 use crate::model::limits::DUPLICATE_IDS_DEFAULT;
-use crate::wire::v1::{Limits, StreamSpec};
+use crate::wire::v1::{Limits, RetentionPolicy, StreamSpec};
 
 type Row = SpecOption<StreamSpec>;
 
@@ -31,7 +31,7 @@ pub const STREAM: &[Row] = &[
     option!(shards, |s| number(s.shards, s.shards > 1)).mirror(Confirmed).without_json().flag("shards")
         .slot(|s| Slot::Count(&mut s.shards)).form(3, "Shards", "Cannot be changed later"),
     option!(replicas, |s| number(s.replicas, s.replicas > 1)).mirror(Local).editable().flag("replicas")
-        .slot(|s| Slot::Count(&mut s.replicas)).form(8, "Replicas", "1 to 7"),
+        .slot(|s| Slot::Count(&mut s.replicas)).form(8, "Replicas", "1 to 7. Default: 3, or one per node"),
     option!(limits.max_age_us, |s| optional(limits(s).max_age_us, Micros)).mirror(Confirmed).editable().flag("max-age")
         .slot(|s| Slot::Duration(&mut limits_mut(s).max_age_us)).form(3, "Maximum age", "Such as 7d. Empty: unlimited")
         .lines(&[
@@ -61,7 +61,7 @@ pub const STREAM: &[Row] = &[
         ]),
     option!(limits.discard, |s| Value::Discard(limits(s).discard())).mirror(Confirmed).editable().flag("discard")
         .slot(|s| Slot::Choice(&mut limits_mut(s).discard, &["delete the oldest", "reject new messages"]))
-        .form(7, "At a limit", ""),
+        .form(7, "At a limit", "A new work queue or interest stream always rejects"),
     option!(duplicate_window_us, |s| optional(s.duplicate_window_us, Micros)).mirror(Confirmed)
         .editable().flag("duplicate-window")
         .slot(|s| Slot::Duration(&mut s.duplicate_window_us)).form(10, "Deduplication window", "Default: 2m")
@@ -173,8 +173,8 @@ pub const STREAM: &[Row] = &[
         ]),
     option!(compact_after_us, |s| optional(s.compact_after_us, Micros)).mirror(Required(Feature::Compaction))
         .since(Feature::Compaction).editable().flag("compact-after")
-        .help("Delete the earlier messages of a subject once a newer one has this age. Enabling it later needs \
-               --compact-by-key")
+        .help("Delete the earlier messages of a key, or of a subject without keys, once a newer one has this age. \
+               Enabling it later needs --compact-by-key")
         .slot(|s| Slot::Duration(&mut s.compact_after_us))
         .lines(&[line(InfoFeatures, 13, "compaction", "after {}"), line(ConsoleLimits, 6, "Compaction after", "{}")]),
     option!(tombstone_ttl_us, |s| optional(s.tombstone_ttl_us, Micros)).mirror(Confirmed)
@@ -191,7 +191,7 @@ pub const STREAM: &[Row] = &[
     option!(kafka_config, |s| Value::Pairs(&s.kafka_config)).mirror(Confirmed).since(Feature::KafkaConfig).editable(),
     option!(compact_by_key).mirror(Required(Feature::KeyCompaction))
         .since(Feature::KeyCompaction).editable().flag("compact-by-key")
-        .help("With --compact-after, compare keys instead of subjects, as Kafka does. Cannot be undone")
+        .help("With --compact-after, compare keys instead of subjects, as a new stream does. Cannot be undone")
         .lines(&[line(InfoFeatures, 16, "compacted by", "key"), line(ConsoleLimits, 8, "Compacted by", "key")]),
     // Set by an edit that adds shards.
     option!(hashed_shards, |s| nonzero(s.hashed_shards, Plain)).mirror(Required(Feature::AddedShards))
@@ -200,6 +200,9 @@ pub const STREAM: &[Row] = &[
     // Set by an edit of the subjects.
     option!(key_prefix, |s| Value::Text(&s.key_prefix)).mirror(Confirmed).since(Feature::KeptKeyPrefix).editable()
         .lines(&[line(InfoFeatures, 18, "key prefix", "{}")]),
+    // Set by a request that names no number of replicas, or one replica.
+    option!(target_replicas, |s| nonzero(s.target_replicas, Plain)).mirror(Local)
+        .since(Feature::AutomaticReplicas).editable(),
 ];
 
 impl StreamSpec {
@@ -220,6 +223,18 @@ impl StreamSpec {
     /// Returns whether a newer message can cause the deletion of an earlier one.
     pub fn replaces_messages(&self) -> bool {
         self.max_per_subject > 0 || self.allow_rollup || self.allow_schedules || self.compact_after_us.is_some()
+    }
+
+    /// Returns whether acks delete messages, so that the stored ones are unfinished work.
+    pub fn is_queue(&self) -> bool {
+        matches!(self.retention(), RetentionPolicy::Interest | RetentionPolicy::WorkQueue)
+    }
+
+    /// Requests an exact number of replicas, which does not follow the number of nodes.
+    pub fn fix_replicas(&mut self, replicas: u32) {
+        self.replicas = replicas;
+        // One replica without a target may be the default of cluster version 6, and would gain replicas.
+        self.target_replicas = u32::from(replicas == 1);
     }
 
     /// Returns whether the stream offloads messages to its cluster's tier.

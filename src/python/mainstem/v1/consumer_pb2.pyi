@@ -186,10 +186,12 @@ class PendingMessage(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., attempts: _Optional[int] = ..., since_us: _Optional[int] = ..., is_held: bool = ..., due_us: _Optional[int] = ..., last_error: _Optional[str] = ...) -> None: ...
 
 class CreateConsumerRequest(_message.Message):
-    __slots__ = ("spec",)
+    __slots__ = ("spec", "ensure")
     SPEC_FIELD_NUMBER: _ClassVar[int]
+    ENSURE_FIELD_NUMBER: _ClassVar[int]
     spec: ConsumerSpec
-    def __init__(self, spec: _Optional[_Union[ConsumerSpec, _Mapping]] = ...) -> None: ...
+    ensure: bool
+    def __init__(self, spec: _Optional[_Union[ConsumerSpec, _Mapping]] = ..., ensure: bool = ...) -> None: ...
 
 class CreateConsumerResponse(_message.Message):
     __slots__ = ("consumer", "existed")

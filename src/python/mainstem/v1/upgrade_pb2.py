@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mainstem/v1/upgrade.proto\x12\x0bmainstem.v1\"\x13\n\x11GetUpgradeRequest\";\n\x12GetUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"B\n\x14UpdateUpgradeRequest\x12*\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x1a.mainstem.v1.UpgradeAction\">\n\x15UpdateUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"\x9d\x01\n\x07Upgrade\x12\x17\n\x0f\x63luster_version\x18\x01 \x01(\r\x12\x16\n\x0enewest_version\x18\x02 \x01(\r\x12\x0c\n\x04held\x18\x03 \x01(\x08\x12\x19\n\x0c\x61\x63tivates_us\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\'\n\x05nodes\x18\x05 \x03(\x0b\x32\x18.mainstem.v1.UpgradeNodeB\x0f\n\r_activates_us\"W\n\x0bUpgradeNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x1b\n\x13\x63luster_version_max\x18\x03 \x01(\r\x12\x0c\n\x04live\x18\x04 \x01(\x08*\x7f\n\rUpgradeAction\x12\x1e\n\x1aUPGRADE_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13UPGRADE_ACTION_HOLD\x10\x01\x12\x1a\n\x16UPGRADE_ACTION_RELEASE\x10\x02\x12\x19\n\x15UPGRADE_ACTION_FINISH\x10\x03\x32\xb7\x01\n\x0eUpgradeService\x12M\n\nGetUpgrade\x12\x1e.mainstem.v1.GetUpgradeRequest\x1a\x1f.mainstem.v1.GetUpgradeResponse\x12V\n\rUpdateUpgrade\x12!.mainstem.v1.UpdateUpgradeRequest\x1a\".mainstem.v1.UpdateUpgradeResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mainstem/v1/upgrade.proto\x12\x0bmainstem.v1\"\x13\n\x11GetUpgradeRequest\";\n\x12GetUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"W\n\x14UpdateUpgradeRequest\x12*\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x1a.mainstem.v1.UpgradeAction\x12\x13\n\x0bone_replica\x18\x02 \x03(\t\">\n\x15UpdateUpgradeResponse\x12%\n\x07upgrade\x18\x01 \x01(\x0b\x32\x14.mainstem.v1.Upgrade\"\xca\x01\n\x07Upgrade\x12\x17\n\x0f\x63luster_version\x18\x01 \x01(\r\x12\x16\n\x0enewest_version\x18\x02 \x01(\r\x12\x0c\n\x04held\x18\x03 \x01(\x08\x12\x19\n\x0c\x61\x63tivates_us\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\'\n\x05nodes\x18\x05 \x03(\x0b\x32\x18.mainstem.v1.UpgradeNode\x12+\n\x07\x63hanges\x18\x06 \x03(\x0b\x32\x1a.mainstem.v1.UpgradeChangeB\x0f\n\r_activates_us\"W\n\x0bUpgradeNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x1b\n\x13\x63luster_version_max\x18\x03 \x01(\r\x12\x0c\n\x04live\x18\x04 \x01(\x08\"v\n\rUpgradeChange\x12\x13\n\x0b\x64\x65scription\x18\x01 \x01(\t\x12+\n\x07streams\x18\x02 \x03(\x0b\x32\x1a.mainstem.v1.UpgradeStream\x12\x14\n\x0cstream_count\x18\x03 \x01(\r\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\"?\n\rUpgradeStream\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04*\x7f\n\rUpgradeAction\x12\x1e\n\x1aUPGRADE_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13UPGRADE_ACTION_HOLD\x10\x01\x12\x1a\n\x16UPGRADE_ACTION_RELEASE\x10\x02\x12\x19\n\x15UPGRADE_ACTION_FINISH\x10\x03\x32\xb7\x01\n\x0eUpgradeService\x12M\n\nGetUpgrade\x12\x1e.mainstem.v1.GetUpgradeRequest\x1a\x1f.mainstem.v1.GetUpgradeResponse\x12V\n\rUpdateUpgrade\x12!.mainstem.v1.UpdateUpgradeRequest\x1a\".mainstem.v1.UpdateUpgradeResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -22,20 +22,24 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mainstem.v1.upgrade_pb2', _
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
-  _globals['_UPGRADEACTION']._serialized_start=505
-  _globals['_UPGRADEACTION']._serialized_end=632
+  _globals['_UPGRADEACTION']._serialized_start=756
+  _globals['_UPGRADEACTION']._serialized_end=883
   _globals['_GETUPGRADEREQUEST']._serialized_start=42
   _globals['_GETUPGRADEREQUEST']._serialized_end=61
   _globals['_GETUPGRADERESPONSE']._serialized_start=63
   _globals['_GETUPGRADERESPONSE']._serialized_end=122
   _globals['_UPDATEUPGRADEREQUEST']._serialized_start=124
-  _globals['_UPDATEUPGRADEREQUEST']._serialized_end=190
-  _globals['_UPDATEUPGRADERESPONSE']._serialized_start=192
-  _globals['_UPDATEUPGRADERESPONSE']._serialized_end=254
-  _globals['_UPGRADE']._serialized_start=257
-  _globals['_UPGRADE']._serialized_end=414
-  _globals['_UPGRADENODE']._serialized_start=416
-  _globals['_UPGRADENODE']._serialized_end=503
-  _globals['_UPGRADESERVICE']._serialized_start=635
-  _globals['_UPGRADESERVICE']._serialized_end=818
+  _globals['_UPDATEUPGRADEREQUEST']._serialized_end=211
+  _globals['_UPDATEUPGRADERESPONSE']._serialized_start=213
+  _globals['_UPDATEUPGRADERESPONSE']._serialized_end=275
+  _globals['_UPGRADE']._serialized_start=278
+  _globals['_UPGRADE']._serialized_end=480
+  _globals['_UPGRADENODE']._serialized_start=482
+  _globals['_UPGRADENODE']._serialized_end=569
+  _globals['_UPGRADECHANGE']._serialized_start=571
+  _globals['_UPGRADECHANGE']._serialized_end=689
+  _globals['_UPGRADESTREAM']._serialized_start=691
+  _globals['_UPGRADESTREAM']._serialized_end=754
+  _globals['_UPGRADESERVICE']._serialized_start=886
+  _globals['_UPGRADESERVICE']._serialized_end=1069
 # @@protoc_insertion_point(module_scope)

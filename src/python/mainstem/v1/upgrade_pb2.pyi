@@ -28,10 +28,12 @@ class GetUpgradeResponse(_message.Message):
     def __init__(self, upgrade: _Optional[_Union[Upgrade, _Mapping]] = ...) -> None: ...
 
 class UpdateUpgradeRequest(_message.Message):
-    __slots__ = ("action",)
+    __slots__ = ("action", "one_replica")
     ACTION_FIELD_NUMBER: _ClassVar[int]
+    ONE_REPLICA_FIELD_NUMBER: _ClassVar[int]
     action: UpgradeAction
-    def __init__(self, action: _Optional[_Union[UpgradeAction, str]] = ...) -> None: ...
+    one_replica: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, action: _Optional[_Union[UpgradeAction, str]] = ..., one_replica: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class UpdateUpgradeResponse(_message.Message):
     __slots__ = ("upgrade",)
@@ -40,18 +42,20 @@ class UpdateUpgradeResponse(_message.Message):
     def __init__(self, upgrade: _Optional[_Union[Upgrade, _Mapping]] = ...) -> None: ...
 
 class Upgrade(_message.Message):
-    __slots__ = ("cluster_version", "newest_version", "held", "activates_us", "nodes")
+    __slots__ = ("cluster_version", "newest_version", "held", "activates_us", "nodes", "changes")
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     NEWEST_VERSION_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     ACTIVATES_US_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
     cluster_version: int
     newest_version: int
     held: bool
     activates_us: int
     nodes: _containers.RepeatedCompositeFieldContainer[UpgradeNode]
-    def __init__(self, cluster_version: _Optional[int] = ..., newest_version: _Optional[int] = ..., held: bool = ..., activates_us: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[UpgradeNode, _Mapping]]] = ...) -> None: ...
+    changes: _containers.RepeatedCompositeFieldContainer[UpgradeChange]
+    def __init__(self, cluster_version: _Optional[int] = ..., newest_version: _Optional[int] = ..., held: bool = ..., activates_us: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[UpgradeNode, _Mapping]]] = ..., changes: _Optional[_Iterable[_Union[UpgradeChange, _Mapping]]] = ...) -> None: ...
 
 class UpgradeNode(_message.Message):
     __slots__ = ("name", "version", "cluster_version_max", "live")
@@ -64,3 +68,25 @@ class UpgradeNode(_message.Message):
     cluster_version_max: int
     live: bool
     def __init__(self, name: _Optional[str] = ..., version: _Optional[str] = ..., cluster_version_max: _Optional[int] = ..., live: bool = ...) -> None: ...
+
+class UpgradeChange(_message.Message):
+    __slots__ = ("description", "streams", "stream_count", "bytes")
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_FIELD_NUMBER: _ClassVar[int]
+    STREAM_COUNT_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    description: str
+    streams: _containers.RepeatedCompositeFieldContainer[UpgradeStream]
+    stream_count: int
+    bytes: int
+    def __init__(self, description: _Optional[str] = ..., streams: _Optional[_Iterable[_Union[UpgradeStream, _Mapping]]] = ..., stream_count: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
+
+class UpgradeStream(_message.Message):
+    __slots__ = ("namespace", "name", "bytes")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    name: str
+    bytes: int
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...

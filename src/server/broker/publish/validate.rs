@@ -211,16 +211,22 @@ fn check_compacted_key(spec: &v1::StreamSpec, subject: &str, key: &[u8]) -> Resu
             return Ok(());
         }
         "compacts each shard on its own, and the subject selects the shard"
-    } else if subject == spec.name || subject == prefix {
-        // Clients use the stream's name as the default subject, and a successor accepts that of its predecessor.
-        "is compacted by subject"
-    } else {
+    } else if subject == keyed_subject(prefix, key) || has_key_tokens(spec, subject, key) {
         return Ok(());
+    } else {
+        "is compacted by subject"
     };
     let (name, expected) = (&spec.name, keyed_subject(prefix, key));
     Err(PublishError::BadMessage(format!(
         "stream {name:?} {why}, so the subject must contain the key, as in {expected}"
     )))
+}
+
+/// Returns whether a subject has the tokens of a key, so that messages with other keys have other subjects.
+fn has_key_tokens(spec: &v1::StreamSpec, subject: &str, key: &[u8]) -> bool {
+    // Clients use the stream's name as the default subject, and a successor accepts that of its predecessor.
+    let is_default = subject == spec.name || subject == key_prefix(spec);
+    !is_default && str::from_utf8(key).is_ok_and(|key| format!(".{subject}.").contains(&format!(".{key}.")))
 }
 
 /// Returns `true` if even an empty stream would reject the batch. That happens if the batch exceeds the limits of a

@@ -170,7 +170,10 @@ impl<'a> RemovalCheck<'a> {
             window_us: self.catalog.request_cache_window_us(),
             request_id: String::new(),
             by: None,
-            op: Some(Op::SetClusterVersion(pb::SetClusterVersion { version: level })),
+            op: Some(Op::SetClusterVersion(pb::SetClusterVersion {
+                version: level,
+                ..Default::default()
+            })),
         };
         let mut pending = meta.submit(level, pb::group_command::Op::Meta(command)).await?;
         // Ignore the result. The caller checks which replicas have the entry.

@@ -207,6 +207,7 @@ impl Executor {
             let mut report = NodeReport {
                 last_seen: now,
                 bytes: pong.bytes,
+                available_bytes: pong.available_bytes,
                 damaged: pong.damaged.into_iter().map(ReplicaId::new).collect(),
                 stopping: pong.stopping,
                 recently_transferred: pong.handed_over.into_iter().map(GroupId::new).collect(),
@@ -216,6 +217,9 @@ impl Executor {
             };
             for group in pong.groups {
                 let id = GroupId::new(group.group_id);
+                report
+                    .sole_copies
+                    .extend((group.bytes > 0).then_some((id, group.bytes)));
                 report.busy.extend(group.is_busy.then_some(id));
                 // The shard may have left the group since its load was measured.
                 if let Some(shard) = group.dominant_shard.map(ShardId::new)

@@ -1,6 +1,7 @@
 //! Handles `NodePing` requests: reports this node's state to the catalog leader and executes the requests that a ping
 //! carries.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,9 @@ use super::GroupTasks;
 use crate::catalog::{Catalog, QUORUM_TIMEOUT};
 use crate::integrity::Integrity;
 use crate::local::LocalNode;
+use crate::machine::placement::voters_of;
 use crate::model::{GroupId, ReplicaId, ShardId, Term};
+use crate::reports::GroupBytes;
 use crate::wire::{internal as pb, v1};
 
 /// Time after a requested leadership transfer during which the placement planner does not move that leadership back to
@@ -31,6 +34,7 @@ pub(crate) struct PingHandler {
     local: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     tasks: Arc<GroupTasks>,
+    group_bytes: GroupBytes,
     /// Shards of removed streams that this node has confirmed it does not store and will not create, with the Raft term
     /// in which that was confirmed. The confirmation expires with the term, because another leader may have started to
     /// create the shard.
@@ -44,6 +48,7 @@ impl PingHandler {
             local,
             catalog,
             tasks,
+            group_bytes: GroupBytes::default(),
             absent_shards: Mutex::default(),
         }
     }
@@ -107,7 +112,8 @@ impl PingHandler {
                 || self.local.peers.as_ref().is_some_and(|peers| peers.is_isolated()),
             ..pb::NodePong::default()
         };
-        let room = || self.local.groups.state().available_bytes().unwrap_or(u64::MAX);
+        pong.available_bytes = self.local.groups.state().available_bytes().ok();
+        let room = || pong.available_bytes.unwrap_or(u64::MAX);
         pong.full = self.local.groups.state().space().low;
         if let Some(peers) = &self.local.peers {
             let groups = peers.groups_without_space(room);
@@ -115,13 +121,22 @@ impl PingHandler {
         }
         let directory = self.local.groups.directory();
         pong.bytes = directory.bytes();
+        // Counting scans all shards, so it is done only while a group waits for its second replica.
+        let sizes = LazyCell::new(|| self.group_bytes.count(directory, false));
         for group in self.local.groups.all() {
             if group.was_transfer_requested(REQUESTED_TRANSFER_HOLD_TIME) {
                 pong.handed_over.push(group.id.get());
             }
             let report = group.report();
             let leads = group.has_quorum(QUORUM_TIMEOUT);
+            let is_growing = |record: Arc<pb::GroupRecord>| record.replica_count > 1 && voters_of(&record).count() == 1;
+            let is_sole_copy = leads && self.local.view.group_record(group.id).is_some_and(is_growing);
             pong.groups.push(pb::GroupPong {
+                bytes: if is_sole_copy {
+                    sizes.get(&group.id.get()).copied().unwrap_or(0)
+                } else {
+                    0
+                },
                 group_id: group.id.get(),
                 replica_id: group.replica.get(),
                 is_busy: group.load.is_busy(),

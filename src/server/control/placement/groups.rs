@@ -259,15 +259,22 @@ impl Planner<'_> {
         if now == 0 || wanted == 0 || now == wanted {
             return false;
         }
+        // Shards that keep their replica count leave first, so that they neither gain nor lose a replica.
+        let mut leaving = self.view.splits.iter().filter(|split| split.group == health.group.id);
+        if health.group.pooled && leaving.any(|split| split.wanted as usize == now) {
+            return false;
+        }
         let why = format!("has {now} replicas, needs {wanted}");
         if now < wanted {
+            let mut exclude = self.excluded(health.group);
+            exclude.extend(self.without_headroom(health.group));
             let choice = place(
                 &self.nodes,
                 &Request {
                     replicas: (wanted - now) as u32,
                     holding: health.group.nodes_after().collect(),
                     placement: health.group.placement.as_ref(),
-                    exclude: self.excluded(health.group),
+                    exclude,
                     ..Request::default()
                 },
             );

@@ -13,6 +13,7 @@ mod action;
 mod balance;
 mod catalog;
 mod groups;
+mod headroom;
 mod leaders;
 mod moves;
 mod pools;

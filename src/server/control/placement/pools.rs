@@ -70,10 +70,7 @@ impl Planner<'_> {
     /// A pool can also be filled by the shards of one stream, or by aborted splits. It then grows to at most twice its
     /// size for a group with more than one and a half times its share, whose halves are closer to that share.
     fn pool_has_room(&self, group: &GroupShape) -> bool {
-        let (pool, size) = (
-            self.pool(group.wanted, group.placement.as_ref()),
-            self.pool(1, None).len(),
-        );
+        let (pool, size) = (self.pool(group.wanted, group.placement.as_ref()), self.view.pool_size);
         let share = (pool.iter().sum::<u32>() as usize).div_ceil(size.max(1));
         pool.len() < size || (pool.len() < 2 * size && group.shards as usize > share + share.div_ceil(2))
     }

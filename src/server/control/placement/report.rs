@@ -28,6 +28,10 @@ pub struct NodeReport {
     pub last_seen: TimeUs,
     /// Total size of the node's replicas, in bytes.
     pub bytes: u64,
+    /// The bytes that the node can store before its disk space is low, if that is known.
+    pub available_bytes: Option<u64>,
+    /// The size of each group of which the node has the only voter.
+    pub sole_copies: BTreeMap<GroupId, u64>,
     /// The node is shutting down and must not receive leadership.
     pub stopping: bool,
     /// Groups whose leadership this node recently transferred on request. The planner does not move that leadership

@@ -23,7 +23,7 @@ pub struct GroupBytes {
 
 impl GroupBytes {
     /// Returns the size of each group. If `allow_cached` is true, a recent result may be returned.
-    pub(super) fn count(&self, directory: &ShardDirectory, allow_cached: bool) -> Bytes {
+    pub(crate) fn count(&self, directory: &ShardDirectory, allow_cached: bool) -> Bytes {
         if let Some((at, bytes)) = &*self.counted.lock()
             && allow_cached
             && at.elapsed() < CACHE_TTL

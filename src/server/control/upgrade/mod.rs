@@ -30,6 +30,7 @@ use crate::machine::{CLUSTER_VERSION, MetaOutcome};
 use crate::model::{GroupId, NodeId, micros};
 use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
 use crate::storage::UpgradeHold;
+use crate::wire::spec::DEFAULT_NAMESPACE;
 use crate::wire::{internal as pb, v1};
 use pb::meta_command::Op;
 
@@ -144,14 +145,17 @@ impl Upgrades {
         self.decide(false).await.map(drop)
     }
 
-    /// Activates the highest version that all nodes support, and releases the hold.
+    /// Activates the highest version that all nodes support, and releases the hold. The streams in `one_replica`, each
+    /// named as `NAMESPACE/NAME`, gain no replicas.
     #[boxed]
-    pub async fn finish(&self, origin: Origin) -> Result<(), UpgradeError> {
+    pub async fn finish(&self, origin: Origin, one_replica: &[String]) -> Result<(), UpgradeError> {
         self.begin(origin, "upgrade.finish").await?;
+        let one_replica = one_replica.iter().map(|name| self.id_of_single(name));
+        let one_replica = one_replica.collect::<Result<Vec<_>, _>>()?;
         let survey = self.survey().await;
         if let Some(version) = survey.next_version() {
             let _activation = self.activation.lock().await;
-            self.activate(&survey, version).await?;
+            self.activate(&survey, version, one_replica).await?;
         } else if survey.newest_version() > survey.active {
             let nodes = survey.obstacles();
             return Err(UpgradeError::NodesNotReady { nodes });
@@ -161,6 +165,21 @@ impl Upgrades {
             self.decide(false).await?;
         }
         Ok(())
+    }
+
+    /// Returns the ID of a stream that is named as `NAMESPACE/NAME`. Fails unless the stream can keep one replica.
+    fn id_of_single(&self, qualified: &str) -> Result<String, AdminError> {
+        let (namespace, name) = qualified.split_once('/').unwrap_or((DEFAULT_NAMESPACE, qualified));
+        let Some(stream) = self.control.view().stream(namespace, name) else {
+            let (namespace, name) = (namespace.to_owned(), name.to_owned());
+            return Err(AdminError::NotFound { namespace, name });
+        };
+        if stream.spec.replicas > 1 || stream.spec.target_replicas > 1 {
+            return Err(AdminError::Invalid(format!(
+                "stream {name:?} already has more replicas, or will gain them; use `mainstem stream edit --replicas 1`"
+            )));
+        }
+        Ok(stream.id.to_string())
     }
 
     /// Shares the hold with other nodes, and activates the next version when it is due. Runs until cancelled.
@@ -201,7 +220,7 @@ impl Upgrades {
             if let Some(version) = survey.next_version()
                 && survey.remaining_delay().is_zero()
                 && !self.is_held().await
-                && let Err(error) = self.activate(&survey, version).await
+                && let Err(error) = self.activate(&survey, version, Vec::new()).await
             {
                 tracing::info!(version, %error, "cannot activate the cluster version yet; retrying");
             }
@@ -255,7 +274,7 @@ impl Upgrades {
 
     /// Activates a version with commands that every release can apply. Each command names the start of the node that
     /// responded to the survey, so the catalog rejects the activation if that node has registered again since.
-    async fn activate(&self, survey: &Survey, version: u32) -> Result<(), AdminError> {
+    async fn activate(&self, survey: &Survey, version: u32, one_replica: Vec<String>) -> Result<(), AdminError> {
         for node in survey.registrations() {
             let raised = pb::JoinNode {
                 cluster_version_max: version,
@@ -263,7 +282,7 @@ impl Upgrades {
             };
             self.propose(Origin::default(), Op::JoinNode(raised)).await?;
         }
-        let set = Op::SetClusterVersion(pb::SetClusterVersion { version });
+        let set = Op::SetClusterVersion(pb::SetClusterVersion { version, one_replica });
         self.propose(Origin::default(), set).await?;
         tracing::info!(version, "activated a new cluster version");
         Ok(())

@@ -104,6 +104,7 @@ impl Survey {
             held,
             activates_us: is_scheduled.then(|| now_us.saturating_add(micros(self.remaining_delay()))),
             nodes: nodes.collect(),
+            changes: Vec::new(),
         }
     }
 

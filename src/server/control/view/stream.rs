@@ -86,6 +86,8 @@ pub struct StreamView {
     /// The revision of the stream's settings if a rescue (a forced recovery from quorum loss) may have rolled them
     /// back, and otherwise 0. It stays set until an operator confirms the settings by editing the stream.
     pub rescued_revision: u64,
+    /// The settings that programs have requested, if they are known.
+    pub declaration: Option<pb::Declaration>,
     /// Set while mirrored durability is lowered: the earliest time at which it is restored.
     pub lowered_until_us: Option<u64>,
     /// Empty unless the stream is changing its standby.
@@ -185,6 +187,7 @@ impl StreamView {
             copy_revision: Revision::new(record.copy_revision),
             role_revision: record.role_revision,
             rescued_revision: record.rescued_revision,
+            declaration: record.declaration.clone(),
             lowered_until_us: record.lowered_until_us,
             standby_change: record.standby_change.clone().unwrap_or_default(),
             settings_revision: record.settings_revision,

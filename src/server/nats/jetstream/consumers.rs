@@ -232,7 +232,10 @@ impl Account<'_> {
                 if is_ordered {
                     return self.create_ordered(view, &spec, config).await;
                 }
-                let request = v1::CreateConsumerRequest { spec: Some(spec) };
+                let request = v1::CreateConsumerRequest {
+                    spec: Some(spec),
+                    ensure: false,
+                };
                 match self.service().consumers.create_consumer(self.context(), request).await {
                     // Another client has created the consumer since the lookup.
                     Err(error) if error.reason == reason::CONSUMER_DIFFERS && action != Action::Create => {

@@ -218,7 +218,8 @@ impl StreamConfig {
                 Discard::Old
             },
             discard_new_per_subject: spec.discard_new_per_subject,
-            num_replicas: spec.replicas,
+            // Clients compare this with their own configuration, in which 1 is the default.
+            num_replicas: if spec.target_replicas == 0 { spec.replicas } else { 1 },
             duplicate_window: to_nanos(spec.duplicate_window_us()),
             sources: spec
                 .sources
@@ -349,6 +350,7 @@ impl StreamConfig {
                 self.subjects.clone()
             },
             replicas: self.num_replicas,
+            target_replicas: 0,
             limits: Some(v1::Limits {
                 max_age_us: to_micros(self.max_age),
                 max_bytes: limit(self.max_bytes),

@@ -121,7 +121,7 @@ impl Account<'_> {
         follow_failover(&mut config, current);
         let mut spec = self.resolve_config(config, current.spec.clone(), Some(&current.spec))?;
         if spec.replicas == 0 {
-            spec.replicas = current.spec.replicas;
+            (spec.replicas, spec.target_replicas) = (current.spec.replicas, current.spec.target_replicas);
         }
         Ok(json!(StreamConfig::of(&spec)) == json!(StreamConfig::of(&current.spec)))
     }
@@ -173,7 +173,11 @@ impl Account<'_> {
             spec: Some(self.resolve_config(config, base, current)?),
             ..Default::default()
         };
-        let created = self.service().streams.create_stream(self.context(), request).await?;
+        let created = self
+            .service()
+            .streams
+            .create_jetstream_stream(self.context(), request)
+            .await?;
         self.nats.sync_nodes().await;
         let mut info = self.describe_changed(&created.stream.unwrap_or_default()).await;
         info["did_create"] = json!(true);

@@ -229,7 +229,7 @@ impl Default for Config {
                 rejoin: false,
                 recover_admin: None,
                 replace_after: Duration::from_secs(300),
-                default_replicas: 1,
+                default_replicas: crate::wire::spec::REPLICAS_DEFAULT,
                 upgrade_delay: Duration::from_hours(72),
             },
             listen: ListenSection {

@@ -448,7 +448,8 @@ fn cluster_settings_section() -> String {
         "\n## Cluster-wide settings\n\nThese settings are stored in the catalog and apply to all nodes. \
          `mainstem cluster settings` shows them, and `mainstem cluster set KEY=VALUE` changes them without a restart.\n\n\
          | key | default | allowed | description |\n|---|---|---|---|\n\
-         | `default-replicas` | {} | 1 to 7 | Number of replicas of a new stream or bucket that specifies none. |\n\
+         | `default-replicas` | {} | 1 to 7 | Number of replicas of a new stream or bucket that specifies none. In a smaller cluster, \
+         the stream has one replica per node, and gains replicas as nodes join. |\n\
          | `replace-after` | {} | 1s to 30days | How long a node may be offline before its replicas are rebuilt on other \
          nodes. Does not apply to a node in maintenance (`mainstem node drain NODE --leaders-only`). |\n\
          | `moves-per-node` | {} | 1 to 64 | Maximum number of concurrent replica moves to or from one node. A higher \

@@ -22,7 +22,6 @@ use crate::control::operations::Operations;
 use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::resolver::StreamResolver;
-use crate::topology::Topology;
 use crate::wire::internal::CopyRole;
 use crate::wire::{internal as pb, spec, v1};
 use crate::{Permission, RequestContext, ServiceError};
@@ -64,7 +63,6 @@ pub struct MirrorHandler {
     pub(crate) operations: Arc<Operations>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) resolver: Arc<StreamResolver>,
-    pub(crate) topology: Arc<Topology>,
     pub(crate) streams: Arc<StreamHandler>,
     pub(crate) directory: Arc<ConsumerDirectory>,
     pub(crate) replication: SharedStatus,
@@ -100,17 +98,15 @@ impl MirrorHandler {
                 request.cluster
             )));
         };
-        let nodes = u32::try_from(self.topology.nodes().len()).unwrap_or(u32::MAX).max(1);
         let own = self.broker.view().cluster().unwrap_or_default().cluster_name;
-        let wanted = v1::StreamSpec {
-            replicas: match request.replicas {
-                0 => wanted.replicas.min(nodes),
-                some => some,
-            },
+        let mut wanted = v1::StreamSpec {
             placement: request.placement,
             sources: localize_sources(&wanted, (&request.cluster, &own)),
             ..wanted
         };
+        self.control
+            .streams()
+            .choose_mirror_replicas(&mut wanted, request.replicas);
         let wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
         require_subjects(context, &wanted)?;
         let allowed = self.operations.may_mirror(&request.cluster, &origin.stream_id).await;

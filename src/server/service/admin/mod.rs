@@ -5,6 +5,7 @@ pub(super) mod backup;
 pub(super) mod cluster;
 mod declare;
 mod durability;
+mod ensure;
 mod growth;
 mod held_locks;
 pub(super) mod integrity;

@@ -55,16 +55,13 @@ impl StreamHandler {
         feature.is_active(self.broker.view().feature_level()) && self.operations.all_links_have(feature)
     }
 
-    /// Makes a new compacted copy of one topic compare keys, because the copied messages keep the topic's subjects.
+    /// Makes a new compacted stream compare keys, so that no message replaces one that has another key.
     pub(super) fn with_compaction_default(&self, mut spec: StreamSpec) -> StreamSpec {
-        let view = self.broker.view();
-        let find = |name: &str| view.stream(namespace_or_default(&spec.namespace), name);
-        let copies_topic = match &spec.sources[..] {
-            [only] if only.cluster.is_empty() => find(&only.stream).is_some_and(|source| source.spec.explicit_shards),
-            _ => false,
-        };
-        let is_new = find(&spec.name).is_none();
-        spec.compact_by_key |= spec.compact_after_us.is_some() && copies_topic && is_new && self.can_compact_by_key();
+        let existing = self
+            .broker
+            .view()
+            .stream(namespace_or_default(&spec.namespace), &spec.name);
+        spec.compact_by_key |= spec.compact_after_us.is_some() && existing.is_none() && self.can_compact_by_key();
         spec
     }
 

@@ -1,7 +1,6 @@
 //! Requests for programs and files that declare their streams.
 
 use crate::base::reason::{self, Reason};
-use crate::model::Filter;
 use crate::wire::access::Grant;
 use crate::wire::spec::{self, SpecError};
 use crate::wire::spec_details::Details;
@@ -9,6 +8,11 @@ use crate::wire::{consumer_spec, raised_limits, v1};
 use crate::{Permission, RequestContext, ServiceError, StreamHandler};
 
 impl StreamHandler {
+    /// Gives `spec` the replicas of a new stream that specifies none.
+    pub fn set_default_replicas(&self, spec: &mut v1::StreamSpec) {
+        self.control.streams().set_default_replicas(spec);
+    }
+
     /// Validates settings. `with_details` adds the invalid field to an error.
     pub fn check_specs<E: From<ServiceError>>(
         &self,
@@ -45,34 +49,5 @@ impl StreamHandler {
             Grant::parse(grant).map_err(|error| ServiceError::new(reason::BAD_REQUEST, error.to_string()))?;
         }
         Ok(specs)
-    }
-
-    pub async fn ensure_stream(
-        &self,
-        context: &RequestContext,
-        request: v1::CreateStreamRequest,
-    ) -> Result<v1::CreateStreamResponse, ServiceError> {
-        let wanted = request.spec.clone().unwrap_or_default();
-        let differs = match self.create_stream(context, request).await {
-            Err(error) if error.reason == reason::STREAM_DIFFERS => error,
-            result => return result,
-        };
-        let (Ok(stream), Ok(wanted)) = (
-            self.broker.stream(&wanted.namespace, &wanted.name),
-            spec::normalise(&wanted),
-        ) else {
-            return Err(differs);
-        };
-        let details = spec::create_details(Some(&stream.spec), &wanted, self.broker.view().feature_level());
-        let [present, needed] = [&stream.spec.subjects, &wanted.subjects]
-            .map(|all| Vec::from_iter(all.iter().flat_map(|text| Filter::parse(text))));
-        let has_subjects = needed
-            .iter()
-            .all(|needed| present.iter().any(|present| present.covers(needed)));
-        if !has_subjects || details.is_none_or(|details| details.contains_key("immutable")) {
-            return Err(differs);
-        }
-        let stream = Some(self.describe(&stream).await);
-        Ok(v1::CreateStreamResponse { stream, existed: true })
     }
 }

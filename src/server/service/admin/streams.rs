@@ -51,8 +51,25 @@ pub struct StreamHandler {
 }
 
 impl StreamHandler {
-    #[boxed]
     pub async fn create_stream(
+        &self,
+        context: &RequestContext,
+        mut request: v1::CreateStreamRequest,
+    ) -> Result<v1::CreateStreamResponse, ServiceError> {
+        let view = self.broker.view();
+        if let Some(spec) = &mut request.spec
+            && Feature::RejectingQueues.is_active(view.feature_level())
+            && view.stream(namespace_or_default(&spec.namespace), &spec.name).is_none()
+        {
+            crate::wire::spec::reject_at_subject_limit(spec);
+        }
+        self.create_jetstream_stream(context, request).await
+    }
+
+    /// Like [`create_stream`](Self::create_stream), but a queue that rejects new messages can still replace those of a full
+    /// subject.
+    #[boxed]
+    pub async fn create_jetstream_stream(
         &self,
         context: &RequestContext,
         request: v1::CreateStreamRequest,

@@ -50,13 +50,15 @@ pub struct ConsumerHandler {
 }
 
 impl ConsumerHandler {
+    /// Creates a consumer. Fails if one with that name has other settings.
     #[boxed]
-    pub async fn create_consumer(
+    pub(super) async fn create_exactly(
         &self,
         context: &RequestContext,
         request: v1::CreateConsumerRequest,
     ) -> Result<v1::CreateConsumerResponse, ServiceError> {
         let spec = request.spec.unwrap_or_default();
+        let requested = spec.clone();
         let mut permission = Permission::any_of(CREATE_ACTIONS, &spec.namespace, &spec.stream);
         if !context.is_granted(permission) {
             // Make the denial suggest the narrowest grant.
@@ -94,6 +96,7 @@ impl ConsumerHandler {
                         starts_in_epoch: self.directory.current_epoch(&stream),
                         id: rand::random_range(1..=u64::MAX),
                         revision: 1,
+                        declaration: self.declaration((&requested, &spec), request.ensure),
                         spec: Some(consumer_spec::with_ack_wait_rule(
                             spec.clone(),
                             self.broker.view().feature_level(),

@@ -8,6 +8,7 @@ mod claimer;
 mod cumulative_acks;
 mod dead_letters;
 pub(super) mod directory;
+mod ensure;
 mod flow;
 mod headers_only;
 pub(super) mod offsets;

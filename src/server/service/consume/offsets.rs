@@ -74,7 +74,7 @@ impl ConsumerHandler {
                 }),
                 ..v1::ConsumerSpec::default()
             });
-            Box::pin(self.create_consumer(context, v1::CreateConsumerRequest { spec })).await?;
+            Box::pin(self.create_consumer(context, v1::CreateConsumerRequest { spec, ensure: false })).await?;
         }
     }
 

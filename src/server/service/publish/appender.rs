@@ -1,4 +1,4 @@
-//! Stores single messages for protocols that have no batches or producers.
+//! Stores the messages of NATS clients, whose protocol has no batches or producers.
 //!
 //! All callers on a node share one queue for each shard. A [`Producer`] turns the queue into batches, and keeps its
 //! order through retries. It runs in the publish loop of the shard's group.

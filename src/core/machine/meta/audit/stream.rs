@@ -115,6 +115,7 @@ fn check_update(old: &StreamSpec, new: &StreamSpec) -> Result<(), MetaRejection>
         description: new.description.clone(),
         metadata: new.metadata.clone(),
         replicas: new.replicas,
+        target_replicas: new.target_replicas,
         placement: new.placement.clone(),
         limits: Some(Limits {
             max_age_us: max_age_us(new),
@@ -170,6 +171,7 @@ impl MetaMachine {
             (None, replicas) => {
                 let create = pb::CreateStream {
                     inherited: None,
+                    declaration: None,
                     stream_id: ensure.stream_id.clone(),
                     spec: Some(initial_spec(base, replicas.unwrap_or(1))?),
                     unreachable_nodes: ensure.unreachable_nodes.clone(),

@@ -10,12 +10,17 @@ use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 
 const FINGERPRINT_BYTES: usize = 16;
+/// First bytes of a fingerprint that are neither a length nor have the high bit.
+const SUBJECT_SCOPE: u8 = 0x10;
+const SHARD_SCOPE: u8 = 0x11;
 
 /// A 16-byte representation of a message ID. It is part of the storage format.
 ///
 /// An ID of up to 15 bytes is stored verbatim after its length. A longer ID is represented by the first 16 bytes of its
 /// SHA-256, with the high bit of the first byte set. The hash must be a cryptographic one: a collision would drop a
 /// message, and clients choose the IDs.
+///
+/// From feature level 7, the first byte names the ID's scope instead, and the others are 15 bytes of a SHA-256.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Fingerprint(u128);
 
@@ -33,6 +38,30 @@ impl Fingerprint {
             bytes[0] |= 0x80;
         }
         Self(u128::from_le_bytes(bytes))
+    }
+
+    /// Identifies an ID among those of one subject.
+    pub fn in_subject(subject: &[u8], id: &str) -> Self {
+        // A subject contains no space.
+        Self::scoped(
+            SUBJECT_SCOPE,
+            Sha256::new_with_prefix(subject).chain_update(b" ").chain_update(id),
+        )
+    }
+
+    /// Identifies an ID among those that NATS clients have published to the shard.
+    pub fn in_shard(id: &str) -> Self {
+        Self::scoped(SHARD_SCOPE, Sha256::new_with_prefix(id))
+    }
+
+    fn scoped(scope: u8, hash: Sha256) -> Self {
+        let mut bytes = [scope; FINGERPRINT_BYTES];
+        bytes[1..].copy_from_slice(&hash.finalize()[..FINGERPRINT_BYTES - 1]);
+        Self(u128::from_le_bytes(bytes))
+    }
+
+    fn is_scoped(self) -> bool {
+        [SUBJECT_SCOPE, SHARD_SCOPE].contains(&self.to_bytes()[0])
     }
 
     pub fn to_bytes(self) -> [u8; FINGERPRINT_BYTES] {
@@ -114,6 +143,8 @@ pub(super) struct Block {
     pub time: TimeUs,
     /// It is unknown whether the messages have taken effect in this copy.
     pub is_uncertain: bool,
+    /// The block may have IDs from below feature level 7.
+    pub has_unscoped_ids: bool,
     /// The insertion number of the block's first message ID. The hash index refers to IDs by their insertion numbers. A
     /// purged ID keeps its slot, so that the numbers of later IDs stay valid.
     pub first_ordinal: u64,
@@ -149,6 +180,7 @@ impl Block {
             at,
             time,
             is_uncertain: false,
+            has_unscoped_ids: !ids.iter().all(|(id, _)| id.is_scoped()),
             first_ordinal,
             ids: ids.iter().map(|(id, _)| *id).collect(),
             offsets: if is_dense { Box::default() } else { offsets.collect() },

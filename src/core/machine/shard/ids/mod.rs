@@ -41,6 +41,23 @@ struct Fresh {
     texts: Option<Box<Texts>>,
 }
 
+/// A message ID, with what determines its scope.
+#[derive(Clone, Copy)]
+pub(crate) struct MessageId<'a> {
+    pub id: &'a str,
+    pub subject: &'a [u8],
+    pub scope: IdScope,
+}
+
+/// The messages among which an ID is unique, from feature level 7. At earlier levels, these are all messages of the shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IdScope {
+    /// Publishers with rights to different subjects cannot discard each other's messages.
+    Subject,
+    /// JetStream's rule.
+    Shard,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct IdWindow {
     index: Index,
@@ -48,6 +65,8 @@ pub(crate) struct IdWindow {
     blocks: VecDeque<Block>,
     /// The number of IDs in `blocks`.
     stored: usize,
+    /// The number of `blocks` that may have IDs from below feature level 7.
+    unscoped_blocks: usize,
     fresh: Fresh,
     /// The positions of the blocks in which the current log entry has superseded an ID.
     superseded: BTreeSet<usize>,
@@ -115,12 +134,33 @@ impl IdWindow {
 
     /// Adds an ID of the log entry being applied at feature level `level`. If the ID is a duplicate, returns `Err` with
     /// the sequence of the earlier message.
-    pub fn insert(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
-        self.insert_fingerprint(Fingerprint::of(id), sequence)?;
+    pub fn insert(&mut self, level: u32, message: MessageId<'_>, sequence: Sequence) -> Result<(), Sequence> {
+        if Feature::SubjectIds.is_active(level) {
+            return self.insert_scoped(message, sequence);
+        }
+        self.insert_fingerprint(Fingerprint::of(message.id), sequence)?;
         if !Feature::IdFingerprints.is_active(level) {
-            self.fresh.texts.get_or_insert_default().push(id);
+            self.fresh.texts.get_or_insert_default().push(message.id);
         }
         Ok(())
+    }
+
+    fn insert_scoped(&mut self, message: MessageId<'_>, sequence: Sequence) -> Result<(), Sequence> {
+        // An ID from an earlier level has no subject, and keeps its scope until it expires.
+        if self.unscoped_blocks > 0
+            && let Some(original) = self.find_stored(Fingerprint::of(message.id))
+        {
+            return Err(original);
+        }
+        let in_subject = Fingerprint::in_subject(message.subject, message.id);
+        match message.scope {
+            IdScope::Subject => self.insert_fingerprint(in_subject, sequence),
+            // A copy cannot tell which messages came from NATS clients, so it has their IDs by subject.
+            IdScope::Shard => match self.find_stored(in_subject) {
+                Some(original) => Err(original),
+                None => self.insert_fingerprint(Fingerprint::in_shard(message.id), sequence),
+            },
+        }
     }
 
     fn insert_fingerprint(&mut self, fingerprint: Fingerprint, sequence: Sequence) -> Result<(), Sequence> {
@@ -138,11 +178,14 @@ impl IdWindow {
     /// Adds the ID of a mirrored message. A duplicate means that the origin had forgotten the ID, for example after a
     /// purge. From feature level 4, the ID then moves to the new message, and the caller must call
     /// [`write_superseded`](Self::write_superseded) before any block expires.
-    pub fn insert_mirrored(&mut self, level: u32, id: &str, sequence: Sequence) {
-        if Feature::ReusedIds.is_active(level) {
+    pub fn insert_mirrored(&mut self, level: u32, subject: &[u8], id: &str, sequence: Sequence) {
+        if Feature::SubjectIds.is_active(level) {
+            self.supersede(Fingerprint::in_subject(subject, id), sequence);
+        } else if Feature::ReusedIds.is_active(level) {
             self.supersede(Fingerprint::of(id), sequence);
         } else {
-            let _ = self.insert(level, id, sequence);
+            let scope = IdScope::Shard;
+            let _ = self.insert(level, MessageId { id, subject, scope }, sequence);
         }
     }
 
@@ -195,6 +238,7 @@ impl IdWindow {
 
     fn add(&mut self, block: Block) {
         self.stored += block.len();
+        self.unscoped_blocks += usize::from(block.has_unscoped_ids);
         for id in block.fingerprints() {
             self.index.push(*id, self.stored);
         }
@@ -239,6 +283,7 @@ impl IdWindow {
     fn forget_front(&mut self) {
         let Some(block) = self.blocks.pop_front() else { return };
         self.stored -= block.len();
+        self.unscoped_blocks -= usize::from(block.has_unscoped_ids);
         self.mark_undropped(block.at, block.time);
         let oldest = self.blocks.front().map(|oldest| oldest.first_ordinal);
         self.index.drop_below(oldest.unwrap_or(u64::MAX));

@@ -294,7 +294,9 @@ impl MirrorApplier<'_> {
                 _ if !remembers_ids => {}
                 Some(_) if known.is_forgotten(next) => self.dedup.count_skipped_id(self.store.level()),
                 None if known.is_forgotten(next) => {}
-                Some(id) => self.dedup.insert_mirrored_id(self.store.level(), id, next),
+                Some(id) => self
+                    .dedup
+                    .insert_mirrored_id(self.store.level(), brief.subject, id, next),
                 None => self.dedup.insert_deleted_id(&self.deleted_ids, next),
             }
             next = next.plus(1);

@@ -15,7 +15,8 @@ use std::cell::RefCell;
 use mainstem_protocol::feature::Feature;
 
 use super::ShardMachine;
-use super::schedules::{delivery_number, replaces_existing};
+use super::ids::{IdScope, MessageId};
+use super::schedules::{delivery_number, is_renewal, replaces_existing};
 use crate::machine::outcome::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::batch::BatchView;
@@ -310,8 +311,9 @@ impl ShardMachine {
     /// stream, or may have allowed a feature that this shard does not allow.
     fn changed_since(&self, item: &pb::PublishItem) -> Option<PublishRejection> {
         let is_old = item.stream_revision < self.config.publish_revision;
-        // The original of a delivery is already deleted, so the delivery must not be rejected.
-        let instructions = item.instructions.as_ref().filter(|_| item.waited.is_none());
+        // The original of a delivery or of a renewed schedule is already deleted, so the copy must not be rejected.
+        let is_copy = item.waited.is_some() || is_renewal(item);
+        let instructions = item.instructions.as_ref().filter(|_| !is_copy);
         let is_forbidden = instructions.is_some_and(|instructions| self.forbids(instructions));
         (self.config.closed || is_old || is_forbidden).then_some(PublishRejection::StreamChanged {
             revision: self.revision.get(),
@@ -408,6 +410,11 @@ impl ShardMachine {
             self.retention.bounds().message_bytes_max
         };
         let with_ids = self.config.duplicate_window_us > 0 && original::position(self.store.level(), item).is_none();
+        let scope = if item.is_jetstream {
+            IdScope::Shard
+        } else {
+            IdScope::Subject
+        };
         let mut next = self.store.tail();
         for brief in view.briefs() {
             let brief = brief.map_err(|_| PublishRejection::BadBatch)?;
@@ -422,6 +429,8 @@ impl ShardMachine {
             scratch.sizes.push(brief.size);
             if with_ids && let Some(id) = brief.message_id {
                 let id = std::str::from_utf8(id).map_err(|_| PublishRejection::BadBatch)?;
+                let subject = brief.subject;
+                let id = MessageId { id, subject, scope };
                 if let Err(original) = self.dedup.insert_id(self.store.level(), id, next) {
                     if self.is_id_uncertain(original) {
                         return Err(PublishRejection::UncertainId);
@@ -515,6 +524,13 @@ impl ShardMachine {
         if let Some(position) =
             self.store
                 .first_over_subject_limit(entry.view, &self.config, subjects, groups, duplicates)?
+        {
+            return Ok(Some(PublishRejection::SubjectFull { position, divisible }));
+        }
+        let records = (subjects, groups, duplicates);
+        if let Some(position) = self
+            .schedules
+            .first_cancelling(entry.view, &self.store, (entry.base, item), records)?
         {
             return Ok(Some(PublishRejection::SubjectFull { position, divisible }));
         }

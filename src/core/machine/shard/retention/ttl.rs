@@ -9,6 +9,7 @@ use super::Retention;
 use super::markers::ExpiredSubjects;
 use crate::machine::port::{ShardSink, ShardView, TimerKind, ViewError};
 use crate::machine::shard::budget::{SubjectQuota, WorkBudget};
+use crate::machine::shard::schedules::Renewals;
 use crate::machine::shard::store::MessageStore;
 use crate::machine::shard::store::index::Postings;
 use crate::machine::shard::store::trim::{Rule, Trimmed};
@@ -131,6 +132,7 @@ impl Retention {
     }
 
     /// Deletes messages that exceed the age limit. If the stream uses delete markers, adds their subjects to `emptied`.
+    /// Repeating schedules are added to `renewals` instead, if that is given.
     pub fn expire_aged(
         &self,
         view: &dyn ShardView,
@@ -138,13 +140,13 @@ impl Retention {
         store: &mut MessageStore,
         now: TimeUs,
         work: &mut WorkBudget,
-        emptied: &mut ExpiredSubjects,
+        (emptied, mut renewals): (&mut ExpiredSubjects, Option<&mut Renewals>),
     ) -> Result<Trimmed, ViewError> {
         let rule = Rule::Age {
             now,
             max_age_us: self.bounds.max_age_us,
         };
-        if !self.bounds.has_delete_markers {
+        if !self.bounds.has_delete_markers && renewals.is_none() {
             return store.trim(view, sink, rule, work);
         }
         let before = store.messages();
@@ -154,11 +156,17 @@ impl Retention {
         while store.messages() > 0 && rule.wants(store) && !work.is_spent() && !removal.is_spent() {
             let mut below = store.floor();
             if !store.is_unsettled() {
-                below = store.batch_at(view, store.floor())?.end();
+                let oldest = store.batch_at(view, store.floor())?;
+                below = oldest.end();
                 let batch = store.floor().get()..below.get();
                 let mut quota = SubjectQuota::new(work);
                 store.each_record(view, std::slice::from_ref(&batch), work, |sequence, record| {
-                    if quota.admits(sequence, record.subject) {
+                    if !quota.admits(sequence, record.subject) {
+                        return;
+                    }
+                    let is_renewed =
+                        (renewals.as_mut()).is_some_and(|all| all.note(sequence, record, oldest.append_time));
+                    if self.bounds.has_delete_markers && !is_renewed {
                         emptied.note(sequence, record);
                     }
                 })?;

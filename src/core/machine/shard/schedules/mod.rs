@@ -4,6 +4,8 @@
 //! appends a copy as a new message and deletes the original, unless the schedule repeats.
 
 mod delivery;
+mod names;
+mod renewal;
 pub(super) mod timing;
 
 use std::collections::BTreeMap;
@@ -18,10 +20,12 @@ use super::store::MessageStore;
 use super::store::index::Postings;
 use super::timers::{OWN_REVISION, add_runs, push_sequence, runs_of, split, stamp_correction};
 use crate::machine::port::{ShardSink, ShardView, TimerKind, ViewError};
-use crate::model::schedule::{TARGET, value_of, waits};
+use crate::model::schedule::waits;
 use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
-use delivery::{Delivery, OpenBatch};
+pub(super) use delivery::Delivery;
+use delivery::OpenBatch;
+pub(super) use renewal::{Renewals, is_renewal};
 use timing::Timing;
 
 /// The longest delay with which a writer cluster with a correct clock is assumed to deliver a scheduled message.
@@ -285,9 +289,7 @@ impl Schedules {
         // Read each batch once, even if it holds many of these messages.
         let ranges: Vec<_> = before.keys().map(|sequence| single(*sequence)).collect();
         store.each_record(view, &ranges, &mut store.budget_to_completion(), |sequence, record| {
-            let target = value_of(record.headers, TARGET);
-            let is_named = target.is_some_and(|target| target != record.subject.as_bytes());
-            if !is_named || !waits(record.headers) {
+            if !names::is_named(record) {
                 return;
             }
             gone.push(single(sequence.get()));

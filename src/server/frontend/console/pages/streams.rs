@@ -87,12 +87,10 @@ pub async fn list(call: &Call) -> Outcome {
 
 fn row(overview: &Overview, stream: &StreamOverview) -> Html {
     let spec = &stream.view.spec;
-    let is_unprotected = spec.replicas == 1 && overview.cluster().is_ok_and(|cluster| cluster.nodes.len() >= 3);
     html! {
         tr data-key=(stream.view.id) {
             td.fill {
                 (link(stream))
-                @if is_unprotected { " " (ui::badge(Tone::Warn, "one replica")) }
                 small.mono.clip {
                     (spec.subjects[..spec.subjects.len().min(SUBJECTS_SHOWN)].join(", "))
                     @if spec.subjects.len() > SUBJECTS_SHOWN { ", …" }

@@ -101,7 +101,12 @@ impl Account<'_> {
         } else {
             v1::Compression::Unspecified
         });
-        config.into_spec(&base)
+        let mut spec = config.into_spec(&base)?;
+        // Client libraries send 1 unless the application sets another number, so it is no choice.
+        if spec.replicas == 1 {
+            spec.replicas = 0;
+        }
+        Ok(spec)
     }
 
     /// Adds the state of the stream's mirror or sources to its info.

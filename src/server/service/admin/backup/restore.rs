@@ -201,7 +201,7 @@ impl BackupHandler {
         if !request.keep_settings {
             disable_settings(&mut wanted);
         }
-        let wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        let mut wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
         self.streams.require_create(context, &wanted)?;
         self.require_version().await?;
         self.control.catch_up().await?;
@@ -224,6 +224,7 @@ impl BackupHandler {
                 let (id, origin) = (new_stream_id(&request.restore_key), context.origin(String::new()));
                 let id = fencing_epoch::mark_restored(id, self.broker.view().feature_level());
                 let _reservation = self.streams.reserve(context, &wanted).await?;
+                self.control.streams().choose_restored_replicas(&mut wanted);
                 let created = self.control.streams().create_restoring(wanted, id, origin).await;
                 let stream = created.map_err(|error| redact(context, &namespace, error))?;
                 self.streams.warn_if_duplicate(&stream);

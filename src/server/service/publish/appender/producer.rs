@@ -269,6 +269,7 @@ impl<R: Receipt> Producer<R> {
             .handler
             .validate_part(caller, &self.stream, &mut part, (count, first.expectation()))?;
         (batch.content.divisible, batch.content.atomic) = (entries.len() > 1, first.has(|unit| unit.is_atomic));
+        batch.content.is_jetstream = true;
         if batch.content.divisible && batch.needs_split(&self.stream) {
             return Err(ServiceError::new(reason::BATCH_TOO_LARGE, "the batch must be split"));
         }

@@ -79,7 +79,10 @@ pub async fn create(call: &Call) -> Outcome {
             fields::apply(group, &mut spec, &call.form)?;
         }
         let name = spec.name.clone();
-        let request = v1::CreateConsumerRequest { spec: Some(spec) };
+        let request = v1::CreateConsumerRequest {
+            spec: Some(spec),
+            ensure: false,
+        };
         let response = call.service().consumers.create_consumer(&call.context, request).await?;
         let done = if response.existed { "existed" } else { "created" };
         Ok(format!("{}/{name}?done={done}", form.cancel_url))
