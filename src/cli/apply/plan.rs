@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use mainstem_protocol::kv::format::LockValue;
 use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
-use mainstem_protocol::wire::losses::Loss;
 
 use super::file::{File, Key, Named, Settings};
 use super::settings::{Spec, bucket_of};
@@ -291,13 +290,7 @@ impl<'a> Planner<'a> {
                 ));
             }
             Some(current) => {
-                let mut losses = Losses::estimate(self.client, &stored, &paths).await?;
-                // Released scripts enable TTLs without `--shrink`.
-                if losses.take_if(|losses| losses.kinds == [Loss::Expired]).is_some() {
-                    output::warning(format_args!(
-                        "{target}: stored messages whose TTL has expired are deleted"
-                    ));
-                }
+                let losses = Losses::estimate(self.client, &stored, &paths).await?;
                 let loss = losses.map(|losses| losses.count());
                 let stream = Box::new(Stream {
                     spec: Some(stored.clone()),

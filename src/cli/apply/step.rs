@@ -32,6 +32,8 @@ pub(super) enum Kind {
     Buckets,
     Consumers,
     Roles,
+    // Omitted grants are always revoked, so this value selects nothing more.
+    #[value(hide = true)]
     Grants,
 }
 

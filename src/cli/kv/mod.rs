@@ -335,9 +335,8 @@ fn read_value(key: &str) -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     io::stdin().lock().read_to_end(&mut value)?;
     if value.is_empty() {
-        output::status(format!(
-            "warning: the standard input is empty, so {key} gets an empty value; pass '' as the value if that is intended"
-        ));
+        let why = format!("the standard input is empty, so {key} was not changed");
+        return Err(Failure::usage(why).hint("to store an empty value, pass '' as the value"));
     }
     Ok(value)
 }

@@ -96,7 +96,9 @@ impl PubArgs {
             let n = messages.len() as u64 + 1;
             let defaults = templates.render(n);
             if !self.jsonl {
-                checks.note_line(n, record);
+                checks
+                    .check_line(record)
+                    .map_err(|failure| failure.context(format!("record {n}")))?;
                 checks.note_schedule(n, defaults.subject, self.target());
             }
             messages.push(if self.jsonl {

@@ -1,7 +1,6 @@
 //! Checks of the input that depend on the stream or on earlier records.
 
 use std::collections::HashSet;
-use std::os::unix::fs::FileTypeExt as _;
 
 use super::{PubArgs, RecordSeparator};
 use crate::annotations::headers_of;
@@ -21,11 +20,6 @@ use crate::units::show_time_s;
 const SCHEDULE_NAMES_MAX: usize = 100_000;
 /// Maximum number of individual warnings about replaced schedules.
 const REPLACEMENTS_REPORTED: u64 = 5;
-
-/// Returns whether the standard input is a file or a pipe.
-fn is_input_redirected() -> bool {
-    std::fs::metadata("/dev/stdin").is_ok_and(|input| input.is_file() || input.file_type().is_fifo())
-}
 
 fn target_of(message: &Message) -> Option<&str> {
     let mut headers = message.headers.iter();
@@ -73,7 +67,7 @@ pub(super) struct Checks {
     spec: Option<StreamSpec>,
     has_subject_option: bool,
     quiet: bool,
-    /// The input is split into lines by default, and no split CSV row has been reported yet.
+    /// The input is split into lines by default.
     checks_csv: bool,
     reported_empty: bool,
     reported_foreign: bool,
@@ -117,17 +111,11 @@ impl Checks {
             && checks.accepts(message)
         {
             let stream = &args.stream;
-            let hint = format!("to use it as the subject, run `mainstem pub {stream} --subject {message}`");
-            if is_input_redirected() {
-                let why =
-                    format!("{message} is a subject of stream {stream}, but would be published instead of the input");
-                return Err(Failure::usage(why).hint(format!(
-                    "{hint}; to publish it as the payload, add `--subject {stream}`"
-                )));
-            }
-            output::warning(format!(
-                "{message} is a subject of stream {stream}, but it is published as the payload; {hint}"
-            ));
+            let why = format!("{message} is a subject of stream {stream}, but would be published as the payload");
+            return Err(Failure::usage(why).hint(format!(
+                "to use it as the subject, run `mainstem pub {stream} --subject {message}`; to publish it as the payload, \
+                 also give a subject with --subject"
+            )));
         }
         Ok(checks)
     }
@@ -162,15 +150,15 @@ impl Checks {
         Ok(message)
     }
 
-    /// Warns about the first CSV row that is split at a quoted line break.
-    pub(super) fn note_line(&mut self, record: u64, line: &[u8]) {
-        if self.checks_csv && ends_in_quoted_field(line) {
-            self.checks_csv = false;
-            output::warning(format!(
-                "record {record} looks like a CSV row with a quoted line break, and each line becomes a message; \
-                 convert the rows for --jsonl, or pass the row separator with --delimiter"
-            ));
+    /// Rejects a CSV row that would be split at a quoted line break.
+    pub(super) fn check_line(&self, line: &[u8]) -> Result<(), Failure> {
+        if !self.checks_csv || !ends_in_quoted_field(line) {
+            return Ok(());
         }
+        let why = "the line looks like the start of a CSV row with a quoted line break, which would be split";
+        Err(Failure::usage(why).hint(
+            "convert the rows for --jsonl, or pass the row separator with --delimiter; `--delimiter '\\n'` publishes each line",
+        ))
     }
 
     /// Reports a record that replaces a schedule.

@@ -501,10 +501,10 @@ impl PubArgs {
                 }
                 publisher.send_all(std::slice::from_ref(&message)).await
             } else {
+                checks.check_line(record).map_err(stop)?;
                 if defaults.message_id.is_none() {
                     ledger.note_message_without_id();
                 }
-                checks.note_line(n, record);
                 checks.note_schedule(n, defaults.subject, self.target());
                 let fields = RecordFields {
                     subject: defaults.subject,

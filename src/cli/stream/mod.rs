@@ -27,7 +27,7 @@ use self::losses::Losses;
 use self::roles::Roles;
 use self::spec::{CreateArgs, EditArgs};
 use super::access;
-use super::confirm::{can_ask, confirm};
+use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::Failure;
 use super::flag_names;
@@ -80,8 +80,7 @@ enum StreamCommand {
     /// Change a stream's settings; omitted settings stay unchanged
     ///
     /// Lower limits remove the stored messages that exceed them, and --deny-purge and --deny-delete cannot be undone.
-    /// Both cases ask for confirmation in a terminal. Without a terminal, an edit that removes messages needs
-    /// --yes.
+    /// Both cases ask for confirmation in a terminal. Without a terminal, they need --yes.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
     /// Move a stream's subjects to a new stream with the same settings and consumers, but other shards
@@ -288,9 +287,8 @@ impl StreamArgs {
                     .await?;
                 let edit = args.change()?;
                 let losses = Losses::review(&client, &edit.spec, &edit.paths, edit.yes).await?;
-                let is_interactive = can_ask();
                 let denial = edit.new_denial(&client).await?;
-                if is_interactive && let Some((_, denial)) = &denial {
+                if let Some((_, denial)) = &denial {
                     confirm(false, &format!("{denial}. This cannot be undone. Continue?"))?;
                 }
                 // Pin the stream's ID, because another stream may have taken the name while the prompt was open.
@@ -300,9 +298,6 @@ impl StreamArgs {
                     None => client,
                 };
                 let stream = edit.apply(&client).await.map_err(flag_names::failure)?;
-                if !is_interactive && let Some((_, denial)) = denial {
-                    output::status(format!("{denial}; this cannot be undone"));
-                }
                 if edit.changes_limits()
                     && let Some(spec) = &stream.spec
                 {

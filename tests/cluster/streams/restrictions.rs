@@ -163,10 +163,10 @@ async fn removal_and_sealing_from_the_command_line() {
     assert!(says("stream rmm s 1 --yes").contains("has no message 1"));
     assert!(says("pub s x --subject s.a").contains("sequence 4"));
     assert!(says("stream edit s --discard old").contains("the oldest messages are discarded"));
-    says("stream edit s --deny-delete");
+    says("stream edit s --deny-delete --yes");
     assert!(says("stream rmm s 2 --yes").contains("REMOVAL_DENIED"));
     assert!(says("stream purge s --filter s.b --yes").contains("1 message is removed"));
-    let said = says("stream edit s --deny-purge");
+    let said = says("stream edit s --deny-purge --yes");
     assert!(said.contains("not allowed"), "{said}");
     assert!(says("stream purge s --yes").contains("REMOVAL_DENIED"));
     assert!(says("stream seal s").contains("not confirmed"));

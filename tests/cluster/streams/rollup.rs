@@ -127,7 +127,7 @@ async fn rollups_from_the_command_line() {
     );
     says("stream edit s --allow-rollup");
     assert!(says("stream info s").contains("may replace earlier ones"));
-    let denied = says("stream edit s --deny-purge");
+    let denied = says("stream edit s --deny-purge --yes");
     assert!(
         denied.contains("BAD_SPEC") && denied.contains("--allow-rollup"),
         "{denied}"
@@ -145,7 +145,7 @@ async fn rollups_from_the_command_line() {
     says("pub s everything --rollup all");
     let all = says("sub s");
     assert!(all.contains("everything") && !all.contains("sum"), "{all}");
-    says("stream edit s --allow-rollup=false --deny-purge");
+    says("stream edit s --allow-rollup=false --deny-purge --yes");
     assert!(says("pub s x --rollup all").contains("HEADER_NOT_ALLOWED"));
 
     says("stream create several --shards 2 --allow-rollup");

@@ -250,7 +250,8 @@ def test_a_copy_of_a_node_keeps_the_objects_of_the_original(node, tier, tmp_path
     run(node, "cluster tier set --delete-after 1h")
     run(node, "cluster tier claim --yes")
     run(node, "cluster tier erase s")
-    run(node, "cluster tier restore s --as restored")
+    assert "can be mixed" in run(node, "cluster tier restore s --as restored", code=10)
+    run(node, "cluster tier restore s --as restored --accept-loss")
     assert run(node, "sub restored --raw").split() == [*values, "own", "own"]
 
 

@@ -124,3 +124,11 @@ def test_prune_spares_a_lock_that_is_taken_during_the_prompt(run, client, server
             os.write(master, b"y\n")
             assert apply.wait(30) == 1
     assert client.buckets() == ["leases"]
+
+
+def test_apply_needs_shrink_to_enable_ttls(run):
+    run("stream create sessions")
+    run("pub sessions one")
+    file = "[streams.sessions]\nallow-ttl = true\n"
+    assert "--shrink" in run("apply - --yes", code=2, stdin=file).stderr
+    run("apply - --shrink --yes", stdin=file)

@@ -84,9 +84,8 @@ async fn probable_mistakes_in_the_input_are_reported() {
     assert_eq!(cli.stdout("sub s --raw"), "");
     cli.stdout("pub s --file x.gz --delimiter ''");
 
-    let warned = cli.run(&["pub", "s", "s.new"]);
-    assert!(warned.status.success());
-    assert_contains(&String::from_utf8(warned.stderr).unwrap(), "--subject s.new");
+    assert_contains(&cli.error(2, "pub s s.new"), "--subject s.new");
+    cli.stdout("pub s s.new --subject s");
     let document = cli.write("document.json", b"{\n  \"id\": 1\n}\n");
     let before = cli.ok(&["sub", "s", "--raw"]);
     assert_contains(&cli.error(2, "pub s --file document.json"), "--delimiter ''");
@@ -98,12 +97,15 @@ async fn probable_mistakes_in_the_input_are_reported() {
     assert_eq!(refused.status.code(), Some(2));
     assert_eq!(cli.ok(&["sub", "s", "--raw"]), before);
     let rows = "1,\"say \"\"hi\"\"\"\n2,5\" disk\n".repeat(400) + "3,\"two\nlines\"\n";
-    for command in ["pub s", "pub s --atomic"] {
-        assert_contains(
-            &cli.stderr_with_input(command, rows.as_bytes()),
-            "record 801 looks like a CSV row",
-        );
+    cli.write("rows.csv", rows.as_bytes());
+    for command in ["pub s --file rows.csv", "pub s --file rows.csv --atomic"] {
+        let refused = cli.run(&Vec::from_iter(command.split(' ')));
+        assert_eq!(refused.status.code(), Some(2));
+        let said = String::from_utf8(refused.stderr).unwrap();
+        assert_contains(&said, "record 801: the line looks like the start of a CSV row");
     }
+    assert_eq!(cli.stdout("sub s --from last --raw"), "2,5\" disk\n");
+    cli.stdout("pub s --file rows.csv --delimiter \\n");
     for text in [&b"{\"id\":1}\n{\"id\":2}\n"[..], b"[INFO] started\n", b"caf\xe9\n"] {
         assert_eq!(cli.stderr_with_input("pub s -q", text), "");
     }

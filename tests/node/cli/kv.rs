@@ -110,10 +110,8 @@ async fn put_reads_the_standard_input() {
     put.stdin.take().unwrap().write_all(b"piped\n").unwrap();
     assert!(put.wait().unwrap().success());
     assert_eq!(node.cli_output("kv get b k"), "piped\n");
-    assert!(
-        node.cli_output("kv put b k")
-            .contains("warning: the standard input is empty")
-    );
+    assert!(node.cli_output("kv put b k").contains("the standard input is empty"));
+    assert_eq!(node.cli_output("kv get b k"), "piped\n");
 }
 
 #[tokio::test]

@@ -214,8 +214,8 @@ async fn irreversible_edit_asks_for_confirmation() {
         terminal.finish();
         assert_eq!(cli.json(&words("stream info s --format json"))["deny_purge"], is_denied);
     }
-    // There is no prompt without a terminal.
-    assert_contains(&cli.stderr("stream edit s --deny-delete"), "cannot be undone");
+    assert_contains(&cli.error(2, "stream edit s --deny-delete"), "--yes");
+    cli.stdout("stream edit s --deny-delete --yes");
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ pub(in crate::cluster) struct RestoreArgs {
     /// Keep the maximum age, TTLs, schedules and sources, even if they would delete or add messages immediately
     #[arg(long)]
     keep_settings: bool,
-    /// Skip the messages whose objects are missing or damaged
+    /// Skip the messages whose objects are missing or damaged, and accept those that a copy of the cluster has written
     #[arg(long)]
     accept_loss: bool,
 }
@@ -154,7 +154,11 @@ impl RestoreArgs {
             );
         }
         if stored.shards.iter().any(|shard| shard.is_shared) {
-            output::warning("several copies of the cluster have used the location, so their messages can be mixed");
+            let problem = "several copies of the cluster have used the location, so their messages can be mixed";
+            if !self.accept_loss {
+                return Err(Failure::new(Exit::Unhealthy, problem).hint("pass --accept-loss to restore them anyway"));
+            }
+            output::warning(problem);
         }
         Ok(spec)
     }
