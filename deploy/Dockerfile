@@ -22,8 +22,13 @@
 #   docker run -d --stop-timeout 90 -p 7411:7411 -e MAINSTEM_LISTEN=0.0.0.0:7411 -v "$PWD/tls:/tls:ro" \
 #     -e MAINSTEM_TLS_CERT=/tls/cert.pem -e MAINSTEM_TLS_KEY=/tls/key.pem mainstem
 #
-# These nodes accept clients without a key, unless MAINSTEM_ADMIN_KEY_FILE is set at the first start. deploy/compose/cluster.yml sets
-# it, and runs three nodes as a cluster.
+# These two nodes start closed, and generate the key of the user `admin`. Commands under `docker exec` use it:
+#
+#   docker exec CONTAINER mainstem user create shop --publish orders
+#   docker cp CONTAINER:/var/lib/mainstem/admin.key .
+#
+# With TLS, also pass the CA with --tls-ca, and the certificate's name with --tls-server-name. deploy/compose/cluster.yml runs three
+# nodes as a cluster.
 
 ARG BASE=debian:bookworm-slim
 ARG RUST=rust:1.100-bookworm

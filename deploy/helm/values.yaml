@@ -53,6 +53,8 @@ gateway:
 # Needs the Prometheus Operator.
 podMonitor:
   enabled: false
+  # Required if enabled: a Secret whose entry `key` is the API key of a user with the role `observer`.
+  keySecret: ""
   labels: {}
 
 backup:

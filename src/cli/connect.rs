@@ -156,6 +156,19 @@ fn key_from_env() -> Result<Option<ApiKey>, Failure> {
     Ok(None)
 }
 
+/// Returns the admin key that the node in `MAINSTEM_DATA_DIR` has generated. The container image sets that variable.
+fn generated_key() -> Result<Option<ApiKey>, Failure> {
+    let file = env("MAINSTEM_DATA_DIR").map(|dir| Path::new(&dir).join("admin.key"));
+    file.filter(|file| file.exists())
+        .map(|file| api_key::read(&file))
+        .transpose()
+}
+
+fn is_loopback_address(address: &str) -> bool {
+    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
+    crate::client::wire::is_loopback_host(address.rsplit_once(':').map_or(address, |(host, _)| host))
+}
+
 fn insecure_key_from_env() -> Result<bool, Failure> {
     match env("MAINSTEM_INSECURE_KEY").as_deref() {
         None | Some("0" | "false") => Ok(false),
@@ -208,6 +221,7 @@ impl Connect {
 
     fn open(&self) -> Result<Client, Failure> {
         let (config, context) = self.config(env)?;
+        let is_local = config.addresses.iter().all(|address| is_loopback_address(address));
         let mut client = Client::new(config)?;
         // A long-running command must use renewed certificates.
         let files = context.tls.clone().unwrap_or_default();
@@ -217,7 +231,7 @@ impl Connect {
         if let (Some(cert), Some(key)) = (self.tls_cert.clone().or(files.cert), self.tls_key.clone().or(files.key)) {
             client = client.with_identity_files(cert, key)?;
         }
-        if let Some(key) = self.key(&context)? {
+        if let Some(key) = self.key(&context, is_local)? {
             client = if self.insecure_key || context.insecure_key || insecure_key_from_env()? {
                 client.with_insecure_key(key)?
             } else {
@@ -231,7 +245,7 @@ impl Connect {
         }
     }
 
-    fn key(&self, context: &Context) -> Result<Option<ApiKey>, Failure> {
+    fn key(&self, context: &Context, is_local: bool) -> Result<Option<ApiKey>, Failure> {
         if let Some(file) = &self.key_file {
             return api_key::read(file).map(Some);
         }
@@ -240,6 +254,9 @@ impl Connect {
             && let Some(key) = key_from_env()?
         {
             return Ok(Some(key));
+        }
+        if context.key.is_none() && is_local {
+            return generated_key();
         }
         Ok(context.key.clone())
     }

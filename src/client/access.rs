@@ -94,8 +94,18 @@ impl Client {
     /// To give the user a key, generate one with [`ApiKey::generate`] and add `Credential::from(&key)`. The cluster
     /// stores only a hash, so save the key before this call.
     pub async fn create_user(&self, user: v1::User) -> Result<v1::CreateUserResponse, ClientError> {
+        self.send_user(user, false).await
+    }
+
+    /// Creates a user. `restored` omits the credentials that the cluster has withdrawn.
+    pub(crate) async fn send_user(
+        &self,
+        user: v1::User,
+        restored: bool,
+    ) -> Result<v1::CreateUserResponse, ClientError> {
         let request = message!(v1::CreateUserRequest {
             user: Some(user),
+            restored,
             request_id: request_id(),
         });
         let call = async |c| access(c).create_user(self.request(request.clone())).await;

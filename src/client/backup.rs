@@ -255,7 +255,8 @@ impl Client {
         }
     }
 
-    /// Creates the roles, users and quotas that this cluster does not have. Existing ones are never changed.
+    /// Creates the roles, users and quotas that this cluster does not have. Existing ones are never changed. Users
+    /// return without the credentials that this cluster remembers as revoked or removed.
     ///
     /// Returns the entries that were skipped, such as `user billing`: those that exist with other settings, and the
     /// users that have a skipped role, because that role could grant them other rights.
@@ -277,7 +278,7 @@ impl Client {
                 skipped.push(format!("user {}", user.name));
                 continue;
             }
-            match self.create_user(user.clone()).await {
+            match self.send_user(user.clone(), true).await {
                 Ok(_) => {}
                 Err(error) if error.code == tonic::Code::AlreadyExists => skipped.push(format!("user {}", user.name)),
                 Err(error) => return Err(error),

@@ -8,9 +8,20 @@ spec:
   selector:
     matchLabels: {{ include "mainstem.nodeLabels" . }}
   podMetricsEndpoints:
+    {{- $key := required "podMonitor.keySecret must name a Secret with the key of an observer, as `key`" .Values.podMonitor.keySecret }}
     {{- range $job, $path := dict "mainstem" "/metrics" "mainstem-streams" "/metrics/streams" }}
-    - port: monitor
+    - port: clients
       path: {{ $path }}
+      authorization:
+        # The nodes do not need the key, so its user can be created after the installation.
+        credentials: { name: {{ $key }}, key: key }
+      {{- if $.Values.tls.enabled }}
+      scheme: https
+      tlsConfig:
+        serverName: {{ $.Release.Name }}-0.{{ include "mainstem.podDomain" $ }}
+        ca:
+          secret: { name: {{ include "mainstem.tlsSecret" $ }}, key: ca.crt }
+      {{- end }}
       interval: 15s
       # The alert rules and the dashboard rely on these labels.
       relabelings:

@@ -64,7 +64,7 @@ pub(super) fn check_propagation(propagation: Option<&Propagation>, change: Chang
     Err(failure)
 }
 
-fn is_admin(caller: &WhoAmIResponse) -> bool {
+pub(crate) fn is_admin(caller: &WhoAmIResponse) -> bool {
     caller.roles.iter().any(|role| role == ROLE_ADMIN)
 }
 

@@ -167,7 +167,7 @@ impl RestoreArgs {
         }
         // Quotas are restored after the streams, so that a stream that had outgrown its quota is still restored.
         for backup in &access {
-            match super::users::restore(&client, backup, self.adopt_users.as_deref()).await {
+            match super::users::restore(&client, backup, &origin.cluster_id, self.adopt_users.as_deref()).await {
                 Ok(conflicts) => {
                     for conflict in &conflicts {
                         output::warning(format_args!("skipped {conflict}: it conflicts with an existing entry"));

@@ -1,5 +1,6 @@
 //! `mainstem backup run`.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -9,9 +10,10 @@ use mainstem_backup::{
 
 use super::list::stream_table;
 use super::{print_event, rate, until_signal};
+use crate::access::is_admin;
 use crate::client::Client;
-use crate::client::model::access::NamePattern;
-use crate::client::proto::BackupRecord;
+use crate::client::model::access::{NamePattern, SYSTEM_NAMESPACE};
+use crate::client::proto::{AccessMode, Action, BackupRecord, WhoAmIResponse};
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -29,13 +31,13 @@ pub(super) struct RunArgs {
     /// Directory or s3://BUCKET/PREFIX to write to
     #[arg(long, value_name = "LOCATION", value_parser = location)]
     to: Location,
-    /// Back up only the streams and buckets with this name, or with a prefix such as `orders*`; repeatable [default: all]
+    /// Back up only the streams and buckets with this name, or with a prefix such as `orders*`, in the current namespace; repeatable [default: all, in every namespace]
     #[arg(long, value_name = "PATTERN", value_parser = NamePattern::parse)]
     stream: Vec<NamePattern>,
-    /// Back up every namespace, not only the current one
+    /// Back up every namespace, even with --stream or --namespace
     #[arg(long)]
     all_namespaces: bool,
-    /// Also back up users, roles, quotas and the hashes of API keys; needs the role `admin`
+    /// Also back up users, roles, quotas and the hashes of API keys, even with --stream or --namespace; needs the role `admin`
     #[arg(long)]
     users: bool,
     /// Copy all messages again, without relying on earlier runs
@@ -57,6 +59,40 @@ pub(super) struct RunArgs {
 
 fn prune_failed(failure: Failure) -> Failure {
     failure.context("the run is complete, but pruning failed")
+}
+
+/// Returns the namespaces besides `current` in which the caller may read streams.
+async fn readable_namespaces(
+    client: &Client,
+    caller: &WhoAmIResponse,
+    current: &str,
+) -> Result<BTreeSet<String>, Failure> {
+    if caller.mode() != AccessMode::Closed || is_admin(caller) {
+        return Ok(other_namespaces(client, current).await?);
+    }
+    let reading = caller
+        .grants
+        .iter()
+        .filter(|grant| grant.actions().any(|action| action == Action::Read));
+    let patterns = Vec::from_iter(reading.filter_map(|grant| NamePattern::parse(&grant.namespace).ok()));
+    // Listing the namespaces needs a grant on the whole cluster, so do it only to expand a wildcard.
+    let mut names = if patterns.iter().any(|pattern| pattern.as_str().ends_with('*')) {
+        other_namespaces(client, current).await?
+    } else {
+        patterns.iter().map(|pattern| pattern.as_str().to_owned()).collect()
+    };
+    names.retain(|name| {
+        name != current && name != SYSTEM_NAMESPACE && patterns.iter().any(|pattern| pattern.matches(name))
+    });
+    Ok(names)
+}
+
+/// Returns whether the cluster has users, and the caller may export them.
+async fn can_export_users(client: &Client, caller: &WhoAmIResponse) -> Result<bool, Failure> {
+    if caller.mode() != AccessMode::Open && !is_admin(caller) {
+        return Ok(false);
+    }
+    Ok(!client.list_users().await?.is_empty())
 }
 
 impl RunArgs {
@@ -166,23 +202,17 @@ impl RunArgs {
 
         let current = connect.namespace(globals)?;
         let mut backup = Backup::new(&self.name, &current)?;
-        if self.all_namespaces {
-            for namespace in other_namespaces(client, &current).await? {
+        let covers_all = self.all_namespaces || (self.stream.is_empty() && !connect.has_namespace_flag());
+        backup.users = self.users;
+        if covers_all {
+            let caller = client.who_am_i().await?;
+            for namespace in readable_namespaces(client, &caller, &current).await? {
                 backup.other_namespaces.push(connect.client_in(globals, &namespace)?);
             }
-        } else if self.stream.is_empty()
-            && !connect.has_namespace_flag()
-            && let Ok(others) = other_namespaces(client, &current).await
-            && !others.is_empty()
-        {
-            output::warning(format_args!(
-                "this run covers only namespace {current}; pass --all-namespaces to include {}",
-                Vec::from_iter(others).join(", ")
-            ));
+            backup.users |= self.stream.is_empty() && can_export_users(client, &caller).await?;
         }
         backup.patterns.clone_from(&self.stream);
         backup.recent_run = recorded.map(|r| r.run);
-        backup.users = self.users;
         backup.full = self.full;
         backup.rate = self.rate;
 

@@ -1,33 +1,45 @@
-//! Restores users, and reports the credentials that come back with them.
+//! Restores users, without the credentials that were withdrawn after the backup.
 
 use std::collections::BTreeSet;
 
-use crate::client::proto::AccessBackup;
+use crate::client::proto::{AccessBackup, User};
 use crate::client::{Client, ClientError};
 use crate::output;
 
-async fn credentials(client: &Client) -> Result<BTreeSet<String>, ClientError> {
-    let users = client.list_users().await?;
+fn credentials(users: &[User]) -> BTreeSet<String> {
     let named = users.iter().flat_map(|user| {
         user.credentials
             .iter()
             .map(|held| format!("{} ({})", user.name, held.id))
     });
-    Ok(named.collect())
+    named.collect()
 }
 
 /// Returns the entries that were skipped. Each user carried from the cluster `lost` becomes the user `CLUSTER-NAME`.
+/// `origin_id` identifies the cluster that wrote the backup.
 pub(super) async fn restore(
     client: &Client,
     backup: &AccessBackup,
+    origin_id: &str,
     lost: Option<&str>,
 ) -> Result<Vec<String>, ClientError> {
-    let mut backup = backup.clone();
+    let (mut backup, before) = (backup.clone(), client.list_users().await?);
+    let is_missing = |user: &User| before.iter().all(|present| present.name != user.name);
+    let mut wanted = credentials(&Vec::from_iter(
+        backup.users.iter().filter(|user| is_missing(user)).cloned(),
+    ));
+    // In its own cluster, a user is missing only if it was removed. The cluster remembers only the latest removals.
+    if client.server_info().await?.cluster_id == origin_id {
+        for user in backup.users.iter_mut().filter(|user| is_missing(user)) {
+            user.credentials.clear();
+        }
+    }
     for mut user in backup
         .carried_users
         .extract_if(.., |user| user.name.split('/').next() == lost)
     {
         user.name = user.name.replace('/', "-");
+        wanted.extend(credentials(std::slice::from_ref(&user)));
         backup.users.push(user);
     }
     if !backup.carried_users.is_empty() {
@@ -36,13 +48,19 @@ pub(super) async fn restore(
             "the carried users {names} return with the link to their cluster; if it is lost, add --adopt-users CLUSTER"
         ));
     }
-    let before = credentials(client).await?;
     let restored = client.restore_access(&backup).await;
-    let added = Vec::from_iter(&credentials(client).await? - &before).join(", ");
+    let now = credentials(&client.list_users().await?);
+    let added = Vec::from_iter(&now - &credentials(&before)).join(", ");
     if !added.is_empty() {
         output::warning(format!(
-            "these credentials work again, even if they were revoked after the backup: {added}. To revoke one, run \
-             `mainstem key revoke`"
+            "these credentials work again, even if they were revoked in another cluster after the backup: {added}. To revoke \
+             one, run `mainstem key revoke`"
+        ));
+    }
+    let omitted = Vec::from_iter(&wanted - &now).join(", ");
+    if restored.is_ok() && !omitted.is_empty() {
+        output::status(format!(
+            "these credentials were not restored: {omitted}. To give a user a new key, run `mainstem key create`"
         ));
     }
     restored

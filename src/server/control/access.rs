@@ -11,6 +11,7 @@ use super::local::LocalNode;
 use super::{AdminError, Origin, unexpected_response};
 use crate::base::boxed;
 use crate::machine::MetaOutcome;
+use crate::mode_limits::{ModeConflict, ModeLimits};
 use crate::model::micros;
 use crate::node_calls::{NodeCalls, Responder};
 use crate::raft::transport::PeerMethod;
@@ -31,6 +32,7 @@ pub struct AccessAdmin {
     local: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     denials: OnceLock<DenialSource>,
+    mode_limits: OnceLock<ModeLimits>,
 }
 
 impl AccessAdmin {
@@ -40,6 +42,7 @@ impl AccessAdmin {
             local,
             catalog,
             denials: OnceLock::new(),
+            mode_limits: OnceLock::new(),
         });
         NodeCalls(&admin.local).serve(&admin);
         admin
@@ -48,6 +51,31 @@ impl AccessAdmin {
     /// Registers this node's denial table, which belongs to a higher layer. Only the first call has an effect.
     pub fn set_denial_source(&self, source: impl Fn() -> pb::NodeDenials + Send + Sync + 'static) {
         self.denials.get_or_init(|| Box::new(source));
+    }
+
+    /// Restricts the access modes in which this node serves clients. Only the first call has an effect.
+    pub fn set_mode_limits(&self, limits: ModeLimits) {
+        self.mode_limits.get_or_init(|| limits);
+    }
+
+    /// Returns the reason that this node must not serve in `mode`, if there is one.
+    pub(super) fn conflict_with(&self, mode: v1::AccessMode) -> Option<&ModeConflict> {
+        self.mode_limits.get()?.conflict(mode)
+    }
+
+    /// Returns the name and the reason of a node that could not serve in `mode`. A node that does not respond checks the
+    /// mode when it returns.
+    #[boxed]
+    pub async fn find_mode_conflict(&self, mode: v1::AccessMode) -> Option<(String, String)> {
+        let call = pb::AccessCall {
+            proposed_mode: mode.into(),
+            ..pb::AccessCall::default()
+        };
+        let states = NodeCalls(&self.local).call_all(self, call, TRANSIT_TIMEOUT).await;
+        states
+            .into_iter()
+            .filter_map(|(name, state)| Some((name, state?.mode_conflict)))
+            .find(|(_, conflict)| !conflict.is_empty())
     }
 
     /// Commits an access command without waiting for the other nodes.
@@ -66,7 +94,7 @@ impl AccessAdmin {
         let call = pb::AccessCall {
             revision,
             wait_us: micros(CONFIRM_TIMEOUT),
-            denials: false,
+            ..pb::AccessCall::default()
         };
         let mut states = self.call_all(call).await;
         states.retain(|(_, state)| state.as_ref().is_none_or(|state| state.revision < revision));
@@ -103,6 +131,7 @@ impl AccessAdmin {
             revision: self.local.view.access().revision(),
             wait_us: micros(CONFIRM_TIMEOUT),
             denials: true,
+            ..pb::AccessCall::default()
         };
         let (mut tables, mut silent) = (Vec::new(), Vec::new());
         for (name, state) in self.call_all(call).await {
@@ -127,9 +156,14 @@ impl Responder for AccessAdmin {
     type Response = pb::AccessState;
 
     async fn respond(&self, call: pb::AccessCall) -> pb::AccessState {
+        let mut state = pb::AccessState::default();
+        if call.proposed_mode() != v1::AccessMode::Unspecified {
+            let conflict = self.conflict_with(call.proposed_mode());
+            state.mode_conflict = conflict.map(ToString::to_string).unwrap_or_default();
+            return state;
+        }
         let timeout = Duration::from_micros(call.wait_us).min(CONFIRM_TIMEOUT);
         let is_confirmed = self.local.confirm_access(call.revision, timeout).await;
-        let mut state = pb::AccessState::default();
         if is_confirmed {
             state.revision = call.revision;
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Control;
 use super::local::LocalNode;
 use super::view::AccessView;
+use crate::mode_limits::ModeConflict;
 use crate::model::GroupId;
 
 /// Maximum time that a starting node waits for the catalog changes that it missed while it was offline.
@@ -43,9 +44,16 @@ impl LocalNode {
 
 impl Control {
     /// Returns the access rules to authenticate a request with. Returns `None` if this node has not received the
-    /// catalog yet, in which case the request must be rejected.
+    /// catalog yet or has a [mode conflict](Self::mode_conflict), in which case the request must be rejected.
     pub fn current_access(&self) -> Option<Arc<AccessView>> {
-        self.local.current_access()
+        let access = self.local.current_access()?;
+        self.access().conflict_with(access.mode()).is_none().then_some(access)
+    }
+
+    /// Returns the reason that this node must not serve in the access mode of its copy of the catalog.
+    pub fn mode_conflict(&self) -> Option<ModeConflict> {
+        let mode = self.local.current_access()?.mode();
+        self.access().conflict_with(mode).cloned()
     }
 
     /// Waits until this node enforces `revision` of the access rules, and would still do so after a crash. Returns

@@ -27,6 +27,7 @@ mod leader_log;
 mod local;
 pub mod membership;
 pub mod mirrors;
+pub mod mode_limits;
 pub mod node_calls;
 pub mod operations;
 mod origin;

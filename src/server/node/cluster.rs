@@ -2,7 +2,6 @@
 //! membership. Also serves the peer listener.
 
 use std::io;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +13,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
 use super::accept::Incoming;
+use super::config::Config;
 use super::config::rules::is_loopback;
-use super::config::{Config, Discovery};
 use super::discovery::{Announcer, DiscoveryError};
 use super::engine::Context;
 use super::tls::{Acceptor, Callers, Certificates};
+use super::token::{Token, TokenError};
 use crate::base::blocking::run_blocking;
 use crate::base::net::BoundedListener;
 use crate::base::{Backoff, Tasks};
@@ -26,7 +26,9 @@ use crate::control::membership::{
     AdminKeyError, Announcements, Founder, JoinError, JoinIdentity, JoinServer, Joined, Joining, NoPeer, UnjoinedNode,
     read_admin_key,
 };
+use crate::control::mode_limits::ModeLimits;
 use crate::control::{HintsKeeper, NodeIdentity};
+use crate::machine::port::MetaKind;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::transport::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerMap, PeerServer, Peers};
 use crate::storage::{ClusterHints, FIRST_NODE, FoundingVote, HintsError, PeerHint, Rebuild, RemovedNodes, Store};
@@ -40,11 +42,6 @@ const JOIN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum and maximum backoff between searches for unreachable peers at new addresses.
 const SEARCH_DELAY_MIN: Duration = Duration::from_secs(2);
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(30);
-/// Minimum length of the cluster token.
-const TOKEN_BYTES_MIN: usize = 8;
-/// Minimum length of the token with discovery. A node proves its token to anyone who connects and knows the cluster
-/// name, which allows offline guessing, and an announcement reveals both the address and the name.
-const DISCOVERY_TOKEN_BYTES_MIN: usize = 32;
 
 /// A bound peer listener, shared until the task that serves it takes ownership.
 pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
@@ -52,11 +49,6 @@ pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
 /// A node cannot establish or resume its cluster membership.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    #[error("cluster.token_file: {} cannot be read: {error}", path.display())]
-    TokenUnreadable { path: PathBuf, error: io::Error },
-    #[error("cluster.token_file: {} has {bytes} bytes, but at least {min} are required; generate a token with \
-         `openssl rand -hex 32`", path.display())]
-    TokenTooShort { path: PathBuf, bytes: usize, min: usize },
     #[error(
         "this data directory belongs to a cluster member: start the node with --peer-listen ADDR, so that \
          the other nodes can reach it"
@@ -86,6 +78,8 @@ pub enum MembershipError {
     #[error("cannot load this node's vote for the founder of the cluster: {0}; empty the data directory")]
     LoadVote(io::Error),
     #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
     AdminKey(#[from] AdminKeyError),
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
@@ -106,36 +100,12 @@ pub struct ClusterNode {
     pub cluster_id: String,
     pub meta_replica: ReplicaId,
     pub founder: bool,
-    token: Vec<u8>,
+    token: Token,
     tls: Option<Acceptor>,
     /// The addresses and credentials used to search for peers that have moved.
     search: Option<Joining>,
     /// The addresses found on the local network, if discovery is on.
     announcements: Option<Arc<Announcements>>,
-}
-
-/// Reads the cluster token from its file, and trims surrounding whitespace.
-fn token(config: &Config) -> Result<Vec<u8>, MembershipError> {
-    let Some(path) = &config.cluster.token_file else {
-        return Ok(Vec::new());
-    };
-    let bytes = std::fs::read(path).map_err(|error| MembershipError::TokenUnreadable {
-        path: path.clone(),
-        error,
-    })?;
-    let token = bytes.trim_ascii();
-    let min = match config.cluster.discovery {
-        Discovery::Off => TOKEN_BYTES_MIN,
-        Discovery::Mdns => DISCOVERY_TOKEN_BYTES_MIN,
-    };
-    if token.len() < min {
-        return Err(MembershipError::TokenTooShort {
-            path: path.clone(),
-            bytes: token.len(),
-            min,
-        });
-    }
-    Ok(token.to_vec())
 }
 
 /// Returns the TLS dialer for peer connections, or `None` if they are plaintext.
@@ -162,7 +132,7 @@ impl ClusterNode {
         tasks: &Tasks,
     ) -> Result<Self, MembershipError> {
         let (config, certificates, stop) = (&*context.config, context.certificates.as_ref(), &context.stop);
-        let token = token(config)?;
+        let mut token = Token::load(config)?;
         let (tls, dial) = (
             certificates.and_then(|all| all.acceptor(Callers::Peers)),
             dial(certificates),
@@ -180,9 +150,10 @@ impl ClusterNode {
             }
         }
         let rebuild = Rebuild::load(&dir).map_err(MembershipError::LoadRebuild)?;
-        let joining = |addresses, cluster_id| Joining {
+        let joining = |addresses, cluster_id, token: &Token| Joining {
             addresses,
-            token: token.clone(),
+            token: token.bytes.clone(),
+            mode_limits: super::access::listener_limits(config),
             dial: dial.clone(),
             facts: JoinIdentity {
                 cluster_name: config.cluster.name.clone(),
@@ -214,14 +185,14 @@ impl ClusterNode {
                 None => MembershipError::NoCluster,
             });
         } else {
-            let joining = joining(addresses, earlier_cluster.clone());
+            let joining = joining(addresses, earlier_cluster.clone(), &token);
             let announcements = announcements.as_deref();
             let joined = if earlier_cluster.is_some() {
                 // This node must not claim that it has no cluster, so it serves no join requests until it has rejoined.
                 join(&joining, announcements, None, stop).await
             } else {
                 let seeker = UnjoinedNode::new(&facts.peer_address, config.cluster.admin_key_file.is_some());
-                let join_server = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.clone());
+                let join_server = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.bytes.clone());
                 let vote = FoundingVote::load(&dir).map_err(MembershipError::LoadVote)?;
                 let founder = config.cluster.bootstrap_expect.map(|expected_nodes| Founder {
                     node: &seeker,
@@ -239,16 +210,25 @@ impl ClusterNode {
                 serve_joins_during(listener, tls.clone(), &join_server, search).await?
             };
             match joined? {
-                Some(joined) => record_join(store, joined).await?,
+                Some(mut joined) => {
+                    // Store the token first, because a member without it could not reach its peers.
+                    if let Some(given) = joined.token.take() {
+                        token = Token::store(&dir, given)?;
+                    }
+                    record_join(store, joined).await?
+                }
                 None => bootstrap(config, store).await?,
             }
         };
+        if token.bytes.is_empty() && is_alone(store, &hints) {
+            token = Token::generate(&dir)?;
+        }
         context.wait_reason.joined();
         if let Some(announcer) = announcer.filter(|_| !was_member) {
             announcer.announce(true)?;
         }
         let searches = config.cluster.join.is_some() || announcements.is_some();
-        let search = searches.then(|| joining(join_addresses(config, None), store.identity().cluster_id));
+        let search = searches.then(|| joining(join_addresses(config, None), store.identity().cluster_id, &token));
         if rebuild.is_some() {
             Rebuild::finish(&dir).map_err(MembershipError::FinishRebuild)?;
         }
@@ -263,10 +243,11 @@ impl ClusterNode {
                 incarnation: identity.incarnation,
                 starts: identity.starts,
             },
-            token.clone(),
+            token.bytes.clone(),
         );
         // The configuration check allows an empty token only on a loopback address.
-        peer_config.allow_empty_token = config.listen.peer.is_some_and(is_loopback);
+        peer_config.allow_empty_token =
+            config.listen.peer.is_some_and(is_loopback) && (token.bytes.is_empty() || config.cluster.token_optional);
         peer_config.dial = dial;
         peer_config.snapshot_bytes_per_second = config.raft.snapshot_rate.0;
         let (meta_replica, founder) = (hints.meta_replica, hints.founder);
@@ -317,12 +298,16 @@ impl ClusterNode {
         }
     }
 
+    pub fn has_token(&self) -> bool {
+        !self.token.bytes.is_empty()
+    }
+
     /// Derives the secret that authenticates console sessions on every node. Returns `None` if there is no token.
     pub fn session_secret(&self) -> Option<[u8; 32]> {
-        if self.token.is_empty() {
+        if !self.has_token() {
             return None;
         }
-        let mac = Hmac::<Sha256>::new_from_slice(&self.token).ok()?;
+        let mac = Hmac::<Sha256>::new_from_slice(&self.token.bytes).ok()?;
         let mac = mac
             .chain_update(b"mainstem console session ")
             .chain_update(&self.cluster_id);
@@ -335,7 +320,8 @@ impl ClusterNode {
             control,
             self.cluster_id.clone(),
             config.cluster.name.clone(),
-            self.token.clone(),
+            self.token.bytes.clone(),
+            self.token.origin,
         )
     }
 }
@@ -437,7 +423,8 @@ pub async fn request_replacement(context: &Context, rebuild: &Rebuild, node: Joi
     }
     let joining = Joining {
         addresses,
-        token: token(config)?,
+        token: Token::load(config)?.bytes,
+        mode_limits: ModeLimits::default(),
         dial: dial(context.certificates.as_ref()),
         wait_reason: context.wait_reason.clone(),
         facts: JoinIdentity {
@@ -476,6 +463,13 @@ fn known_hints(store: &Store) -> Result<Option<ClusterHints>, MembershipError> {
             peers: Vec::new(),
         }),
     })
+}
+
+/// Returns whether this node founded its cluster and no other node has joined.
+fn is_alone(store: &Store, hints: &ClusterHints) -> bool {
+    let own = store.identity().node_id;
+    let nodes = store.state().meta_records(MetaKind::Node);
+    hints.founder && hints.peers.iter().all(|peer| peer.node == own) && nodes.is_ok_and(|nodes| nodes.len() <= 1)
 }
 
 /// Returns the membership record of a node that bootstraps a cluster: it holds the first catalog replica and has no

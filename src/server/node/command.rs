@@ -19,7 +19,9 @@ use crate::control::membership::{AdminKeyError, read_admin_key};
 use crate::storage::IDENTITY_FILE;
 
 /// The flags whose defaults differ in `mainstem dev`, with those defaults.
-pub(crate) const DEV_DEFAULTS: [(&str, &str); 4] = [
+pub(crate) const DEV_DEFAULTS: [(&str, &str); 6] = [
+    ("allow-open", "true"),
+    ("gateway-unauthenticated", "true"),
     ("drain-timeout", "3s"),
     ("scale", "1"),
     ("upgrade-delay", "0s"),
@@ -206,6 +208,12 @@ fn run_node(
     for warning in &effective.warnings {
         tracing::warn!("{warning}");
     }
+    if dev.is_some()
+        && config.cluster.admin_key_file.is_none()
+        && let Some((_, address)) = super::access::network_listener(&config)
+    {
+        tracing::warn!("a development node is open: every client that can reach {address} has full access");
+    }
     super::file_limit::apply(&mut config);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -241,7 +249,7 @@ fn check_key_files(config: &Config) -> Result<(), AdminKeyError> {
         read_admin_key(path)?;
     }
     let is_new = !config.node.data_dir.join(IDENTITY_FILE).exists();
-    let founds = config.listen.peer.is_none() || (cluster.bootstrap && cluster.join.is_none());
+    let founds = super::access::founds_if_new(config);
     if let Some(path) = &cluster.admin_key_file
         && is_new
         && (founds || path.exists())

@@ -16,6 +16,7 @@ use super::tls::Certificates;
 use crate::base::tasks::Unfinished;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
 use crate::control::membership::WaitReason;
+use crate::control::mode_limits::ModeConflict;
 use crate::frontend::http::StatusSource;
 use crate::service::Service;
 use crate::storage::StorageError;
@@ -62,6 +63,9 @@ pub enum StartError {
     /// Stored data is damaged (exit code 6). The message includes the remedy.
     #[error("{0}")]
     Damaged(String),
+    /// The configuration is unsafe in the cluster's access mode (exit code 2). The message includes the remedy.
+    #[error("{0}")]
+    Unsafe(String),
     /// Any other error (exit code 1).
     #[error("{0}")]
     Failed(String),
@@ -100,6 +104,11 @@ pub trait Engine: Send + Sync + 'static {
     /// Completes when the node must restart: either a table must be salvaged, or the cluster has agreed to rebuild a
     /// damaged or removed node.
     fn restart_needed(&self) -> BoxFuture<'_, ()>;
+
+    /// Completes when the cluster has an access mode in which the node's configuration is unsafe.
+    fn mode_conflict(&self) -> BoxFuture<'_, ModeConflict> {
+        Box::pin(std::future::pending())
+    }
 
     /// Returns whether the next start will salvage a damaged table.
     fn needs_salvage(&self) -> bool {

@@ -32,10 +32,12 @@ mod signals;
 pub mod start;
 mod store_options;
 mod store_tasks;
+mod stored_access;
 mod systemd;
 mod temp_dir;
 mod terminal;
 pub mod tls;
+mod token;
 mod waiting;
 
 use mainstem_broker as broker;

@@ -187,13 +187,18 @@ impl ClientListener {
     }
 }
 
-fn console_settings(config: &Config, has_tls: bool) -> console::Settings {
+/// Returns the host names by which HTTP clients may address this node.
+pub(super) fn own_hosts(config: &Config) -> Vec<String> {
     let advertised = config.listen.advertise_client.iter().flat_map(|addresses| &addresses.0);
     let advertised = advertised.filter_map(|address| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']'])));
     let configured = config.console.hosts.iter().flat_map(|hosts| &hosts.0);
+    advertised.map(str::to_owned).chain(configured.cloned()).collect()
+}
+
+fn console_settings(config: &Config, has_tls: bool) -> console::Settings {
     console::Settings {
         enabled: config.console.enabled,
-        hosts: advertised.map(str::to_owned).chain(configured.cloned()).collect(),
+        hosts: own_hosts(config),
         has_tls,
         insecure: config.listen.insecure,
         is_exposed: !config.listen.client.ip().to_canonical().is_loopback(),

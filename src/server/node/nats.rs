@@ -10,13 +10,13 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::accept::FailureLog;
 use super::config::{Addresses, ClientAuth, Config};
 use super::engine::Context;
-use super::listener::BindError;
+use super::listener::{BindError, own_hosts};
 use super::tls::{self, Acceptor, Callers};
 use crate::base::Principal;
 use crate::base::net::BoundedListener;
 use crate::base::tasks::Tasks;
 use crate::bus::Bus;
-use crate::frontend::http::{self, Monitor};
+use crate::frontend::http::{self, Monitor, OwnHosts};
 use crate::frontend::nats::{Framing, Nats, Options, TlsUpgrade, Transport};
 use crate::service::Service;
 use crate::wire::internal as pb;
@@ -194,7 +194,7 @@ pub(super) fn serve(
         );
     }
     if let Some(listener) = monitoring {
-        let routes = nats.monitor_routes();
+        let routes = OwnHosts::new(own_hosts(&context.config)).guard(nats.monitor_routes());
         work.spawn_cancellable(
             "NATS monitoring",
             http::serve(listener, routes, work.token().cancelled_owned()),

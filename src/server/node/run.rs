@@ -18,7 +18,7 @@ use super::engine::{CloseError, Context, Engine, StartError};
 use super::gateway::{self, GatewayListener};
 use super::health::Health;
 use super::kafka::KafkaListener;
-use super::listener::{BindError, ClientListener, ServeError};
+use super::listener::{BindError, ClientListener, ServeError, own_hosts};
 use super::nats::NatsListeners;
 use super::ports::{Ports, PortsFile, PortsFileError};
 use super::terminal::print_error;
@@ -27,7 +27,8 @@ use super::{build_info, rebuild, systemd, waiting};
 use crate::base::net::BoundedListener;
 use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
 use crate::control::membership::WaitReason;
-use crate::frontend::http::{self, Monitor, Phase, Recorder, recorder};
+use crate::control::mode_limits::ModeConflict;
+use crate::frontend::http::{self, Monitor, OwnHosts, Phase, Recorder, recorder};
 use crate::storage::{last_time_us, load_past};
 
 /// Maximum time that a node waits for in-flight requests when it stops because of a fault.
@@ -98,6 +99,7 @@ enum StopReason {
     Requested,
     /// The node must restart to salvage or rebuild its data.
     Recovery,
+    Unsafe(ModeConflict),
     Fault(String),
 }
 
@@ -194,13 +196,14 @@ impl Node {
         }
 
         let edge = Tasks::new("edge");
-        let routes = monitor.routes(prometheus.is_none());
+        let hosts = OwnHosts::new(own_hosts(&config));
+        let routes = hosts.guard(monitor.routes(prometheus.is_none()));
         edge.spawn(
             "monitor",
             http::serve(monitor_listener, routes, edge.token().cancelled_owned()),
         );
         if let Some((_, listener)) = prometheus {
-            let routes = monitor.metrics_routes();
+            let routes = hosts.guard(monitor.metrics_routes());
             edge.spawn(
                 "prometheus",
                 http::serve(listener, routes, edge.token().cancelled_owned()),
@@ -286,6 +289,7 @@ impl Node {
                 self.stop_tasks().await;
                 return match error {
                     StartError::Damaged(_) => Exit::Damaged,
+                    StartError::Unsafe(_) => Exit::Usage,
                     StartError::Failed(_) => Exit::Failed,
                 };
             }
@@ -340,6 +344,7 @@ impl Node {
                     () = stop.cancelled() => StopReason::Requested,
                     alarm = alarms.any_of(&[AlarmKind::Poisoned]) => StopReason::Fault(alarm.reason),
                     () = engine.restart_needed() => StopReason::Recovery,
+                    conflict = engine.mode_conflict() => StopReason::Unsafe(conflict),
                     never = self.drain_when_removed(&draining) => match never {},
                     failure = self.tasks.failed() => StopReason::Fault(format!("{} {}", failure.task, failure.reason)),
                     result = &mut served => {
@@ -359,6 +364,10 @@ impl Node {
                 tracing::warn!("recovery requires a restart: draining");
                 (self.config.node.drain_timeout.min(FAULT_DRAIN_TIMEOUT), Exit::Failed)
             }
+            StopReason::Unsafe(conflict) => {
+                report_error(&format!("the node cannot continue: {conflict}"));
+                (self.config.node.drain_timeout.min(FAULT_DRAIN_TIMEOUT), Exit::Usage)
+            }
             StopReason::Fault(reason) => {
                 if !self.alarms.is_on(AlarmKind::Poisoned) {
                     self.alarms.raise(AlarmKind::TaskFailed, reason.clone());
@@ -374,7 +383,10 @@ impl Node {
         drop(ports_file);
         self.monitor.set_phase(Phase::Draining);
         self.health.set(false).await;
-        if matches!(end, StopReason::Requested | StopReason::Recovery) {
+        if matches!(
+            end,
+            StopReason::Requested | StopReason::Recovery | StopReason::Unsafe(_)
+        ) {
             engine.transfer_leadership().await;
         }
         if matches!(end, StopReason::Requested)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tonic::service::Routes;
 
+use super::access::ModeChange;
 use super::cluster::{self, ClusterNode, MembershipError};
 use super::config::Addresses;
 use super::engine::{CloseError, Context, Engine, StartError};
@@ -17,7 +18,8 @@ use super::{access, build_info, rebuild};
 use crate::base::Tasks;
 use crate::base::blocking::run_blocking;
 use crate::broker::Broker;
-use crate::control::membership::{AdminKeyError, read_admin_key};
+use crate::control::membership::{AdminKeyError, JoinError, read_admin_key};
+use crate::control::mode_limits::ModeConflict;
 use crate::control::operations::Operations;
 use crate::control::upgrade::{UpgradeOptions, Upgrades};
 use crate::control::view::View;
@@ -25,6 +27,7 @@ use crate::control::{AdminError, Control, MetaStart, NodeIdentity};
 use crate::frontend::grpc;
 use crate::frontend::http::status::{DataStatus, SpaceStatus};
 use crate::frontend::http::{CopyReport, LinkReport, StatusSource};
+use crate::model::GroupId;
 use crate::raft::transport::{PeerServer, Peers};
 use crate::raft::{Groups, GroupsOptions, LogRetention, RaftTimings, watch_disk_stall};
 use crate::service::{NodeInfo, Service, ServiceLimits, StreamMetricsHandler};
@@ -80,6 +83,8 @@ enum LayerError {
     Control(#[from] AdminError),
     #[error(transparent)]
     AdminKey(#[from] AdminKeyError),
+    #[error("cannot write the admin key: {0}")]
+    GeneratedKey(std::io::Error),
     #[error("cannot write the clock file: {0}")]
     ClockFile(std::io::Error),
     #[error("cannot store the cluster id: {0}")]
@@ -126,8 +131,9 @@ struct RunningEngine {
 
 impl RunningEngine {
     async fn start(context: Context, open: OpenStore) -> Result<Arc<Self>, StartError> {
+        let mode_change = access::check_before_start(&context).await?;
         let known_damage = rebuild::resume(&context).await?;
-        let (error, found) = match Self::start_once(&context, &open).await {
+        let (error, found) = match Self::start_once(&context, &open, mode_change).await {
             Ok(running) => {
                 return Ok(Arc::new(Self {
                     known_damage,
@@ -143,7 +149,8 @@ impl RunningEngine {
             DamagePhase::Opening => {
                 rebuild::request_rebuild(&context, why).await?;
                 rebuild::complete(&context).await?;
-                let running = Self::start_once(&context, &open).await.map_err(|(error, _)| error)?;
+                let running = Self::start_once(&context, &open, ModeChange::Keep).await;
+                let running = running.map_err(|(error, _)| error)?;
                 Ok(Arc::new(running))
             }
             DamagePhase::Running => {
@@ -159,10 +166,14 @@ impl RunningEngine {
         }
     }
 
-    async fn start_once(context: &Context, open: &OpenStore) -> Result<Self, (StartError, DamagePhase)> {
+    async fn start_once(
+        context: &Context,
+        open: &OpenStore,
+        mode_change: ModeChange,
+    ) -> Result<Self, (StartError, DamagePhase)> {
         let store = open_store(store_options(&context.config), open.clone()).await?;
         let started = std::time::Instant::now();
-        match Self::start_on(store.clone(), context).await {
+        match Self::start_on(store.clone(), context, mode_change).await {
             Ok(running) => {
                 tracing::info!(took = ?started.elapsed(), groups = running.groups.all().len(), "groups started");
                 Ok(running)
@@ -183,6 +194,9 @@ impl RunningEngine {
                     None if ClusterHints::load(&context.config.node.data_dir).is_err_and(|e| e.is_damage) => {
                         (StartError::Damaged(e.to_string()), DamagePhase::Nothing)
                     }
+                    None if matches!(e, LayerError::Membership(MembershipError::Join(JoinError::Mode(_)))) => {
+                        (StartError::Unsafe(e.to_string()), DamagePhase::Nothing)
+                    }
                     None => (StartError::Failed(e.to_string()), DamagePhase::Nothing),
                 };
                 let _ = run_blocking(move || store.close()).await;
@@ -191,7 +205,7 @@ impl RunningEngine {
         }
     }
 
-    async fn start_on(store: Arc<Store>, context: &Context) -> Result<Self, LayerError> {
+    async fn start_on(store: Arc<Store>, context: &Context, mode_change: ModeChange) -> Result<Self, LayerError> {
         let config = &context.config;
         // Load the certificates first, so that an invalid file fails without waiting for the cluster.
         let certificates = gateway::certificates(&config.gateway)?;
@@ -274,6 +288,8 @@ impl RunningEngine {
             facts,
             meta_start.as_ref().map(|start| start.peers.clone()),
         );
+        let has_token = cluster.as_ref().is_some_and(ClusterNode::has_token);
+        control.access().set_mode_limits(access::mode_limits(config, has_token));
         let upgrade_options = UpgradeOptions {
             dir: config.node.data_dir.clone(),
             binary_version: build_info::version().to_owned(),
@@ -288,8 +304,15 @@ impl RunningEngine {
             let map = cluster.peers.map().clone();
             work.spawn_vital("hints", follow.run(view.clone(), map, work.token()));
         }
-        let admin_key_file = config.cluster.admin_key_file.as_deref();
-        control.start_with_admin_key(meta_start, admin_key_file, &work).await?;
+        let founds = cluster.as_ref().is_none_or(|cluster| cluster.founder) && groups.owner(GroupId::META).is_none();
+        let closes = mode_change == ModeChange::Close;
+        let key_file = access::first_key_file(config, founds || closes).map_err(LayerError::GeneratedKey)?;
+        control
+            .start_with_admin_key(meta_start, key_file.as_deref(), &work)
+            .await?;
+        if closes && let Some(path) = &key_file {
+            access::close(&read_admin_key(path)?, &control).await?;
+        }
         if cluster.is_none() {
             // Without an upgrade delay, a standalone node serves its first request at the new version.
             upgrades.check().await;
@@ -300,7 +323,7 @@ impl RunningEngine {
         if let Some(key) = recovered_key {
             access::recover_admin(key, control.clone(), &work).await;
         }
-        access::warn_if_open(config.clone(), control.clone(), &work);
+        access::warn_about_unused_key(config, &control);
         let catalog = control.clone();
         broker.start_expiry(move || {
             let catalog = catalog.clone();
@@ -525,7 +548,14 @@ impl StatusSource for RunningEngine {
         access::is_exposed(&self.context.config, &self.control)
     }
 
+    fn hides_names(&self) -> bool {
+        self.service.access_mode() == crate::wire::v1::AccessMode::Closed
+    }
+
     fn unready(&self) -> Option<String> {
+        if let Some(conflict) = self.control.mode_conflict() {
+            return Some(conflict.to_string());
+        }
         let knows_nothing = self.peers.is_some() && self.view.cluster().is_none();
         knows_nothing.then(|| "starting: this node has not received its cluster's catalog yet".into())
     }
@@ -573,6 +603,10 @@ impl Engine for RunningEngine {
                 _ = async { salvage.wait_for(|needed| *needed).await.is_ok() } => {}
             }
         })
+    }
+
+    fn mode_conflict(&self) -> BoxFuture<'_, ModeConflict> {
+        Box::pin(access::wait_for_conflict(&self.control))
     }
 
     fn needs_salvage(&self) -> bool {

@@ -40,6 +40,7 @@ pub use datadir::founding_vote::FoundingVote;
 pub use datadir::identity::{IDENTITY_FILE, Identity, STARTS_MAX};
 pub use datadir::rebuild::{Rebuild, record_damage, recorded_damage};
 pub use datadir::removed_nodes::RemovedNodes;
+pub use datadir::secrets::Secret;
 pub use datadir::upgrade_hold::UpgradeHold;
 pub use error::{Area, OpenError, Poison, StorageError};
 pub use log::bodies::EntryBytes;

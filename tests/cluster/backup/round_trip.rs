@@ -138,9 +138,11 @@ async fn users_are_restored_only_on_request() {
     let mut shell = Shell::new(&origin);
     shell.ok("stream create orders");
     shell.ok("user create shop --publish orders --key-out shop.key");
-    shell.ok(RUN);
+    shell.ok("stream create logs --namespace team");
+    let narrowed = shell.json(&format!("{RUN} --namespace default"));
+    assert_eq!(narrowed["streams"].as_array().unwrap().len(), 1);
     shell.fails(3, "backup restore --users --from vault", "has no users");
-    shell.ok(&format!("{RUN} --users"));
+    assert_eq!(shell.json(RUN)["streams"].as_array().unwrap().len(), 2);
 
     shell.servers = target.client_addr();
     shell.ok("backup restore orders --from vault");
@@ -150,6 +152,32 @@ async fn users_are_restored_only_on_request() {
     shell.ok("access close --yes --key-file root.key");
     shell.ok("pub orders paid --key-file shop.key");
     shell.exits(7, &format!("{RUN} --every 1h --key-file shop.key"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_brings_back_no_withdrawn_key() {
+    let (origin, rebuilt) = tokio::join!(start_node(), start_node());
+    let mut shell = Shell::new(&origin);
+    for name in ["revoked", "removed"] {
+        shell.ok(&format!("user create {name} --read orders --key-out {name}.key"));
+    }
+    shell.ok(&format!("{RUN} --users"));
+    for node in [&origin, &rebuilt] {
+        shell.servers = node.client_addr();
+        shell.ok("backup restore --users --from vault");
+        shell.ok("user whoami --key-file removed.key");
+        let key = std::fs::read_to_string(shell.home.path().join("revoked.key")).unwrap();
+        let key = mainstem::client::ApiKey::parse(&key).unwrap();
+        shell.ok(&format!("key revoke {}", key.id()));
+        shell.ok("user rm revoked --yes");
+        shell.ok("user rm removed --yes");
+        let (_, said) = shell.exits(0, "backup restore --users --from vault");
+        assert!(said.contains("were not restored"), "{said}");
+        for name in ["revoked", "removed"] {
+            assert!(shell.ok(&format!("user info {name}")).contains("orders"));
+            shell.exits(7, &format!("user whoami --key-file {name}.key"));
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -136,7 +136,7 @@ async fn cut_networks_lose_nothing() {
     let file = token.place().join("token");
     std::fs::write(&file, "a token of the test's own\n").unwrap();
     let mut options = Options::plain().flag("--token-file", file.to_str().unwrap());
-    options.flags.push("--insecure".into());
+    options.flags.extend(["--insecure".into(), "--allow-open".into()]);
     let mut cluster = Cluster::placed(networks.places(), options).await;
     let streams = streams(&cluster, true).await;
     let names: Vec<String> = streams.iter().map(name_of).collect();

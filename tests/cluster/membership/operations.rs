@@ -477,6 +477,7 @@ async fn newer_node_waits_for_the_others_to_upgrade() {
         token: Vec::new(),
         dial: None,
         wait_reason: Default::default(),
+        mode_limits: Default::default(),
         facts: JoinIdentity {
             cluster_name: "mainstem".into(),
             cluster_id: None,

@@ -85,7 +85,8 @@ def helm(command: str, values: str) -> subprocess.CompletedProcess[str]:
     "values",
     [
         "tls.enabled=false,nats.enabled=false,scaleGuard=false,backup.claim=backups",
-        "tls.secret=tls,zones=true,podMonitor.enabled=true,backup.url=s3://acme/prod,backup.secret=aws,"
+        "tls.secret=tls,zones=true,podMonitor.enabled=true,podMonitor.keySecret=observer,"
+        "backup.url=s3://acme/prod,backup.secret=aws,"
         f"serviceAccount.create=true,{EXTRAS.format('')},{EXTRAS.format('backup.')},"
         "gateway.secret=links,gateway.remotes={us us:7414 allow=read},env.MAINSTEM_MESSAGE_IDS_MAX=64000000",
     ],

@@ -160,6 +160,14 @@ def test_image_is_healthy_and_keeps_its_data(images: dict[str, str], kind: str) 
         assert shell(node, "mainstem sub orders --raw --connect-for 1m") == "hello"
 
 
+def test_exposed_container_is_closed_except_to_exec(images: dict[str, str]) -> None:
+    exposed = ("--env=MAINSTEM_LISTEN=0.0.0.0:7411", "--env=MAINSTEM_INSECURE=true")
+    with container("--network=none", *exposed, images[IMAGES[0]]) as node:
+        wait_until(lambda: run("docker", "inspect", "--format={{.State.Health.Status}}", node) == "healthy")
+        shell(node, "mainstem stream create orders")
+        assert shell(node, "env -u MAINSTEM_DATA_DIR mainstem stream ls || echo $?").endswith("7")
+
+
 @pytest.mark.parametrize("kind", [*IMAGES, "deb"])
 def test_demo(images: dict[str, str], kind: str) -> None:
     with container("--network=none", "--entrypoint=sleep", images[kind], str(TIMEOUT_SECONDS)) as name:

@@ -142,7 +142,7 @@ def test_names_zones_and_ports(chart: Deployment) -> None:
             nats.sendall(f"CONNECT {options}\r\nPING\r\n".encode())
             assert nats.recv(4096).startswith(b"PONG")
     assert "mainstem_" in pod.get("monitor", "/metrics")[1]
-    assert pod.get("monitor", "/metrics/streams")[0] == 200
+    assert pod.get("monitor", "/metrics/streams")[0] == 403
 
 
 def test_unsafe_changes_are_refused(chart: Deployment) -> None:

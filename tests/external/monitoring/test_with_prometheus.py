@@ -226,8 +226,9 @@ def test_pages_pass_the_linter(site: Site) -> None:
     for node in ["eu1", "eu2", "eu3", "us1", "closed"]:
         for path in ["/metrics", "/metrics/streams"]:
             status, page = get(f"http://{site.ports(node)['monitor']}{path}")
-            assert status == 200
-            promtool("check", "metrics", stdin=page)
+            assert status == (403 if (node, path) == ("closed", "/metrics/streams") else 200)
+            if status == 200:
+                promtool("check", "metrics", stdin=page)
 
 
 def test_every_dashboard_query_returns_data(site: Site) -> None:

@@ -1,5 +1,7 @@
-//! A node that is created closed, the recovery of a lost admin key, and the warnings of an open node.
+//! A node that is created closed, the recovery of a lost admin key, and the listeners that an access mode makes unsafe.
 
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,6 +9,7 @@ use mainstem::client::{ApiKey, Client, ClientConfig};
 use mainstem::wire::v1::AccessMode;
 use tonic::Code;
 
+use crate::harness::http::Http;
 use crate::harness::{Node, Options, cli, files, until};
 
 fn write_key(dir: &Path, name: &str) -> (ApiKey, PathBuf) {
@@ -115,15 +118,145 @@ async fn crash_during_bootstrap_leaves_no_open_cluster() {
     }
 }
 
+fn generated_key(node: &Node) -> ApiKey {
+    let file = node.data().join("admin.key");
+    assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert!(node.has_logged(&["generated the key", file.to_str().unwrap()]));
+    ApiKey::parse(&std::fs::read_to_string(file).unwrap()).unwrap()
+}
+
+fn exposed(flag: &str) -> Options {
+    Options::plain().flag("--insecure", "true").flag(flag, "0.0.0.0:0")
+}
+
+async fn assert_unsafe(node: &mut Node, words: &[&str]) {
+    node.launch();
+    assert_eq!(node.try_ready().await.unwrap_err().code(), Some(2), "{}", node.log());
+    assert!(node.has_logged(words), "{}", node.log());
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn open_node_warns_at_each_start() {
-    let mut node = Node::start(Options::plain()).await;
-    assert!(!node.has_logged(&["is not closed"]));
+async fn any_network_listener_closes_a_new_node() {
+    for options in [
+        exposed("--nats-listen"),
+        exposed("--nats-websocket-listen").flag("--nats-listen", "127.0.0.1:0"),
+        exposed("--kafka-listen").flag("--kafka-advertise", "localhost:9092"),
+    ] {
+        let mut node = Node::start(options).await;
+        let key = generated_key(&node);
+        assert!(!node.log().contains(key.expose()));
+        node.kill9().await;
+        node.restart().await;
+        assert_closed(&node, &key).await;
+
+        // As under `docker exec`.
+        let mut command = cli(&node.client_addr(), node.place(), "access open --yes");
+        let refused = command.env("MAINSTEM_DATA_DIR", node.data()).output().unwrap();
+        let said = String::from_utf8(refused.stderr).unwrap();
+        assert!(!refused.status.success() && said.contains("--allow-open"), "{said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exposed_open_node_exits_without_changing_its_data() {
+    let mut node = Node::start(exposed("--nats-listen").flag("--allow-open", "true")).await;
+    assert!(node.cli_output("access status").contains("open"));
     node.kill9().await;
-    let (_, file) = write_key(node.place(), "admin.key");
-    node.options = with_file(Options::plain(), "--admin-key-file", &file).flag("--insecure", "true");
-    node.set_client_listen("0.0.0.0:0");
+    let contents = |node: &Node| {
+        let data = files(node.data()).into_iter().filter(|path| !path.ends_with("LOCK"));
+        BTreeMap::from_iter(data.map(|path| (path.clone(), std::fs::read(path).unwrap())))
+    };
+    let before = contents(&node);
+    node.options = exposed("--nats-listen");
+    assert_unsafe(
+        &mut node,
+        &["the cluster is open", "mainstem access close", "--allow-open"],
+    )
+    .await;
+    assert!(contents(&node) == before);
+
+    let (key, file) = write_key(node.place(), "new.key");
+    node.options = with_file(
+        exposed("--nats-listen").flag("--allow-open", "true"),
+        "--recover-admin",
+        &file,
+    );
     node.restart().await;
-    assert!(node.has_logged(&["WARN", "is not closed", "can read and delete all streams"]));
-    assert!(node.has_logged(&["WARN", "is not closed, although cluster.admin_key_file is set"]));
+    run_as(&node, &key, "access close --yes");
+    // After a kill, the new mode is only in the log.
+    node.kill9().await;
+    node.options = exposed("--nats-listen");
+    node.restart().await;
+    assert_closed(&node, &key).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn local_node_closes_when_it_grows_onto_the_network() {
+    let mut node = Node::start(Options::plain()).await;
+    node.cli_output("stream create orders");
+    node.kill9().await;
+    let local = node.reserve_address();
+    let wildcard = local.replace("127.0.0.1", "0.0.0.0");
+    node.set_client_listen(&wildcard);
+    node.options = Options::plain().flag("--insecure", "true");
+    assert_unsafe(&mut node, &["listen.client", "--allow-open"]).await;
+
+    node.set_peer_listen("127.0.0.1:0");
+    node.options = node.options.clone().flag("--advertise-client", "n1.invalid:7411");
+    node.restart().await;
+    node.set_client_listen(&local);
+    let key = generated_key(&node);
+    assert_eq!(node.api().await.info().await.unwrap_err().code, Code::Unauthenticated);
+    assert!(run_as(&node, &key, "stream ls --no-learn").contains("orders"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closed_node_needs_gateway_certificates() {
+    let mut options = Options::plain().flag("--gateway-listen", "127.0.0.1:0");
+    options
+        .env
+        .push(("MAINSTEM_GATEWAY_UNAUTHENTICATED".into(), "false".into()));
+    let mut node = Node::new("gateway", options.clone());
+    let (key, file) = write_key(node.place(), "first.key");
+    node.options = with_file(options.clone(), "--admin-key-file", &file);
+    assert_unsafe(&mut node, &["--gateway-cert"]).await;
+    assert!(!node.data().exists());
+
+    node.options = with_file(options, "--recover-admin", &file);
+    node.restart().await;
+    let mut close = cli(&node.client_addr(), node.place(), "access close --yes");
+    let refused = close.env("MAINSTEM_KEY", key.expose()).output().unwrap();
+    let said = String::from_utf8(refused.stderr).unwrap();
+    assert!(!refused.status.success() && said.contains("--gateway-cert"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn monitor_ports_hide_names_and_check_the_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let (key, file) = write_key(dir.path(), "admin.key");
+    let mut node = Node::new("monitored", Options::plain());
+    let nats_monitor = node.reserve_address();
+    node.options = with_file(Options::plain(), "--admin-key-file", &file)
+        .flag("--console-hosts", "own.example")
+        .flag("--nats-listen", "127.0.0.1:0")
+        .flag("--nats-monitor-listen", &nats_monitor);
+    node.restart().await;
+    run_as(&node, &key, "stream create payroll");
+    let denied = Http::new(node.monitor_addr()).get("/metrics/streams").await;
+    assert!(
+        denied.status == 403 && denied.text().contains("observer"),
+        "{}",
+        denied.text()
+    );
+    for (address, page) in [(node.monitor_addr(), "/v1/status"), (nats_monitor, "/jsz")] {
+        for (host, path, status) in [
+            ("own.example:1", page, 200),
+            ("n1", page, 200),
+            ("foreign.example", page, 403),
+            ("foreign.example", "/healthz", 200),
+        ] {
+            let reply = Http::new(&address).header("host", host).get(path).await;
+            assert_eq!(reply.status, status, "{host}{path}");
+        }
+    }
 }

@@ -75,7 +75,8 @@ impl Node {
         let mut line = format!(
             "server --name node-{no} --cluster-name {region} {membership} --data-dir {} --zone {} --listen {client} \
              --peer-listen {peer} --gateway-listen {gateway} --monitor-listen {monitor} --nats-listen {nats} \
-             --raft-pool-groups 1 --replace-after 10m --upgrade-delay 0s --storage-log-write-buffer 16MiB",
+             --raft-pool-groups 1 --replace-after 10m --upgrade-delay 0s --storage-log-write-buffer 16MiB \
+             --gateway-unauthenticated",
             dir.display(),
             super::rescue::zone(no),
         );

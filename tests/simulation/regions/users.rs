@@ -48,6 +48,7 @@ pub fn spawn(api: &Api, runtime: &Runtime) -> Vec<JoinHandle<()>> {
 
 async fn create_administrator(api: &Api, region: Region, name: &str, key: &ApiKey) -> Result<(), CallError> {
     let request = v1::CreateUserRequest {
+        restored: false,
         user: Some(v1::User {
             name: name.to_owned(),
             roles: vec!["admin".to_owned()],

@@ -130,7 +130,8 @@ class Server:
                     *listen,
                     *self.arguments,
                 ],
-                env={**os.environ, "MAINSTEM_SCALE": "1"},
+                # Most tests link their regions without certificates.
+                env={**os.environ, "MAINSTEM_SCALE": "1", "MAINSTEM_GATEWAY_UNAUTHENTICATED": "true"},
                 stdout=log,
                 stderr=log,
             )

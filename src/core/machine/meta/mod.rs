@@ -359,7 +359,7 @@ impl MetaMachine {
             Op::CreateUser(user) => self.access.create_user(sink, time_us, user),
             Op::UpdateUser(update) => self.update_user(sink, time_us, update),
             Op::CarryUsers(carry) => self.access.carry_users(sink, &self.cluster, carry),
-            Op::DeleteUser(name) => self.access.delete_user(sink, time_us, name),
+            Op::DeleteUser(name) => self.delete_user(sink, time_us, name),
             Op::CreateRole(role) => self.access.create_role(sink, role),
             Op::UpdateRole(update) => self.access.update_role(sink, update),
             Op::DeleteRole(name) => self.access.delete_role(sink, name),

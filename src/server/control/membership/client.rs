@@ -18,6 +18,7 @@ use super::server::hex;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT, WaitReason};
 use crate::base::retry::cause;
 use crate::base::{Backoff, boxed, error_chain};
+use crate::mode_limits::{ModeConflict, ModeLimits};
 use crate::model::{NodeId, ReplicaId};
 use crate::raft::transport::Dial;
 use crate::wire::connector::{self, Connector};
@@ -58,6 +59,8 @@ pub struct Joined {
     pub meta_replica: ReplicaId,
     /// Node id, peer address and catalog replica of each other member.
     pub peers: Vec<(NodeId, String, Option<ReplicaId>)>,
+    /// The cluster's generated token, if this node joined without a token.
+    pub token: Option<String>,
 }
 
 /// A permanent failure to join.
@@ -69,6 +72,8 @@ pub enum JoinError {
     Stopped { last: String },
     #[error("cannot store this node's vote for the founder of the cluster: {error}")]
     StoreVote { error: String },
+    #[error("this node cannot join the cluster: {0}")]
+    Mode(ModeConflict),
 }
 
 /// Configuration for joining a cluster.
@@ -81,6 +86,8 @@ pub struct Joining {
     pub dial: Option<Arc<dyn Dial>>,
     pub facts: JoinIdentity,
     pub wait_reason: WaitReason,
+    /// The node joins no cluster in whose access mode it could not serve.
+    pub mode_limits: ModeLimits,
 }
 
 /// One endpoint to contact: a `--join` address, or one of the IP addresses that it resolves to.
@@ -131,6 +138,8 @@ pub(super) enum ProbeResult {
 pub(super) enum AttemptError {
     /// The rejection is permanent.
     Rejected(String),
+    /// This node could not serve in the cluster's access mode.
+    Mode(ModeConflict),
     /// A later attempt may succeed.
     Transient(ProbeResult, String),
 }
@@ -242,6 +251,7 @@ impl<'a> Rounds<'a> {
                 let address = place.to_string();
                 return Err(JoinError::Refused { address, text });
             }
+            Some(Err(AttemptError::Mode(conflict))) => return Err(JoinError::Mode(conflict)),
             Some(Err(AttemptError::Transient(answer, text))) => (answer, text),
         };
         let (place, text) = (place.to_string(), format!("{place}: {text}"));
@@ -359,6 +369,7 @@ impl Joining {
             store_id: self.facts.store_id.to_be_bytes().to_vec().into(),
             protocol: PROTOCOL_VERSION,
             standing: true,
+            wants_token: self.token.is_empty(),
         };
         send(&frames, Step::Hello(hello.clone())).await?;
         let outbound = stream::unfold(outbound, |mut outbound: mpsc::Receiver<pb::JoinFrame>| async move {
@@ -426,7 +437,7 @@ impl Joining {
         }
         self.request(greeted).await.map_err(|trouble| match trouble {
             AttemptError::Transient(_, text) => AttemptError::Transient(ProbeResult::Member, text),
-            AttemptError::Rejected(text) => AttemptError::Rejected(text),
+            permanent @ (AttemptError::Rejected(_) | AttemptError::Mode(_)) => permanent,
         })
     }
 
@@ -435,10 +446,13 @@ impl Joining {
         let Handshake {
             hello,
             challenge,
+            standing,
             frames,
             mut inbound,
-            ..
         } = greeted;
+        if let Some(conflict) = self.mode_limits.conflict(standing.access_mode()) {
+            return Err(AttemptError::Mode(conflict.clone()));
+        }
         if let Some(known) = self
             .facts
             .cluster_id
@@ -488,6 +502,7 @@ impl Joining {
         let meta = |id: u64| (id != 0).then(|| ReplicaId::new(id));
         Ok(Joined {
             cluster_id: accepted.cluster_id,
+            token: Some(accepted.token).filter(|token| !token.is_empty()),
             node: NodeId::new(accepted.node_id),
             meta_replica: ReplicaId::new(accepted.meta_replica_id),
             peers: accepted

@@ -200,6 +200,7 @@ impl Joining {
                 match self.request(member).await {
                     Ok(joined) => return Ok(Some(joined)),
                     Err(AttemptError::Rejected(text)) => return Err(JoinError::Refused { address, text }),
+                    Err(AttemptError::Mode(conflict)) => return Err(JoinError::Mode(conflict)),
                     Err(AttemptError::Transient(_, text)) => text,
                 }
             } else if let Some((member, error)) = responses.silent.iter().find(|(node, _)| node.is_member) {
@@ -253,6 +254,7 @@ impl Joining {
                     Some(_) | None => responses.members.push((announcement.address, member)),
                 },
                 Ok(Err(AttemptError::Rejected(reason))) => announcements.ignore(&instance, &reason),
+                Ok(Err(AttemptError::Mode(conflict))) => announcements.ignore(&instance, &conflict.to_string()),
                 Ok(Err(AttemptError::Transient(_, error))) => responses.silent.push((announcement, error)),
                 Err(_) => responses.silent.push((announcement, "the request timed out".into())),
             }

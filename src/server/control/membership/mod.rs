@@ -20,7 +20,7 @@ pub use admin_key::{AdminKeyError, read_admin_key};
 pub use bootstrap::UnjoinedNode;
 pub use client::{JoinError, JoinIdentity, Joined, Joining};
 pub use discovered::{Announcement, Announcements, Founder};
-pub use server::{JoinServer, NoPeer};
+pub use server::{JoinServer, NoPeer, TokenOrigin};
 pub use wait_reason::WaitReason;
 
 /// Version of the join protocol.

@@ -210,6 +210,7 @@ impl<'a> Registrar<'a> {
             node_id: node.node_id,
             meta_replica_id: node.meta_replica_id,
             peers: peers.collect(),
+            token: String::new(),
         }
     }
 }

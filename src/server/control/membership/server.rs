@@ -16,6 +16,7 @@ use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
 use crate::machine::MetaRejection;
 use crate::model::NodeId;
 use crate::wire::internal as pb;
+use crate::wire::v1::AccessMode;
 use crate::{AdminError, Control};
 use pb::join_frame::Step;
 
@@ -35,11 +36,21 @@ struct Inner {
     permits: Arc<Semaphore>,
 }
 
+/// Where a node's cluster token comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenOrigin {
+    /// The operator chose the token, or there is none.
+    Configured,
+    /// The founder generated the token. Until the cluster is closed, members give it to the nodes that join.
+    Generated,
+}
+
 /// The membership state of the responding node.
 enum Membership {
     Member {
         control: Weak<Control>,
         cluster_id: String,
+        token_origin: TokenOrigin,
     },
     /// The node is not in a cluster yet and cannot admit others.
     Unjoined(Arc<UnjoinedNode>),
@@ -68,9 +79,19 @@ fn rejection(text: impl Into<String>, retry: bool) -> Step {
 
 impl JoinServer {
     /// Creates the service for a cluster member.
-    pub fn new(control: &Arc<Control>, cluster_id: String, cluster_name: String, token: Vec<u8>) -> Self {
-        let control = Arc::downgrade(control);
-        Self::with_membership(Membership::Member { control, cluster_id }, cluster_name, token)
+    pub fn new(
+        control: &Arc<Control>,
+        cluster_id: String,
+        cluster_name: String,
+        token: Vec<u8>,
+        token_origin: TokenOrigin,
+    ) -> Self {
+        let side = Membership::Member {
+            control: Arc::downgrade(control),
+            cluster_id,
+            token_origin,
+        };
+        Self::with_membership(side, cluster_name, token)
     }
 
     /// Creates the service for a node that is not in a cluster yet.
@@ -161,6 +182,19 @@ impl Exchange {
             );
         }
         let (cluster_id, standing) = inner.side.status();
+        if inner.gives_token(&hello) {
+            match standing.access_mode() {
+                AccessMode::Open | AccessMode::Watched => {}
+                AccessMode::Unspecified => return rejection("it does not serve requests yet", true),
+                AccessMode::Closed => {
+                    return rejection(
+                        "the cluster is closed, so a new node needs its token: copy the file `token` from the data \
+                         directory of a member, and pass it with --token-file",
+                        false,
+                    );
+                }
+            }
+        }
         let standing = if hello.standing {
             standing.encode_to_vec()
         } else {
@@ -178,7 +212,7 @@ impl Exchange {
             node: b"",
             accepted: b"",
         };
-        challenge.proof = proof::prove(&inner.token, Role::Challenge, transcript);
+        challenge.proof = proof::prove(inner.proof_token(&hello), Role::Challenge, transcript);
         self.at = ExchangeState::Request(hello, Box::new(challenge.clone()));
         Step::Challenge(challenge)
     }
@@ -188,9 +222,14 @@ impl Membership {
     /// Returns the cluster id (empty if there is none) and this node's join status.
     fn status(&self) -> (String, pb::JoinStanding) {
         match self {
-            Membership::Member { control, cluster_id } => {
+            Membership::Member {
+                control, cluster_id, ..
+            } => {
+                let control = control.upgrade();
+                let access = control.as_ref().and_then(|control| control.current_access());
                 let standing = pb::JoinStanding {
-                    node_id: control.upgrade().map_or(0, |control| control.local.facts.node.get()),
+                    node_id: control.map_or(0, |control| control.local.facts.node.get()),
+                    access_mode: access.map_or(AccessMode::Unspecified, |access| access.mode()).into(),
                     ..pb::JoinStanding::default()
                 };
                 (cluster_id.clone(), standing)
@@ -201,6 +240,23 @@ impl Membership {
 }
 
 impl Inner {
+    /// Returns whether the joining node expects this node to give it the generated token.
+    fn gives_token(&self, hello: &pb::JoinHello) -> bool {
+        let is_generated = matches!(
+            self.side,
+            Membership::Member {
+                token_origin: TokenOrigin::Generated,
+                ..
+            }
+        );
+        hello.wants_token && is_generated
+    }
+
+    /// Returns the token that the proofs of an exchange use.
+    fn proof_token(&self, hello: &pb::JoinHello) -> &[u8] {
+        if self.gives_token(hello) { &[] } else { &self.token }
+    }
+
     async fn request(&self, hello: &pb::JoinHello, challenge: &pb::JoinChallenge, request: &pb::JoinRequest) -> Step {
         let transcript = Transcript {
             hello,
@@ -208,7 +264,7 @@ impl Inner {
             node: &request.node,
             accepted: b"",
         };
-        if !proof::verify(&self.token, Role::Request, transcript, &request.proof) {
+        if !proof::verify(self.proof_token(hello), Role::Request, transcript, &request.proof) {
             tracing::warn!("rejected a joining node that has a different token");
             return rejection(
                 "the tokens differ: all nodes of a cluster must use the same token; pass the cluster's token with \
@@ -229,6 +285,9 @@ impl Inner {
         let Some(control) = control else {
             return rejection("the contacted node is stopping", true);
         };
+        if control.mode_conflict().is_some() {
+            return rejection("it does not serve requests yet", true);
+        }
         let former = (node.former_node_id, node.former_store_id.clone());
         let (name, rejoin) = (node.name.clone(), std::mem::take(&mut node.rejoin));
         let registrar = Registrar::new(&control);
@@ -243,14 +302,17 @@ impl Inner {
             registrar.admit_node(node).await
         };
         match admitted.await {
-            Ok(accepted) => {
+            Ok(mut accepted) => {
+                if self.gives_token(hello) {
+                    accepted.token = String::from_utf8_lossy(&self.token).into_owned();
+                }
                 let accepted = accepted.encode_to_vec();
                 let transcript = Transcript {
                     accepted: &accepted,
                     ..transcript
                 };
                 Step::Answer(pb::JoinAnswer {
-                    proof: proof::prove(&self.token, Role::Answer, transcript),
+                    proof: proof::prove(self.proof_token(hello), Role::Answer, transcript),
                     accepted: accepted.into(),
                 })
             }

@@ -5,10 +5,11 @@
 //! - `/readyz/balancer`: like `/readyz`, but also 503 while the node is cut off from its cluster.
 //! - `/readyz/restart`: like `/readyz`, but also 503 until the node's replicas have caught up after its start.
 //! - `/metrics`: metrics in the Prometheus text format.
-//! - `/metrics/streams`: metrics of individual streams and consumers.
+//! - `/metrics/streams`: metrics of individual streams and consumers. A closed cluster serves them only on the client port.
 //! - `/v1/status`: a JSON status report.
 //! - `/v1/gateways` and `/gatewayz`: this node's links to other clusters.
 
+mod hosts;
 pub mod recorder;
 mod restart;
 pub mod status;
@@ -33,6 +34,7 @@ use crate::control::view::View;
 use crate::machine::CLUSTER_VERSION;
 use crate::wire::access::mode_name;
 use crate::wire::v1::AccessMode;
+pub use hosts::OwnHosts;
 pub use recorder::Recorder;
 use restart::RestartCheck;
 use status::{AlarmReport, ClockReport};
@@ -213,6 +215,10 @@ impl Monitor {
         self.inner.source.read().clone()
     }
 
+    fn hides_names(&self) -> bool {
+        self.source().is_some_and(|source| source.hides_names())
+    }
+
     fn data(&self) -> Option<DataStatus> {
         self.source().map(|source| source.data())
     }
@@ -379,10 +385,47 @@ async fn gateways(State(monitor): State<Monitor>) -> Response {
 }
 
 async fn metrics_text(State(monitor): State<Monitor>) -> Response {
-    monitor.metrics_response()
+    let page = monitor.metrics();
+    prometheus_response(if monitor.hides_names() {
+        without_stream_names(&page)
+    } else {
+        page
+    })
+}
+
+/// Replaces the series of each gauge that has the label `stream` with their maximum, so that its alerts still work.
+fn without_stream_names(page: &str) -> String {
+    fn named(line: &str) -> Option<(&str, f64)> {
+        let (metric, rest) = line.split_once("{stream=\"")?;
+        Some((metric, rest.rsplit(' ').next()?.parse().unwrap_or(f64::NAN)))
+    }
+    let mut text = String::with_capacity(page.len());
+    let mut lines = page.lines().peekable();
+    while let Some(line) = lines.next() {
+        if let Some((metric, mut max)) = named(line) {
+            while let Some((_, value)) = lines
+                .peek()
+                .and_then(|next| named(next))
+                .filter(|next| next.0 == metric)
+            {
+                max = max.max(value);
+                lines.next();
+            }
+            text += &format!("{metric} {max}");
+        } else {
+            text += line;
+        }
+        text.push('\n');
+    }
+    text
 }
 
 async fn stream_metrics_text(State(monitor): State<Monitor>) -> Response {
+    if monitor.hides_names() {
+        let text = "the cluster is closed: scrape this page on the client port, with the key of a user that has the role \
+                    `observer`\n";
+        return (StatusCode::FORBIDDEN, text).into_response();
+    }
     monitor.stream_metrics_response().await
 }
 
@@ -432,5 +475,19 @@ impl axum::serve::Listener for HttpListener {
 
     fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.0.local_addr()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_stream_names;
+
+    #[test]
+    fn named_series_are_replaced_with_their_maximum() {
+        let page = "# TYPE a gauge\na{stream=\"x y\"} 2\na{stream=\"z\"} 7\nb{stream=\"z\"} inf\nc{mode=\"m\"} 1\n";
+        assert_eq!(
+            without_stream_names(page),
+            "# TYPE a gauge\na 7\nb inf\nc{mode=\"m\"} 1\n"
+        );
     }
 }

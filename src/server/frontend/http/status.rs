@@ -37,6 +37,11 @@ pub trait StatusSource: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether callers without a key must not see the names of streams and consumers.
+    fn hides_names(&self) -> bool {
+        false
+    }
+
     /// Returns whether other machines can use the client port without credentials.
     fn is_exposed(&self) -> bool {
         false

@@ -69,7 +69,9 @@ pub struct ClusterSection {
     pub discovery: Discovery,
     pub bootstrap_expect: Option<u32>,
     pub token_file: Option<PathBuf>,
+    pub token_optional: bool,
     pub admin_key_file: Option<PathBuf>,
+    pub allow_open: bool,
     pub rejoin: bool,
     pub recover_admin: Option<PathBuf>,
     pub replace_after: Duration,
@@ -139,6 +141,7 @@ pub struct GatewaySection {
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     pub ca: Option<PathBuf>,
+    pub unauthenticated: bool,
     pub remotes: Option<Remotes>,
 }
 
@@ -225,7 +228,9 @@ impl Default for Config {
                 discovery: Discovery::Off,
                 bootstrap_expect: None,
                 token_file: None,
+                token_optional: false,
                 admin_key_file: None,
+                allow_open: false,
                 rejoin: false,
                 recover_admin: None,
                 replace_after: Duration::from_secs(300),
@@ -286,6 +291,7 @@ impl Default for Config {
                 cert: None,
                 key: None,
                 ca: None,
+                unauthenticated: false,
                 remotes: None,
             },
             limits: LimitsSection {

@@ -172,6 +172,12 @@ fn cluster(config: &Config, errors: &mut Vec<String>) {
              this machine"
         ));
     }
+    if cluster.token_optional && !is_loopback(peer) {
+        errors.push(format!(
+            "cluster.token_optional is set, but listen.peer is {peer}, which other machines can reach: remove \
+             --token-optional"
+        ));
+    }
     if cluster.token_file.is_none() {
         let far_away = others()
             .chain(listen.advertise_peer.iter().flat_map(|advertised| &advertised.0))

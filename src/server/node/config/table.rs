@@ -189,11 +189,19 @@ settings! {
          data directory already belongs to a cluster.";
     cluster.token_file: Option<PathBuf>, "token-file", "MAINSTEM_TOKEN_FILE", None,
         "File with the cluster's shared secret, which must be the same on every node. Any node that has the secret \
-         can join. The secret itself is never sent. Required unless all nodes listen on loopback.";
+         can join. Required unless all nodes listen on loopback. Such a cluster generates the file `token` in its data \
+         directories, and gives it to joining nodes until the cluster is closed.";
+    cluster.token_optional: bool, "token-optional", "MAINSTEM_TOKEN_OPTIONAL", None,
+        "Also accept peers that have no token, so that a running cluster can get its first token one node at a time. \
+         Allowed only with a loopback peer address. Remove it once every node has the token.";
     cluster.admin_key_file: Option<PathBuf>, "admin-key-file", "MAINSTEM_ADMIN_KEY_FILE", None,
         "File with an API key from `mainstem key generate`. A new cluster or standalone node starts closed, and the \
          key belongs to the user `admin`. The file is read only when the cluster is created, and can be deleted \
-         afterwards. Does not close an existing cluster.";
+         afterwards. Without it, a new node with a client listener beyond loopback generates `admin.key` in its data \
+         directory, and also starts closed.";
+    cluster.allow_open: bool, "allow-open", "MAINSTEM_ALLOW_OPEN", None,
+        "Serve clients beyond loopback although the cluster is not closed. Anyone who can connect can then read and \
+         delete all streams. `mainstem dev` enables this.";
     cluster.recover_admin: Option<PathBuf>, "recover-admin", "MAINSTEM_RECOVER_ADMIN", None,
         "File with a new API key to give to the user `admin` at this start, if all administrators' keys are lost. \
          The change is audited. Each key is added only once, so a restart does not restore it after it is revoked.";
@@ -225,7 +233,7 @@ settings! {
         "Allow listening on non-loopback addresses without TLS.";
     listen.insecure_monitoring: bool, "insecure-monitoring", "MAINSTEM_INSECURE_MONITORING", None,
         "Allow only the monitor and Prometheus listeners on non-loopback addresses. They serve health, status and \
-         metrics, including stream and consumer names, over plain HTTP and without authentication.";
+         metrics over plain HTTP and without authentication. A closed cluster omits the names of streams and consumers.";
 
     tls.cert: Option<PathBuf>, "tls-cert", "MAINSTEM_TLS_CERT", None,
         "Certificate chain of the server. Enables TLS.";
@@ -241,8 +249,8 @@ settings! {
     console.enabled: bool, "console", "MAINSTEM_CONSOLE", None,
         "Serve the web console on the client port.";
     console.hosts: Option<HostNames>, "console-hosts", "MAINSTEM_CONSOLE_HOSTS", None,
-        "Additional host names that clients may use for the console and the HTTP API, such as the name of a load balancer. \
-         Loopback and advertised addresses are always accepted.";
+        "Additional host names that clients may use for the console, the HTTP API and the monitoring ports, such as the \
+         name of a load balancer. Loopback and advertised addresses are always accepted.";
 
     http.enabled: bool, "http", "MAINSTEM_HTTP", None,
         "Serve the HTTP API on the client port.";
@@ -304,6 +312,9 @@ settings! {
         "Private key for gateway.cert.";
     gateway.ca: Option<PathBuf>, "gateway-ca", "MAINSTEM_GATEWAY_CA", None,
         "CA that signs the certificates of all linked clusters.";
+    gateway.unauthenticated: bool, "gateway-unauthenticated", "MAINSTEM_GATEWAY_UNAUTHENTICATED", None,
+        "Allow a gateway listener without certificates in a closed cluster. Anyone who can connect then has the rights of \
+         every linked cluster. `mainstem dev` enables this.";
     gateway.remotes: Option<super::Remotes>, "gateway-remotes", "MAINSTEM_GATEWAY_REMOTES", None,
         "Clusters to link to. Each link is added once; change or remove it afterwards with `mainstem gateway`. The \
          entry for this cluster is ignored, so all regions can share one list. `share=names,users` sets the \

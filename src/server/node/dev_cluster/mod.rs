@@ -23,7 +23,7 @@ use super::config::{DevArgs, Effective, ServerArgs};
 use super::run::Exit;
 use super::signals::{self, StopSignals};
 use super::terminal::{print_error, print_line};
-use crate::storage::IDENTITY_FILE;
+use crate::storage::{IDENTITY_FILE, Secret};
 use crate::wire::v1;
 use v1::cluster_service_client::ClusterServiceClient;
 
@@ -249,7 +249,8 @@ async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
             }
         };
         members[i].args.extend(role);
-        if let Err(error) = members[i].launch() {
+        let launched = copy_token(&members[0].dir, &members[i].dir).and_then(|()| members[i].launch());
+        if let Err(error) = launched {
             let node = members[i].name.clone();
             return Err((members, DevClusterError::Launch { node, error }));
         }
@@ -275,6 +276,16 @@ async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
         ));
     }
     Ok(members)
+}
+
+/// Gives a new node the token that the first node has generated, because a closed cluster does not.
+fn copy_token(first: &Path, dir: &Path) -> std::io::Result<()> {
+    let token = Secret::Token.path(first);
+    if !token.exists() || holds_node(dir) || dir == first {
+        return Ok(());
+    }
+    std::fs::create_dir_all(dir)?;
+    Secret::Token.store(dir, std::fs::read_to_string(token)?.trim())
 }
 
 /// Saves the nodes' addresses, so that they find each other after a restart.

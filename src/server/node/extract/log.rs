@@ -15,7 +15,7 @@ use crate::terminal::print_line;
 use crate::wire::internal::{self as pb, group_command::Op};
 
 /// Returns the operations of an encoded `GroupCommand`.
-fn operations(command: Bytes) -> Option<Vec<Op>> {
+pub(crate) fn operations(command: Bytes) -> Option<Vec<Op>> {
     let op = pb::GroupCommand::decode(command).ok()?.op?;
     let Op::Bundle(bundle) = op else { return Some(vec![op]) };
     bundle

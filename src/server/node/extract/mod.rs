@@ -1,6 +1,6 @@
 //! `mainstem extract`: exports the readable messages from the data directory of a node that cannot start.
 
-mod log;
+pub(super) mod log;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

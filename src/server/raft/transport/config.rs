@@ -42,8 +42,8 @@ pub struct PeerConfig {
     pub identity: PeerIdentity,
     /// The cluster's shared secret (the cluster token). It is never sent over the network.
     pub token: Vec<u8>,
-    /// Whether the token may be empty. With an empty token, anyone who can reach the listener and knows the cluster ID
-    /// is accepted.
+    /// Whether this node and its peers may be without a token. Anyone who can reach the listener and knows the cluster ID
+    /// is then accepted.
     pub allow_empty_token: bool,
     /// Connector for peers, for example with TLS. `None` means plain TCP.
     pub dial: Option<Arc<dyn Dial>>,
@@ -121,6 +121,15 @@ impl PeerConfig {
             snapshot_bytes_per_second: 128 << 20,
             snapshot_stall_timeout: Duration::from_secs(30),
             snapshots_received_max: 2,
+        }
+    }
+
+    /// Returns the token that the handshake with a peer uses.
+    pub(super) fn token_for(&self, peer_has_token: bool) -> &[u8] {
+        if self.allow_empty_token && !peer_has_token {
+            &[]
+        } else {
+            &self.token
         }
     }
 

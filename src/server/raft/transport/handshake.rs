@@ -6,7 +6,7 @@
 use hmac::{Hmac, KeyInit as _, Mac};
 use sha2::Sha256;
 
-use super::config::{PeerConfig, PeerIdentity};
+use super::config::PeerConfig;
 use super::known_peers::{KnownPeer, KnownPeers};
 use crate::model::NodeId;
 use crate::wire::internal as pb;
@@ -118,7 +118,8 @@ impl HandshakeError {
     }
 }
 
-fn hello(identity: &PeerIdentity, to: NodeId) -> pb::PeerHello {
+fn hello(config: &PeerConfig, to: NodeId) -> pb::PeerHello {
+    let identity = &config.identity;
     pb::PeerHello {
         cluster_id: identity.cluster_id.clone(),
         node_id: identity.node.get(),
@@ -129,6 +130,7 @@ fn hello(identity: &PeerIdentity, to: NodeId) -> pb::PeerHello {
         nonce: rand::random::<[u8; NONCE_BYTES]>().to_vec().into(),
         to_node_id: to.get(),
         starts: identity.starts.clone(),
+        has_token: !config.token.is_empty(),
     }
 }
 
@@ -226,7 +228,7 @@ pub(super) struct ClientHandshake {
 impl ClientHandshake {
     /// Starts a handshake and returns the first message to send.
     pub fn begin(config: &PeerConfig, to: NodeId) -> (Self, pb::Handshake) {
-        let own = hello(&config.identity, to);
+        let own = hello(config, to);
         let first = step(pb::handshake::Step::Hello(own.clone()));
         (Self { to, own }, first)
     }
@@ -252,11 +254,12 @@ impl ClientHandshake {
                 given: peer.node,
             });
         }
-        if !verify(&config.token, CALLED, &self.own, &theirs, &welcome.proof) {
+        let token = config.token_for(theirs.has_token);
+        if !verify(token, CALLED, &self.own, &theirs, &welcome.proof) {
             return Err(HandshakeError::Token { node: peer.node });
         }
         known.admit(peer, &theirs.starts)?;
-        let proof = prove(&config.token, CALLER, &self.own, &theirs);
+        let proof = prove(token, CALLER, &self.own, &theirs);
         let proof = pb::PeerProof { proof: proof.into() };
         Ok((peer, step(pb::handshake::Step::Proof(proof))))
     }
@@ -298,8 +301,8 @@ impl ServerHandshake {
                 given: config.identity.node,
             });
         }
-        let own = hello(&config.identity, peer.node);
-        let proof = prove(&config.token, CALLED, &theirs, &own);
+        let own = hello(config, peer.node);
+        let proof = prove(config.token_for(theirs.has_token), CALLED, &theirs, &own);
         let welcome = pb::PeerWelcome {
             hello: Some(own.clone()),
             proof: proof.into(),
@@ -325,7 +328,8 @@ impl ServerHandshake {
             Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeError::from_pb(&refused)),
             Some(_) | None => return Err(HandshakeError::Malformed("expected a proof")),
         };
-        if !verify(&config.token, CALLER, &self.theirs, &self.own, &proof) {
+        let token = config.token_for(self.theirs.has_token);
+        if !verify(token, CALLER, &self.theirs, &self.own, &proof) {
             return Err(HandshakeError::Token { node: self.peer.node });
         }
         known.admit(self.peer, &self.theirs.starts)?;
@@ -343,6 +347,7 @@ mod tests {
 
     use parking_lot::Mutex;
 
+    use super::super::config::PeerIdentity;
     use super::super::known_peers::{NoMemory, PeerMemory};
     use super::*;
 
@@ -526,6 +531,31 @@ mod tests {
         assert!(config.check().is_err());
         config.allow_empty_token = true;
         assert!(config.check().is_ok());
+    }
+
+    #[test]
+    fn optional_token_works_with_peers_that_have_it_or_none() {
+        let with = |node, token: &str, allow_empty_token| PeerConfig {
+            token: token.into(),
+            allow_empty_token,
+            ..config(node)
+        };
+        for (one, two, connects) in [
+            (with(1, "secret", true), with(2, "", true), true),
+            (with(1, "secret", true), with(2, "secret", true), true),
+            (with(1, "secret", true), with(2, "secret", false), true),
+            (with(1, "secret", true), with(2, "guess", true), false),
+            (with(1, "secret", false), with(2, "", true), false),
+        ] {
+            for (caller, called, to) in [(&one, &two, 2), (&two, &one, 1)] {
+                let (first, second) = run_handshake((caller, &known()), (called, &known()), to);
+                assert_eq!(
+                    (first.is_ok(), second.is_ok()),
+                    (connects, connects),
+                    "{caller:?} {called:?}"
+                );
+            }
+        }
     }
 
     #[derive(Default)]

@@ -9,6 +9,7 @@ use rocksdb::Cache;
 use super::identity::{self, FORMAT_FILE, FORMAT_VERSION, IDENTITY_FILE, Identity, TextFault};
 use super::lock::LOCK_FILE;
 use super::rebuild::{QUARANTINE_PREFIX, REBUILD_FILE, Rebuild};
+use super::secrets::Secret;
 use crate::engine::{self, OpenMode};
 use crate::error::{Area, OpenError};
 use crate::log::witness::Witness;
@@ -97,7 +98,7 @@ fn may_create(dir: &Path, has_format: bool) -> Result<Option<Identity>, OpenErro
     // A node that is being rebuilt keeps its quarantined data in the same directory.
     let unfinished = format!("{INIT_FILE}.tmp");
     let ignored = [LOCK_FILE, "lost+found", REBUILD_FILE, &unfinished];
-    names.retain(|n| !ignored.contains(&n.as_str()) && !n.starts_with(QUARANTINE_PREFIX));
+    names.retain(|n| !ignored.contains(&n.as_str()) && !n.starts_with(QUARANTINE_PREFIX) && !Secret::is_file_name(n));
     match names.first() {
         None => Ok(None),
         Some(name) => Err(OpenError::NotADataDir {

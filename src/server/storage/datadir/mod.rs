@@ -12,4 +12,5 @@ pub(super) mod manifest_check;
 pub(super) mod modes;
 pub(super) mod rebuild;
 pub(super) mod removed_nodes;
+pub(super) mod secrets;
 pub(super) mod upgrade_hold;

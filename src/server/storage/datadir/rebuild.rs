@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 use super::cluster_file::ClusterHints;
 use super::identity::{self, IDENTITY_FILE, Identity};
 use super::lock::{DirLock, LOCK_FILE};
+use super::secrets::Secret;
 use crate::model::NodeId;
 
 pub(crate) const REBUILD_FILE: &str = "RENEWAL";
@@ -202,7 +203,7 @@ fn read_identity(dir: &Path) -> Option<Identity> {
     Identity::parse(&text).ok()
 }
 
-/// Lists the directory entries to quarantine, excluding the identity file.
+/// Lists the directory entries to quarantine, excluding the identity file and the secrets.
 fn old_data(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
     let mut all = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
     all.retain(|entry| {
@@ -210,6 +211,7 @@ fn old_data(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
         let name = name.to_string_lossy();
         ![LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*name)
             && !name.starts_with(QUARANTINE_PREFIX)
+            && !Secret::is_file_name(&name)
     });
     Ok(all)
 }

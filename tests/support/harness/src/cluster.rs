@@ -206,6 +206,12 @@ impl Cluster {
 
     pub async fn join_through(&mut self, through: usize) {
         let mut node = self.joiner(through);
+        // A closed cluster does not give its generated token to a new node.
+        let token = self.nodes[through].data().join("token");
+        if token.exists() && self.nodes[through].metric(r#"access_mode_state{mode="closed"}"#).await > 0.0 {
+            std::fs::create_dir(node.data()).unwrap();
+            std::fs::copy(token, node.data().join("token")).unwrap();
+        }
         self.wire(&mut node).await;
         node.launch();
         node.ready().await;

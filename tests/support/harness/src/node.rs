@@ -229,6 +229,8 @@ impl Node {
             .args(self.arguments())
             // Tests must not depend on the size of the machine.
             .env("MAINSTEM_SCALE", "1")
+            // Most tests link their regions without certificates.
+            .env("MAINSTEM_GATEWAY_UNAUTHENTICATED", "true")
             .envs(self.options.env.iter().map(|(k, v)| (k, v)))
             .env("RUST_BACKTRACE", "1")
             .stdin(Stdio::null())

@@ -159,6 +159,13 @@ impl AccessView {
         &self.record.revoked_keys
     }
 
+    /// Returns whether this cluster remembers that it has revoked a credential, or removed it with its user.
+    pub fn has_withdrawn(&self, credential: &v1::Credential) -> bool {
+        let id = super::users::credential_id(credential);
+        let is_listed = self.record.revoked_keys.contains(&id) || self.record.withdrawn_credentials.contains(&id);
+        is_listed && self.any_credential(&id).is_none()
+    }
+
     /// Like [`certificate`](Self::certificate), but falls back to carried users.
     pub fn any_certificate(&self, name: &str) -> Option<Login<'_>> {
         self.certificate(name)

@@ -21,7 +21,7 @@ use crate::wire::v1::{self, AccessMode, credential::Kind};
 
 /// The number of recovery keys that the catalog remembers.
 const RECOVERY_KEYS_MAX: usize = 256;
-/// The number of revoked keys that the catalog remembers for linked clusters.
+/// The number of revoked keys that the catalog remembers for linked clusters, and of withdrawn credentials for restores.
 const REVOKED_KEYS_MAX: usize = 1_024;
 
 /// Returns the first 8 bytes of a key's hash.
@@ -45,6 +45,15 @@ pub(in crate::machine::meta) fn credential_id(credential: &v1::Credential) -> St
         let _ = write!(id, "{byte:02x}");
     }
     id
+}
+
+/// Appends credential IDs to a bounded list.
+fn remember(list: &mut Vec<String>, ids: Vec<String>) {
+    for id in ids {
+        list.retain(|other| *other != id);
+        list.drain(..list.len().saturating_sub(REVOKED_KEYS_MAX - 1));
+        list.push(id);
+    }
 }
 
 /// Returns the quota to store. A quota without limits is stored as absent.
@@ -220,7 +229,7 @@ impl AccessRules {
         Ok(user)
     }
 
-    pub fn delete_user(&mut self, sink: &mut dyn ShardSink, time_us: u64, name: &str) -> Applied {
+    fn delete_user(&mut self, sink: &mut dyn ShardSink, time_us: u64, name: &str) -> Applied {
         if !self.delete_orphan(sink, name)? || self.view.user(name).is_some() {
             let user = self.find_user(name)?;
             self.check_other_administrator(&user, time_us)?;
@@ -232,11 +241,8 @@ impl AccessRules {
     }
 
     fn record_revocations(&mut self, ids: Vec<String>) {
-        for id in ids {
-            let revoked = &mut Arc::make_mut(&mut self.view).record.revoked_keys;
-            revoked.retain(|other| *other != id);
-            revoked.drain(..revoked.len().saturating_sub(REVOKED_KEYS_MAX - 1));
-            revoked.push(id);
+        if !ids.is_empty() {
+            remember(&mut Arc::make_mut(&mut self.view).record.revoked_keys, ids);
         }
     }
 
@@ -406,7 +412,32 @@ impl MetaMachine {
             self.access.revoke_carried(update)
         };
         self.access.record_revocations(revoked);
+        self.record_withdrawals(update.remove_credentials.clone());
         Ok(commit)
+    }
+
+    pub(in crate::machine::meta) fn delete_user(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        name: &str,
+    ) -> Applied {
+        let user = self.access.view().user(name).cloned();
+        let commit = self.access.delete_user(sink, time_us, name)?;
+        let held = user.iter().flat_map(|user| &user.record.credentials);
+        self.record_withdrawals(held.map(|held| held.id.clone()).collect());
+        Ok(commit)
+    }
+
+    /// Remembers those of the credentials that no longer work, so that a restore does not bring them back.
+    fn record_withdrawals(&mut self, mut ids: Vec<String>) {
+        ids.retain(|id| self.access.view().any_credential(id).is_none());
+        if self.cluster.has(Feature::Owners) && !ids.is_empty() {
+            remember(
+                &mut Arc::make_mut(&mut self.access.view).record.withdrawn_credentials,
+                ids,
+            );
+        }
     }
 
     /// Gives `key` to the administrator `admin`, unless it was used for an earlier recovery. A node that keeps

@@ -85,6 +85,14 @@ impl AccessHandler {
         Ok(self.control.view().access())
     }
 
+    /// Removes the credentials that this cluster has withdrawn from a user that is being restored.
+    async fn omit_withdrawn_credentials(&self, user: &mut v1::User) -> Result<(), ServiceError> {
+        self.control.catch_up().await?;
+        let access = self.control.view().access();
+        user.credentials.retain(|held| !access.has_withdrawn(held));
+        Ok(())
+    }
+
     fn administrators(&self, access: &AccessView) -> Vec<String> {
         let administrators = access.administrators(self.admission.now_us());
         administrators.map(|user| user.name().to_owned()).collect()
@@ -128,7 +136,15 @@ impl AccessHandler {
         context: &RequestContext,
         request: v1::SetAccessModeRequest,
     ) -> Result<v1::SetAccessModeResponse, ServiceError> {
-        let op = Ok(Op::SetAccessMode(request.mode));
+        self.admission
+            .ensure_accepting_changes(&context.uncounted(), Permission::Admin)?;
+        let op = match self.control.access().find_mode_conflict(request.mode()).await {
+            Some((node, conflict)) => Err(ServiceError::new(
+                reason::BAD_REQUEST,
+                format!("the mode was not changed, because of the configuration of node {node:?}: {conflict}"),
+            )),
+            None => Ok(Op::SetAccessMode(request.mode)),
+        };
         let (change, propagation) = self.change(context, request.request_id, op).await?;
         // Let the caller read the audit stream next. The mode has changed even if the stream takes longer to create.
         let _ = tokio::time::timeout(AUDIT_STREAM_TIMEOUT, self.audit_stream_created()).await;
@@ -162,7 +178,15 @@ impl AccessHandler {
         context: &RequestContext,
         request: v1::CreateUserRequest,
     ) -> Result<v1::CreateUserResponse, ServiceError> {
-        let op = required(request.user, "user").map(Op::CreateUser);
+        let mut user = required(request.user, "user");
+        if request.restored
+            && let Ok(user) = &mut user
+        {
+            self.admission
+                .ensure_accepting_changes(&context.uncounted(), Permission::Admin)?;
+            self.omit_withdrawn_credentials(user).await?;
+        }
+        let op = user.map(Op::CreateUser);
         let (change, propagation) = self.change(context, request.request_id, op).await?;
         Ok(v1::CreateUserResponse {
             user: change.user,

@@ -196,9 +196,10 @@ impl AccessHandler {
     async fn create_local_user(
         &self,
         context: &RequestContext,
-        user: v1::User,
+        mut user: v1::User,
         response: &mut v1::RestoreUsersResponse,
     ) -> Result<(), ServiceError> {
+        self.omit_withdrawn_credentials(&mut user).await?;
         let name = user.name.clone();
         let op = Op::CreateUser(restorable(user, self.admission.now_us()));
         let created = self.control.access().commit(context.origin(String::new()), op).await;
