@@ -25,6 +25,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use self::call::{AnyResponse, Attempt};
 use self::certificates::Certificates;
 pub(crate) use self::channel::Channel;
+use self::identity::KnownClusters;
 pub(crate) use self::key::Bearer;
 pub(crate) use self::liveness::Inbox;
 use self::liveness::with_liveness_check;
@@ -68,6 +69,8 @@ pub(crate) struct Connection {
     remote_streams: Mutex<HashMap<String, Arc<Connection>>>,
     /// The addresses at which a call has succeeded. Forwarding connections share the set with their parent.
     accepted: Arc<Mutex<HashSet<String>>>,
+    /// Shared with every connection that is derived from this one.
+    known_clusters: Arc<Mutex<KnownClusters>>,
     /// When each address was last found to support forwarding. Shared with the parent, so that a region failover does
     /// not repeat the check for every session.
     forwarding_checks: Arc<Mutex<HashMap<String, Instant>>>,
@@ -123,7 +126,7 @@ impl Address {
 
 impl Connection {
     pub(crate) fn new(config: ClientConfig) -> Result<Arc<Self>, ClientError> {
-        Self::build(None, None, config, Certificates::default(), None)
+        Self::build(None, None, config, Certificates::default(), None, Arc::default())
     }
 
     /// Creates a connection whose calls are forwarded to the linked cluster with this name.
@@ -142,6 +145,7 @@ impl Connection {
             config,
             self.certificates.lock().clone(),
             Some(self),
+            Arc::clone(&self.known_clusters),
         )?;
         linked.inherit_failures(self);
         Ok(linked)
@@ -155,6 +159,7 @@ impl Connection {
             self.config.clone(),
             self.certificates.lock().clone(),
             None,
+            Arc::clone(&self.known_clusters),
         )?;
         for address in &connection.config.addresses {
             connection.endpoint(address)?;
@@ -168,6 +173,7 @@ impl Connection {
         config: ClientConfig,
         certificates: Certificates,
         parent: Option<&Self>,
+        known_clusters: Arc<Mutex<KnownClusters>>,
     ) -> Result<Arc<Self>, ClientError> {
         config.validate()?;
         let addresses = config.addresses.iter().map(|name| Address::new(name)).collect();
@@ -182,6 +188,7 @@ impl Connection {
             certificates: Mutex::new(certificates),
             remote_streams: Mutex::default(),
             accepted: parent.map(|parent| Arc::clone(&parent.accepted)).unwrap_or_default(),
+            known_clusters,
             forwarding_checks: parent
                 .map(|parent| Arc::clone(&parent.forwarding_checks))
                 .unwrap_or_default(),
@@ -281,6 +288,9 @@ impl Connection {
             // The node is healthy, and every other node would deny the request too.
             return;
         }
+        if error.reason == reason::NOT_THIS_CLUSTER && !self.address(index).has_failed() {
+            tracing::warn!(address = self.address(index).name, %error, "skipping a server of another cluster");
+        }
         if error.is_connection_failure() {
             *self.address(index).failed.lock() = Some(Instant::now());
             // The connection may be dead although it is still open.
@@ -359,14 +369,19 @@ impl Connection {
         }
     }
 
-    /// Refreshes the node list, unless it was requested recently.
+    /// Refreshes the cluster's ID and the node list, unless they were requested recently.
     pub(crate) async fn discover_nodes(&self, index: usize, channel: Channel) {
-        if !self.config.learn_nodes {
+        // The response would describe the linked cluster.
+        if self.linked.is_some() {
             return;
         }
         {
+            let is_unidentified = self.known_clusters.lock().is_empty();
             let mut learned = self.discovery.lock();
-            let wait = if learned.stale {
+            if !self.config.learn_nodes && !is_unidentified && !learned.stale {
+                return;
+            }
+            let wait = if learned.stale || is_unidentified {
                 DISCOVERY_RETRY_INTERVAL
             } else {
                 DISCOVERY_INTERVAL

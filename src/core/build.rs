@@ -121,7 +121,6 @@ fn match_arm(service: &Service, method: &Method) -> String {
 /// Returns the function that decodes a request. Only the requests of clients have a limit on their values.
 fn decoder(service: &Service, method: &Method) -> &'static str {
     match method.input_proto_type.as_str() {
-        ".mainstem.v1.ConsumeRequest" => "server::acks::decode_request",
         ".mainstem.v1.ConsumeSessionRequest" => "server::acks::decode_frame",
         _ if service.package == PUBLIC_PACKAGE => "codec::decode_limited",
         _ => "codec::decode",

@@ -16,6 +16,14 @@ use prost_types::{
 
 const PACKAGE: &str = "mainstem.v1";
 
+/// The deliberate breaking changes, as [`breaking_changes`] reports them. Each has an upgrade step in the changelog.
+const DELIBERATE: &[&str] = &[
+    "mainstem.v1.ConsumerService: rpc Consume is gone",
+    "message mainstem.v1.ConsumeRequest is gone",
+    "message mainstem.v1.ConsumeResponse is gone",
+    "mainstem.v1.JobResult: field 2 was plain String  error, is optional String  error",
+];
+
 /// The definitions of the package, by full name.
 #[derive(Default)]
 struct Protocol {
@@ -171,6 +179,13 @@ fn breaking_changes(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<Str
     wrong
 }
 
+/// Lists the breaking changes since `old` that are not deliberate.
+fn accidental_changes(old: &FileDescriptorSet) -> Vec<String> {
+    let mut changes = breaking_changes(old, &current());
+    changes.retain(|change| !DELIBERATE.contains(&change.as_str()));
+    changes
+}
+
 /// Returns this build's protocol, without comments or imports.
 fn current() -> FileDescriptorSet {
     let mut set = FileDescriptorSet::decode(mainstem::wire::DESCRIPTOR_SET).unwrap();
@@ -194,10 +209,11 @@ fn protocol_is_backward_compatible() {
     }
     let golden = std::fs::read(golden_file()).unwrap();
     let golden = FileDescriptorSet::decode(golden.as_slice()).unwrap();
-    let wrong = breaking_changes(&golden, &current);
+    let wrong = accidental_changes(&golden);
     assert!(
         wrong.is_empty(),
-        "these changes break older clients:\n{}\nGive a new field a new number, and leave the old field unchanged.",
+        "these changes break older clients:\n{}\nGive a new field a new number, and leave the old field unchanged. \
+         If users gain from the change, list it in DELIBERATE.",
         wrong.join("\n")
     );
     if golden != current {
@@ -212,7 +228,16 @@ fn protocols_of_releases_are_supported() {
     for commit in ["4385113", "373eedb9", "e73d651a"] {
         let released = std::fs::read(golden_file().with_file_name(format!("mainstem.v1-{commit}.bin"))).unwrap();
         let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
-        assert_eq!(breaking_changes(&released, &current()), [""; 0], "{commit}");
+        assert_eq!(accidental_changes(&released), [""; 0], "{commit}");
+    }
+}
+
+#[test]
+fn deliberate_changes_have_been_made() {
+    let released = std::fs::read(golden_file().with_file_name("mainstem.v1-e73d651a.bin")).unwrap();
+    let changes = breaking_changes(&FileDescriptorSet::decode(released.as_slice()).unwrap(), &current());
+    for change in DELIBERATE {
+        assert!(changes.iter().any(|made| made == change), "{change}: {changes:?}");
     }
 }
 
@@ -223,9 +248,9 @@ fn released_services_gain_no_methods() {
     let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
     let current = Protocol::of(&current());
     for (name, service) in Protocol::of(&released).services {
-        assert_eq!(
-            current.services[&name].method.len(),
-            service.method.len(),
+        let is_released = |method: &MethodDescriptorProto| service.method.iter().any(|old| old.name == method.name);
+        assert!(
+            current.services[&name].method.iter().all(is_released),
             "a new method breaks implementations of {name}; add it to a new service"
         );
     }
@@ -239,7 +264,7 @@ fn released_protocol() -> FileDescriptorSet {
 /// The client converts released messages to current ones through their encoding.
 #[test]
 fn released_messages_are_a_subset_of_the_protocol() {
-    assert_eq!(breaking_changes(&released_protocol(), &current()), [""; 0]);
+    assert_eq!(accidental_changes(&released_protocol()), [""; 0]);
 }
 
 /// A new field or variant would break the struct literals and matches of released Rust programs.

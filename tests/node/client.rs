@@ -4,6 +4,7 @@ mod access;
 mod buckets;
 mod calls;
 mod error_details;
+mod identity;
 pub(super) mod python_example;
 mod released_api;
 mod typed_settings;

@@ -68,9 +68,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let tried = (0..SAMPLED).map(|n| {
         let (client, name) = (&client, consumer(n * (consumers / SAMPLED)));
         async move {
-            let found = client
-                .consume(STREAM, &name, Vec::new(), 1, Duration::from_secs(20))
-                .await?;
+            let found = client.pull(STREAM, &name, 1, Duration::from_secs(20)).await?;
             ensure!(found.len() == 1, "{name} got {} messages", found.len());
             Ok(())
         }

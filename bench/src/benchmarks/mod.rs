@@ -228,7 +228,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "consume-unary",
-        about: "unary Consume calls on a backlog on disk. Target: at most 20 bytes read per byte delivered",
+        about: "Pull calls on a backlog on disk. Target: at most 20 bytes read per byte delivered",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(selective::unary_consume(lab, name)),
     },

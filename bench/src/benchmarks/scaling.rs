@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use mainstem_client::proto::{Ack, ConsumerSpec, Limits, RetentionPolicy, StreamSpec};
-use mainstem_client::{BucketSettings, Client, Message, RecordFields};
+use mainstem_client::proto::{ConsumerSpec, Limits, RetentionPolicy, StreamSpec};
+use mainstem_client::{BucketSettings, Client, Message, Pulled, RecordFields};
 use rand::seq::SliceRandom as _;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::task::JoinSet;
@@ -287,18 +287,11 @@ async fn use_interest(server: &Server, consumers: usize, messages: u64, removed:
         .await?;
     let (subjects, first) = (Subjects::new(STREAM, consumers), format!("{STREAM}.0"));
     let mut left = (0..messages).filter(|n| subjects.nth(*n) == first).count() as u64;
-    let mut acks = Vec::new();
     while left > 0 {
-        let taken = client.consume(STREAM, "c0", acks, 1_000, Duration::ZERO).await?;
+        let taken = client.pull(STREAM, "c0", 1_000, Duration::ZERO).await?;
         left = left.saturating_sub(taken.len() as u64);
-        let ack = |sequence| Ack {
-            sequence,
-            ..Ack::default()
-        };
-        let messages = taken.into_iter().filter_map(|delivery| delivery.message);
-        acks = messages.map(|message| ack(message.sequence)).collect();
+        client.settle(&Vec::from_iter(taken.iter().map(Pulled::to_ack))).await?;
     }
-    client.consume(STREAM, "c0", acks, 0, Duration::ZERO).await?;
     Ok(client.delete_consumer(STREAM, removed).await?)
 }
 

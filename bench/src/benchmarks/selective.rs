@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::StreamExt;
-use mainstem_client::proto::{Ack, AckKind, ConsumerSpec};
+use mainstem_client::proto::ConsumerSpec;
 use mainstem_client::{BucketSettings, Client};
 
 use super::filter::read_matching;
@@ -70,7 +70,7 @@ pub async fn remote_filter(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-/// Measures the bytes that the servers read per payload byte that unary `Consume` calls deliver from a backlog on disk.
+/// Measures the bytes that the servers read per payload byte that `Pull` calls deliver from a backlog on disk.
 pub async fn unary_consume(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (backlog, messages) = if lab.quick { (50_000, 1_000) } else { (500_000, 10_000) };
     let backlog = lab.variant.messages(backlog);
@@ -112,26 +112,21 @@ pub async fn unary_consume(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 
 /// Consumes and acknowledges at least `messages` messages, and returns their number.
 async fn consume(client: &Client, consumer: &str, messages: u64) -> Result<u64> {
-    let (mut acks, mut delivered) = (Vec::new(), 0);
+    let mut delivered = 0;
     while delivered < messages {
-        let (previous, wait) = (std::mem::take(&mut acks), Duration::from_secs(5));
-        for delivery in client
-            .consume(STREAM, consumer, previous, MESSAGES_PER_CALL, wait)
+        let mut acks = Vec::new();
+        for pulled in client
+            .pull(STREAM, consumer, MESSAGES_PER_CALL, Duration::from_secs(5))
             .await?
         {
             delivered += 1;
-            let sequence = delivery.message.context("a delivery has no message")?.sequence;
+            let sequence = pulled.message.sequence;
             ensure!(sequence == delivered, "got sequence {sequence}, expected {delivered}");
-            acks.push(Ack {
-                sequence,
-                attempt: delivery.attempt,
-                kind: AckKind::Done.into(),
-                ..Ack::default()
-            });
+            acks.push(pulled.to_ack());
         }
         ensure!(!acks.is_empty(), "the backlog ended after {delivered} messages");
+        client.settle(&acks).await?;
     }
-    client.consume(STREAM, consumer, acks, 0, Duration::ZERO).await?;
     Ok(delivered)
 }
 

@@ -1,6 +1,7 @@
 //! `mainstem consume`.
 
 mod job;
+mod pipe;
 mod source;
 
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ use super::units::{self, show_count, show_time_us};
 use crate::client::model::limits::ACK_PENDING_DEFAULT;
 use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
 use crate::client::{Client, StoredMessage};
+use pipe::Pipe;
 use source::{Outcome, Received, Source};
 
 /// Maximum number of messages per fetch.
@@ -34,8 +36,8 @@ const RUNS_PER_MESSAGE_MAX: u32 = 3;
 
 /// Prints the messages of a consumer, and exits when none are left. With --follow, waits for more
 ///
-/// --ack acknowledges a message after it is printed, and --exec after the command succeeds. Without either, messages
-/// are returned to the consumer and redelivered. Ctrl-C and SIGTERM let the running command finish; a second signal
+/// --ack acknowledges a message after it is printed and, in a pipeline, read. --exec acknowledges it after the command succeeds.
+/// Without either, messages are returned to the consumer and redelivered. Ctrl-C and SIGTERM let the running command finish; a second signal
 /// kills it.
 #[derive(Debug, Args)]
 pub struct ConsumeArgs {
@@ -43,12 +45,12 @@ pub struct ConsumeArgs {
     stream: String,
     /// Consumer name; create one with `mainstem consumer create`
     name: String,
-    /// Acknowledge each message after it is printed
+    /// Acknowledge each message after it is printed; in a pipeline, after the next command has read it
     #[arg(long)]
     ack: bool,
     /// Run this shell command for each message in turn, and acknowledge the message if it succeeds. The command gets
     /// the payload on standard input, and MAINSTEM_SUBJECT, MAINSTEM_SHARD, MAINSTEM_SEQUENCE and MAINSTEM_ATTEMPT in
-    /// its environment
+    /// its environment. Exit code 126 or 127 means that it cannot be run, which stops `consume` and counts as no attempt
     #[arg(long, value_name = "COMMAND", conflicts_with = "ack", value_parser = command)]
     exec: Option<String>,
     /// With --exec: redeliver a failed message after this time. Without --follow and without a delivery limit, a message is tried at most
@@ -277,6 +279,11 @@ impl ConsumeArgs {
         done: &mut ConsumeStats,
     ) -> Result<(), Failure> {
         let mut out = BufWriter::new(io::stdout());
+        let pipe = if self.ack { Pipe::of_stdout()? } else { None };
+        // Extend the deadline within the consumer's inactivity timeout too. Otherwise older servers would remove the
+        // consumer as inactive.
+        let timeout_us = spec.shortest_ack_wait_us().min(spec.inactive_us.unwrap_or(u64::MAX));
+        let progress_interval = Duration::from_micros(timeout_us) / 3;
         let mut signals = Signals::watch()?;
         let bounds_retries = !self.follow && spec.max_deliver == 0;
         let mut failures: HashMap<(u32, u64), u32> = HashMap::new();
@@ -307,36 +314,36 @@ impl ConsumeArgs {
                 continue;
             }
             let mut is_over = false;
-            let fate = match &self.exec {
-                Some(command) => {
-                    let running = self.execute(command, source, &taken, spec);
-                    tokio::pin!(running);
-                    tokio::select! {
-                        fate = &mut running => fate?,
-                        _ = signals.next() => {
-                            is_over = true;
-                            if !self.quiet {
-                                output::status("waiting for the running command to finish; a second signal kills it");
-                            }
-                            tokio::select! {
-                                fate = &mut running => fate?,
-                                // Dropping `running` kills the command. Its message is released for redelivery, and
-                                // this delivery does not count as an attempt.
-                                _ = signals.next() => Outcome::Unused,
-                            }
-                        }
-                    }
+            let processing = async {
+                if let Some(command) = &self.exec {
+                    return self.execute(command, &taken, &mut signals, &mut is_over).await;
                 }
-                None => {
-                    // Flush first, so that a message is never acknowledged before it is written.
-                    let printed = self
-                        .print(&mut out, &taken.message, taken.attempt)
-                        .and_then(|()| out.flush());
-                    printed.map_err(|error| self.output_failure(error, spec, done))?;
-                    if self.ack { Outcome::Done } else { Outcome::Unused }
+                let written = async {
+                    self.print(&mut out, &taken.message, taken.attempt)?;
+                    out.flush()?;
+                    // The next message is written only then, so a reader that stops has received none in advance.
+                    match &pipe {
+                        Some(pipe) => pipe.drained().await,
+                        None => Ok(()),
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    written = written => {
+                        written.map_err(|error| self.output_failure(error, spec, done))?;
+                        Ok(if self.ack { Outcome::Done } else { Outcome::Unused })
+                    }
+                    _ = signals.next() => Ok(Outcome::Aborted),
                 }
             };
-            done.messages += u64::from(self.exec.is_none() || fate != Outcome::Unused);
+            let fate = match source.keep_during(&taken, progress_interval, processing).await {
+                end @ (Ok(Outcome::Aborted) | Err(_)) => {
+                    source.settle(taken, Outcome::Aborted, Duration::ZERO);
+                    return end.map(drop);
+                }
+                Ok(fate) => fate,
+            };
+            done.messages += 1;
             if matches!(fate, Outcome::Failed(_)) {
                 done.failed += 1;
                 if bounds_retries {
@@ -357,30 +364,43 @@ impl ConsumeArgs {
         Ok(())
     }
 
-    /// Runs the command, and extends the message's ack deadline until the command exits.
+    /// Runs the command. The first signal sets `is_over`, and the second kills the command.
     async fn execute(
         &self,
         command: &str,
-        source: &Source<'_>,
         taken: &Received,
-        spec: &ConsumerSpec,
+        signals: &mut Signals,
+        is_over: &mut bool,
     ) -> Result<Outcome, Failure> {
-        // Extend the deadline within the consumer's inactivity timeout too. Otherwise older servers would remove the
-        // consumer as inactive.
-        let timeout_us = spec.shortest_ack_wait_us().min(spec.inactive_us.unwrap_or(u64::MAX));
-        let third = Duration::from_micros(timeout_us) / 3;
-        let running = self.run_command(command, &taken.message, taken.attempt);
-        tokio::pin!(running);
-        loop {
-            tokio::select! {
-                fate = &mut running => return fate,
-                () = tokio::time::sleep(third) => source.extend(taken).await,
-            }
+        let mut running = std::pin::pin!(self.run_command(command, &taken.message, taken.attempt));
+        tokio::select! {
+            fate = &mut running => return fate,
+            _ = signals.next() => *is_over = true,
+        }
+        if !self.quiet {
+            output::status("waiting for the running command to finish; a second signal kills it");
+        }
+        tokio::select! {
+            fate = running => fate,
+            // Dropping `running` kills the command.
+            _ = signals.next() => Ok(Outcome::Aborted),
         }
     }
 
     async fn run_command(&self, command: &str, message: &StoredMessage, attempt: u32) -> Result<Outcome, Failure> {
-        let status = job::run(command, message, attempt).await?;
+        let cannot_run = |why: String| {
+            let (shard, sequence) = (message.shard, message.sequence);
+            let mut failure = Failure::new(Exit::Failed, format!("cannot run the command of --exec: {why}"));
+            failure.outcome = format!("message {shard}:{sequence} was returned without counting an attempt").into();
+            failure
+        };
+        let status = job::run(command, message, attempt).await;
+        let status = status.map_err(|error| cannot_run(error.to_string()))?;
+        match status.code() {
+            Some(126) => return Err(cannot_run("it is not executable (exit code 126)".to_owned())),
+            Some(127) => return Err(cannot_run("it was not found (exit code 127)".to_owned())),
+            Some(_) | None => {}
+        }
         if !status.success() && !self.quiet {
             output::status(format!(
                 "{}:{}: the command failed with {status}",
@@ -394,15 +414,19 @@ impl ConsumeArgs {
         })
     }
 
-    /// A closed pipe is an error if messages were settled, because the reader may have left some of them in the pipe.
+    /// A closed pipe is an error if messages were settled, because the consumer was not drained.
     fn output_failure(&self, error: io::Error, spec: &ConsumerSpec, done: &ConsumeStats) -> Failure {
         if !self.ack && spec.ack() != AckPolicy::None {
             return error.into();
         }
         let mut failure = Failure::new(Exit::Failed, format!("cannot write the output: {error}"));
         let count = show_count(done.messages);
-        failure.outcome =
-            format!("{count} messages were printed and will not be redelivered, even if they were not read").into();
+        failure.outcome = if spec.ack() == AckPolicy::None {
+            format!("{count} messages were printed; the consumer has no acks, so those that were fetched are not redelivered")
+        } else {
+            format!("{count} messages were read and acknowledged; the others will be redelivered")
+        }
+        .into();
         failure.hint("--count N takes only N messages, and --exec acknowledges each one after it is processed")
     }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::client::proto::{AckKind, TokenAck};
 use crate::client::{Client, Consumer, Delivered, Pulled, StoredMessage};
 use crate::failure::{Exit, Failure};
@@ -13,6 +15,8 @@ pub(super) enum Outcome {
     /// The message was not processed. It is released for redelivery, and this delivery does not count towards the
     /// consumer's delivery limit.
     Unused,
+    /// The worker is exiting without having processed the message. Unlike `Unused`, a session releases it immediately.
+    Aborted,
     Failed(std::process::ExitStatus),
 }
 
@@ -31,6 +35,8 @@ pub(super) struct Calls<'a> {
     /// Maximum number of messages per call.
     page_max: u32,
     page: std::vec::IntoIter<Pulled>,
+    /// When the ack wait of the page last started.
+    extended_at: Instant,
     acks: Vec<TokenAck>,
     /// Acks that release unprocessed messages for redelivery. They are sent only on close; otherwise the next call
     /// would fetch the same messages again.
@@ -68,6 +74,7 @@ impl<'a> Source<'a> {
             name,
             page_max,
             page: Vec::new().into_iter(),
+            extended_at: Instant::now(),
             acks: Vec::new(),
             unused: Vec::new(),
         })
@@ -86,6 +93,7 @@ impl<'a> Source<'a> {
                     let max = u32::try_from(left).unwrap_or(u32::MAX).min(calls.page_max);
                     calls.send_acks().await?;
                     calls.page = calls.fetch(max).await?.into_iter();
+                    calls.extended_at = Instant::now();
                 }
                 Ok(calls.page.next().map(|delivery| Received {
                     message: delivery.message,
@@ -96,16 +104,27 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Extends the ack deadline of a message that is still being processed.
-    pub(super) async fn extend(&self, taken: &Received) {
+    /// Runs `work`, and meanwhile keeps `taken` and the rest of its page from being redelivered. Their ack wait is restarted
+    /// every `interval`.
+    pub(super) async fn keep_during<T>(
+        &mut self,
+        taken: &Received,
+        interval: Duration,
+        work: impl Future<Output = T>,
+    ) -> T {
         match (self, &taken.handle) {
-            (_, Handle::Session(delivered)) => delivered.in_progress(),
+            (_, Handle::Session(delivered)) => delivered.keep_during(work).await,
             (Source::Calls(calls), Handle::Call(token)) => {
-                let ack = TokenAck::new(token, AckKind::InProgress);
-                // Ignore a failure: the next extension may succeed.
-                let _ = calls.client.settle(&[ack]).await;
+                let mut work = std::pin::pin!(work);
+                loop {
+                    let left = interval.saturating_sub(calls.extended_at.elapsed());
+                    if let Ok(output) = tokio::time::timeout(left, &mut work).await {
+                        return output;
+                    }
+                    calls.extend(token).await;
+                }
             }
-            (Source::Session(_), Handle::Call(_)) => {}
+            (Source::Session(_), Handle::Call(_)) => work.await,
         }
     }
 
@@ -113,7 +132,7 @@ impl<'a> Source<'a> {
     pub(super) fn settle(&mut self, taken: Received, fate: Outcome, retry_after: Duration) {
         let reason = match fate {
             Outcome::Failed(status) => format!("the command failed with {status}"),
-            Outcome::Done | Outcome::Unused => String::new(),
+            Outcome::Done | Outcome::Unused | Outcome::Aborted => String::new(),
         };
         match (self, taken.handle) {
             (_, Handle::Session(delivered)) => match fate {
@@ -121,12 +140,13 @@ impl<'a> Source<'a> {
                 Outcome::Failed(_) => delivered.nak_with(retry_after, &reason),
                 // The message is redelivered after the session ends.
                 Outcome::Unused => {}
+                Outcome::Aborted => delivered.release(),
             },
             (Source::Calls(calls), Handle::Call(token)) => {
                 let (list, kind) = match fate {
                     Outcome::Done => (&mut calls.acks, AckKind::Done),
                     Outcome::Failed(_) => (&mut calls.acks, AckKind::Return),
-                    Outcome::Unused => (&mut calls.unused, AckKind::Unused),
+                    Outcome::Unused | Outcome::Aborted => (&mut calls.unused, AckKind::Unused),
                 };
                 list.push(TokenAck {
                     reason,
@@ -166,6 +186,18 @@ impl Calls<'_> {
             page = self.client.pull(self.stream, self.name, max, Duration::ZERO).await;
         }
         Ok(page?)
+    }
+
+    /// Restarts the ack wait of the current message and of the rest of its page, and sends the acks of the earlier ones.
+    async fn extend(&mut self, current: &str) {
+        self.extended_at = Instant::now();
+        let rest = self.page.as_slice().iter().map(|pulled| pulled.ack_token.as_str());
+        let progress = rest
+            .chain([current])
+            .map(|token| TokenAck::new(token, AckKind::InProgress));
+        let acks = Vec::from_iter(self.acks.iter().cloned().chain(progress));
+        // Ignore a failure: the next extension may succeed, and `send_acks` repeats the acks.
+        let _ = self.client.settle(&acks).await;
     }
 
     /// Sends the pending acks, and fails if that of a processed message is stale. Cancel safe.

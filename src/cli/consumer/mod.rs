@@ -421,9 +421,13 @@ impl ConsumerArgs {
                     show_count(named)
                 };
                 confirm(yes, &format!("Drop {amount} dead letters of {}?", which.name))?;
-                let settled = client
-                    .settle_dead_letters(&which.stream, &which.name, letters, true)
-                    .await?;
+                let settled = if named == 0 {
+                    client.drop_all_dead_letters(&which.stream, &which.name).await?
+                } else {
+                    client
+                        .settle_dead_letters(&which.stream, &which.name, letters, true)
+                        .await?
+                };
                 all_found(named, settled)?;
                 output::line(format!("dropped {} dead letters", show_count(settled)))
             }

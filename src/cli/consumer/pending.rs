@@ -86,13 +86,8 @@ pub(super) async fn show(client: &Client, consumer: &Consumer, now_us: u64) -> R
     output::line(format!("\n{table}"))
 }
 
-/// Returns a message if it is among the oldest pending ones of its shard.
-async fn find(
-    client: &Client,
-    stream: &str,
-    name: &str,
-    at: MessagePosition,
-) -> Result<Option<PendingMessage>, Failure> {
+/// Sends an ack of this kind for a message that is among the oldest pending ones of its shard.
+async fn settle(client: &Client, stream: &str, name: &str, at: MessagePosition, kind: AckKind) -> Result<(), Failure> {
     let consumer = client.get_consumer(stream, name).await?;
     if consumer
         .shards
@@ -102,13 +97,7 @@ async fn find(
         let problem = format!("the leader of shard {} does not respond", at.shard);
         return Err(Failure::new(Exit::Unhealthy, problem));
     }
-    let found = listed(&consumer).find(|(shard, message)| (*shard, message.sequence) == (at.shard, at.sequence));
-    Ok(found.map(|(_, message)| message.clone()))
-}
-
-/// Sends an ack of this kind for a pending message.
-async fn settle(client: &Client, stream: &str, name: &str, at: MessagePosition, kind: AckKind) -> Result<(), Failure> {
-    if find(client, stream, name, at).await?.is_none() {
+    if !listed(&consumer).any(|(shard, message)| (shard, message.sequence) == (at.shard, at.sequence)) {
         let problem = format!("{}:{} is not one of the oldest pending messages", at.shard, at.sequence);
         return Err(Failure::new(Exit::NotFound, problem).hint("`mainstem consumer info` lists them"));
     }
@@ -121,8 +110,7 @@ async fn settle(client: &Client, stream: &str, name: &str, at: MessagePosition, 
     if kind == AckKind::Dead {
         ack.reason = "skipped with `mainstem consumer skip`".to_owned();
     }
-    client.consume(stream, name, vec![ack], 0, Duration::ZERO).await?;
-    Ok(())
+    Ok(client.settle_pending(&consumer, ack).await?)
 }
 
 pub(super) async fn retry(client: &Client, stream: &str, name: &str, at: MessagePosition) -> Result<(), Failure> {

@@ -182,7 +182,7 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
                 if spec.independent_ack_wait {
                     format!(
                         "{steps}; without a nak, at least {}",
-                        show_duration_us(spec.ack_wait_us())
+                        show_duration_us(spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US))
                     )
                 } else {
                     steps

@@ -31,7 +31,7 @@ pub(super) enum Ack {
 pub(super) enum Sharing {
     /// Messages are distributed among the clients
     Shared,
-    /// One client gets all messages in order, but later ones overtake a retry unless --strict-order is set
+    /// One client gets all messages in order; a failed message is retried before the later ones of its shard
     Exclusive,
     /// Messages are distributed by key (or subject); each key goes to one client at a time, in order
     Keyed,
@@ -99,8 +99,8 @@ pub(super) struct Settings {
     /// Redeliver a message that is not acknowledged within this time [default: 30s]
     #[arg(long, alias = "wait", value_name = "DURATION", value_parser = units::duration)]
     ack_wait: Option<Duration>,
-    /// Delay after each failed attempt, e.g. `1s,10s,1m`, or `none`; the last value repeats. It is also the ack wait, unless a
-    /// longer --ack-wait is given
+    /// Delay after each failed attempt, e.g. `1s,10s,1m`, or `none`; the last value repeats. A delay above --ack-wait is
+    /// also that attempt's ack wait
     #[arg(long, value_name = "DURATIONS", value_delimiter = ',', value_parser = duration_or_none)]
     backoff: Vec<OrNone>,
     /// Maximum deliveries of a message before it becomes a dead letter; 0 or -1 for no limit [default: 0]

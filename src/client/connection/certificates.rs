@@ -79,7 +79,14 @@ impl Client {
         config.tls = Some(tls.clone());
         certificates.loaded = Some((tls, Instant::now()));
         Ok(Client {
-            connection: Connection::build(old.linked.clone(), old.bearer.clone(), config, certificates, None)?,
+            connection: Connection::build(
+                old.linked.clone(),
+                old.bearer.clone(),
+                config,
+                certificates,
+                None,
+                old.known_clusters.clone(),
+            )?,
             ..self.clone()
         })
     }

@@ -1,8 +1,8 @@
-//! Verifies that the server at an advertised address belongs to the client's cluster.
+//! Keeps the client away from servers of unrelated clusters.
 //!
 //! Nodes advertise addresses that are valid in their own network. From the client's network, the same address may lead
-//! to another cluster or to an unrelated service. The client never publishes to such a server and ignores its
-//! responses.
+//! to another cluster or to an unrelated service. A configured address can also pass to another cluster, but may belong
+//! to a linked one. Each request names the clusters that it is meant for, so that any other cluster rejects it.
 
 use std::time::Instant;
 
@@ -13,13 +13,44 @@ use tonic::{Code, Request, Status};
 use super::{Channel, Connection, DISCOVERY_INTERVAL, PROBE_TIMEOUT};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
-use crate::wire::{BATCH_VERSION_HEADER, CLUSTER_HEADER, CLUSTER_ID_HEADER, CODECS_HEADER, v1};
+use crate::wire::{BATCH_VERSION_HEADER, CLUSTER_HEADER, CLUSTER_ID_HEADER, CODECS_HEADER, KNOWN_CLUSTERS_HEADER, v1};
+
+/// Maximum number of clusters that a client remembers.
+const KNOWN_CLUSTERS_MAX: usize = 8;
+
+/// The clusters that have served the client, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct KnownClusters {
+    /// The ID and the name of each cluster, separated by a comma.
+    entries: Vec<String>,
+    header: Option<MetadataValue<Ascii>>,
+}
+
+impl KnownClusters {
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub fn add(&mut self, info: &v1::GetServerInfoResponse) {
+        let entry = format!("{},{}", info.cluster_id, info.cluster);
+        if info.cluster_id.is_empty() || self.entries.contains(&entry) {
+            return;
+        }
+        if self.entries.len() == KNOWN_CLUSTERS_MAX {
+            self.entries.remove(0);
+        }
+        self.entries.push(entry);
+        self.header = self.entries.join(",").parse().ok();
+    }
+}
 
 /// The intended recipient of a call and the caller's API key, sent as request headers.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     /// The ID of the cluster that advertised the address. Servers of any other cluster reject the call.
     cluster_id: Option<MetadataValue<Ascii>>,
+    /// The value of [`KNOWN_CLUSTERS_HEADER`].
+    known: Option<MetadataValue<Ascii>>,
     /// The name of a linked cluster, to which the server forwards the calls.
     linked: Option<MetadataValue<Ascii>>,
     authorization: Option<MetadataValue<Ascii>>,
@@ -36,6 +67,9 @@ impl Interceptor for Destination {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(cluster_id) = &self.cluster_id {
             request.metadata_mut().insert(CLUSTER_ID_HEADER, cluster_id.clone());
+        }
+        if let Some(known) = &self.known {
+            request.metadata_mut().insert(KNOWN_CLUSTERS_HEADER, known.clone());
         }
         if let Some(linked) = &self.linked {
             request.metadata_mut().insert(CLUSTER_HEADER, linked.clone());
@@ -54,7 +88,7 @@ impl Interceptor for Destination {
 }
 
 impl Connection {
-    /// Returns whether the address was configured. Configured addresses are trusted without verification.
+    /// Returns whether the address was configured. Such an address may belong to a linked cluster.
     fn is_configured(&self, index: usize) -> bool {
         index < self.config.addresses.len()
     }
@@ -67,6 +101,7 @@ impl Connection {
         };
         Destination {
             cluster_id: cluster.and_then(|cluster| cluster.parse().ok()),
+            known: self.known_clusters.lock().header.clone(),
             linked: self.linked.clone(),
             authorization: self.bearer.as_ref().map(|bearer| bearer.header.clone()),
         }
@@ -81,6 +116,7 @@ impl Connection {
         let mut learned = self.discovery.lock();
         if self.is_configured(index) {
             learned.cluster.clone_from(&info.cluster_id);
+            self.known_clusters.lock().add(info);
         }
         let is_known = learned.cluster.is_empty() || learned.cluster == info.cluster_id;
         drop(learned);

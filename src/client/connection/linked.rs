@@ -28,6 +28,7 @@ impl Connection {
             .unless_unresponsive(channel, request)
             .await
             .map_err(|error| error.for_unsent())?;
+        self.known_clusters.lock().add(info.get_ref());
         if !info.get_ref().features.iter().any(|feature| feature == LINKED_CLUSTERS) {
             let message = format!(
                 "the server at {} (version {}) is too old to forward calls to other clusters",

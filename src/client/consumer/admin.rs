@@ -1,6 +1,4 @@
-//! Unary calls for managing and polling consumers.
-
-use std::time::Duration;
+//! Unary calls for managing consumers.
 
 use super::ConsumerBuilder;
 use crate::admin::required;
@@ -9,7 +7,6 @@ use crate::connection::{Channel, Idempotency};
 use crate::current::Client;
 use crate::error::ClientError;
 use crate::message;
-use crate::model::micros;
 use crate::reader::Start;
 use crate::wire::options::CONSUMER;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
@@ -183,8 +180,9 @@ impl Client {
         self.connection.call(Idempotency::Safe, call).await
     }
 
-    /// Redelivers the listed dead letters, or discards them if `drop` is set. An empty list selects all dead letters.
-    /// Returns the number affected.
+    /// Redelivers the listed dead letters, or discards them if `drop` is set. Returns the number affected.
+    ///
+    /// An empty list redelivers all dead letters, but discards none. See [`drop_all_dead_letters`](Self::drop_all_dead_letters).
     pub async fn settle_dead_letters(
         &self,
         stream: &str,
@@ -192,52 +190,37 @@ impl Client {
         letters: Vec<v1::MessagePosition>,
         drop: bool,
     ) -> Result<u64, ClientError> {
+        if drop && letters.is_empty() {
+            return Ok(0);
+        }
         let request = message!(v1::SettleDeadLettersRequest {
+            letters,
+            drop,
+            ..self.dead_letter_request(stream, name)
+        });
+        self.send_dead_letter_request(request).await
+    }
+
+    /// Discards all dead letters of a consumer, and returns their number.
+    pub async fn drop_all_dead_letters(&self, stream: &str, name: &str) -> Result<u64, ClientError> {
+        let request = message!(v1::SettleDeadLettersRequest {
+            drop: true,
+            all: true,
+            ..self.dead_letter_request(stream, name)
+        });
+        self.send_dead_letter_request(request).await
+    }
+
+    fn dead_letter_request(&self, stream: &str, name: &str) -> v1::SettleDeadLettersRequest {
+        message!(v1::SettleDeadLettersRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             name: name.to_owned(),
-            letters,
-            drop,
-        });
+        })
+    }
+
+    async fn send_dead_letter_request(&self, request: v1::SettleDeadLettersRequest) -> Result<u64, ClientError> {
         let call = async |c| consumers(c).settle_dead_letters(self.request(request.clone())).await;
         Ok(self.connection.call(Idempotency::Unsafe, call).await?.settled)
-    }
-
-    /// Sends `acks` and fetches up to `max_messages` messages, waiting at most `wait` for the first one.
-    ///
-    /// Prefer [`pull`](Self::pull) and [`settle`](Self::settle). An ack of this call names only a sequence, so after a
-    /// reset, a recreation or a forced promotion it can acknowledge another message. If the response is lost, its
-    /// messages count as delivered.
-    ///
-    /// At a mirror, this call fails with `STREAM_IS_MIRROR`, and [`ClientError::cluster`] names the writer.
-    pub async fn consume(
-        &self,
-        stream: &str,
-        name: &str,
-        acks: Vec<v1::Ack>,
-        max_messages: u32,
-        wait: Duration,
-    ) -> Result<Vec<v1::Delivery>, ClientError> {
-        let request = message!(v1::ConsumeRequest {
-            namespace: self.namespace(),
-            stream: stream.to_owned(),
-            consumer: name.to_owned(),
-            acks,
-            max_messages,
-            max_bytes: 0,
-            wait_us: micros(wait),
-            resume_token: None,
-        });
-        Ok(self.send_consume(request).await?.deliveries)
-    }
-
-    pub(super) async fn send_consume(&self, request: v1::ConsumeRequest) -> Result<v1::ConsumeResponse, ClientError> {
-        let wait = Duration::from_micros(request.wait_us);
-        let call = async |c| {
-            let mut call = tonic::Request::new(request.clone());
-            call.set_timeout(self.connection.config.call_timeout + wait);
-            consumers(c).consume(call).await
-        };
-        self.connection.call(Idempotency::Safe, call).await
     }
 }

@@ -31,6 +31,8 @@ struct State {
     has_ended: bool,
     /// The error that ended the session, until it is returned to the application.
     error: Option<ClientError>,
+    /// Why the application cannot process any message. It receives this error instead of further messages.
+    failure: Option<ClientError>,
     keys: KeysInUse,
 }
 
@@ -109,6 +111,9 @@ impl PrefetchBuffer {
     /// any, and then `None`.
     pub fn poll(self: &Arc<Self>, cx: &Context<'_>) -> Poll<Option<Result<Delivered, ClientError>>> {
         let mut state = self.state.lock();
+        if let Some(failure) = &state.failure {
+            return Poll::Ready(Some(Err(failure.clone())));
+        }
         if let Some(mut message) = state
             .next_position()
             .and_then(|position| state.waiting.remove(position))
@@ -244,6 +249,15 @@ impl PrefetchBuffer {
         while !self.is_closed() {
             self.closed.notified().await;
         }
+    }
+
+    /// Stops handing out messages, because the application cannot process any.
+    pub fn fail(&self, error: ClientError) {
+        let mut state = self.state.lock();
+        state.failure = Some(error);
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
     }
 
     /// Marks the end of the session and wakes the application.

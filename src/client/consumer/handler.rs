@@ -34,7 +34,8 @@ impl Consumer {
     ///
     /// A running handler keeps its message beyond the ack wait, provided that it does not block its thread. If it
     /// succeeds, the message is acknowledged. Otherwise the message is redelivered after the consumer's backoff, or after
-    /// a second without one, and a dead letter has the last error. A keyed consumer runs one handler per key.
+    /// a second without one, and a dead letter has the last error. A keyed consumer runs one handler per key, and an
+    /// exclusive consumer one per shard.
     ///
     /// ```no_run
     /// # async fn example(client: mainstem_client::current::Client) -> Result<(), mainstem_client::current::ClientError> {

@@ -7,6 +7,7 @@ mod handler;
 mod keys;
 mod outbox;
 mod output;
+mod pending;
 mod pull;
 mod session;
 mod transport;
@@ -158,7 +159,7 @@ impl ConsumerBuilder {
     }
 
     /// For a keyed consumer, withholds the next message with a key until the previous one is acknowledged, nak'd or
-    /// dropped.
+    /// dropped. For an exclusive consumer, each shard is one key.
     ///
     /// Enable this if one task receives the messages and processes them concurrently, for example by spawning a task
     /// for each. By default a key is withheld only from other tasks, so that a task can collect several messages before
@@ -184,7 +185,7 @@ impl ConsumerBuilder {
         );
         session.on_wait = self.on_wait;
         session.open(&outbox).await?;
-        if session.is_keyed() {
+        if session.orders_by_key() {
             outbox.enable_key_ordering();
         }
         let task = tokio::spawn(session.run(outbox.clone()));
@@ -317,7 +318,7 @@ pub struct Delivered {
     message: StoredMessage,
     attempt: u32,
     backoff: Duration,
-    /// The ordering key, for a keyed consumer.
+    /// The ordering key, for a keyed or exclusive consumer.
     key: Option<u32>,
     key_guard: Option<KeyGuard>,
     size: u64,
@@ -480,7 +481,7 @@ impl Delivered {
     }
 
     /// Requests redelivery after `delay`, regardless of the consumer's back-off; zero means immediately. With a keyed consumer, later
-    /// messages with the same key wait for this one.
+    /// messages with the same key wait for this one, and with an exclusive consumer, those of the same shard.
     pub fn nak(self, delay: Duration) {
         self.send(self.build_ack(AckKind::Return, delay), None);
     }
@@ -488,6 +489,16 @@ impl Delivered {
     /// Like [`nak`](Self::nak). If this was the last allowed attempt, the dead letter has the first 256 bytes of `reason`.
     pub fn nak_with(self, delay: Duration, reason: &str) {
         self.send_with_reason(self.build_ack(AckKind::Return, delay), reason);
+    }
+
+    /// Returns the message without counting this attempt. Use this if the worker itself cannot continue, and then close
+    /// the consumer.
+    pub fn release(self) {
+        if let Some(_held) = self.if_valid() {
+            // A later cumulative ack must not cover this message.
+            self.settle_earlier(false);
+            self.outbox.push(Command::Ack(self.unused_ack(), None));
+        }
     }
 
     /// Reports that the message is still being processed, which restarts its ack wait.

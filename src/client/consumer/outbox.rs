@@ -61,7 +61,7 @@ struct State {
     /// How many times the client has followed a region failover or, for an exclusive consumer, has reconnected. The
     /// server redelivers messages from earlier sessions.
     generation: u64,
-    /// For a keyed consumer, the number of naks per shard that the server has not confirmed yet. While a shard has any,
+    /// For a keyed or exclusive consumer, the number of naks per shard that the server has not confirmed yet. While a shard has any,
     /// its messages are withheld from the application, because they may have the same key as a nak'd message and would
     /// overtake it.
     returning: Option<HashMap<u32, usize>>,

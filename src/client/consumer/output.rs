@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
+use super::buffer::PrefetchBuffer;
 use super::outbox::Outbox;
 use super::{Consumer, Delivered};
 use crate::current::{Client, Message, PubAck};
@@ -25,6 +26,7 @@ pub struct Output {
     /// The names of the consumer's stream and of the consumer.
     source: String,
     outbox: Arc<Outbox>,
+    buffer: Arc<PrefetchBuffer>,
 }
 
 impl Consumer {
@@ -74,13 +76,15 @@ impl Consumer {
             stream: stream.to_owned(),
             source: format!("{}/{}", self.stream, self.name),
             outbox: self.outbox.clone(),
+            buffer: self.buffer.clone(),
         })
     }
 }
 
 impl Output {
     /// Publishes up to 1,000 results, and then acknowledges `input`. After an error, `input` is redelivered when its ack
-    /// wait ends.
+    /// wait ends. If the stream is missing, sealed or forbidden, no message can succeed. `input` is then
+    /// [released](Delivered::release), and the consumer fails with the same error.
     ///
     /// The ID of each result is replaced with one that is derived from `input` and the result's position. After a
     /// redelivery, pass results with the same subjects and keys in the same order. Those that were stored are skipped.
@@ -108,7 +112,16 @@ impl Output {
                 atomic: false,
             });
             let publish = self.client.publish_request(request, Idempotency::ById);
-            acks = input.keep_during(publish).await?;
+            acks = match input.keep_during(publish).await {
+                Ok(acks) => acks,
+                Err(error) => {
+                    if error.is_not_found() || error.is_access_denied() || error.reason == "STREAM_SEALED" {
+                        self.buffer.fail(error.clone());
+                        input.release();
+                    }
+                    return Err(error);
+                }
+            };
         }
         input.ack();
         Ok(acks)

@@ -3,9 +3,6 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use super::failover::keeps;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::{Channel, Idempotency};
 use crate::current::Client;
@@ -52,7 +49,7 @@ fn deliveries(channel: Channel) -> DeliveryServiceClient<Channel> {
 }
 
 impl Client {
-    /// Fetches between 1 and `max_messages` messages of a consumer, or none if there are none within `wait`. The limits
+    /// Fetches between 1 and `max_messages` messages of a consumer, or none if no shard has any within `wait`. The limits
     /// are 1,000 messages and 30 seconds. Acknowledge the messages with [`settle`](Self::settle).
     ///
     /// This suits programs that poll occasionally. A [`Consumer`](crate::current::Consumer) has higher throughput. If a response
@@ -82,38 +79,9 @@ impl Client {
             call.set_timeout(self.connection.config.call_timeout + wait);
             deliveries(c).pull(call).await
         };
-        let response = self.connection.call(Idempotency::Safe, call).await;
-        if response.as_ref().is_err_and(ClientError::may_be_unknown_method) {
-            return self.pull_by_consume(request).await;
-        }
+        let response = self.connection.call(Idempotency::Safe, call).await?;
         let pulled = |one: v1::PulledMessage| Pulled::new(one.delivery.unwrap_or_default(), one.ack_token);
-        Ok(response?.messages.into_iter().map(pulled).collect())
-    }
-
-    async fn pull_by_consume(&self, pull: v1::PullRequest) -> Result<Vec<Pulled>, ClientError> {
-        let request = message!(v1::ConsumeRequest {
-            namespace: pull.namespace.clone(),
-            stream: pull.stream.clone(),
-            consumer: pull.consumer.clone(),
-            max_messages: pull.max_messages,
-            wait_us: pull.wait_us,
-            resume_token: Some(Bytes::new()),
-        });
-        let response = self.send_consume(request).await?;
-        let mut token = AckToken {
-            namespace: pull.namespace,
-            stream: pull.stream,
-            consumer: pull.consumer,
-            resume_token: response.resume_token,
-            ..AckToken::default()
-        };
-        let pulled = response.deliveries.into_iter().map(|delivery| {
-            if let Some(message) = &delivery.message {
-                (token.shard, token.sequence, token.attempt) = (message.shard, message.sequence, delivery.attempt);
-            }
-            Pulled::new(delivery, token.to_text())
-        });
-        Ok(pulled.collect())
+        Ok(response.messages.into_iter().map(pulled).collect())
     }
 
     /// Sends acks for messages from [`pull`](Self::pull), and waits until they are durable. After an error, some of
@@ -124,26 +92,16 @@ impl Client {
     pub async fn settle(&self, acks: &[TokenAck]) -> Result<Vec<usize>, ClientError> {
         let tokens: Option<Vec<_>> = acks.iter().map(|ack| AckToken::parse(&ack.token)).collect();
         let tokens = tokens.ok_or_else(|| ClientError::invalid("BAD_REQUEST", "an ack token is invalid"))?;
-        let (mut stale, mut start, mut is_older) = (Vec::new(), 0, false);
+        let (mut stale, mut start) = (Vec::new(), 0);
         while let Some(first) = tokens.get(start) {
             let count = tokens[start..]
                 .iter()
                 .take(SETTLE_ACKS_MAX)
-                .take_while(|token| {
-                    token.names() == first.names() && (!is_older || token.resume_token == first.resume_token)
-                })
+                .take_while(|token| token.names() == first.names())
                 .count();
             let end = start + count;
-            let found = if is_older {
-                self.settle_by_consume(&acks[start..end], &tokens[start..end]).await
-            } else {
-                self.send_settle(&acks[start..end]).await
-            };
-            if !is_older && found.as_ref().is_err_and(ClientError::may_be_unknown_method) {
-                is_older = true;
-                continue;
-            }
-            stale.extend(found?.into_iter().map(|index| start + index));
+            let found = self.send_settle(&acks[start..end]).await?;
+            stale.extend(found.into_iter().map(|index| start + index));
             start = end;
         }
         Ok(stale)
@@ -154,26 +112,5 @@ impl Client {
         let call = async |c| deliveries(c).settle(self.request(request.clone())).await;
         let response = self.connection.call(Idempotency::Safe, call).await?;
         Ok(response.stale.into_iter().map(|index| index as usize).collect())
-    }
-
-    /// `tokens` must not be empty, and must have the same names and resume token.
-    async fn settle_by_consume(&self, acks: &[TokenAck], tokens: &[AckToken]) -> Result<Vec<usize>, ClientError> {
-        let first = tokens[0].clone();
-        let request = message!(v1::ConsumeRequest {
-            namespace: first.namespace,
-            stream: first.stream,
-            consumer: first.consumer,
-            resume_token: Some(first.resume_token),
-            acks: acks
-                .iter()
-                .zip(tokens)
-                .map(|(ack, token)| ack.by_position(token))
-                .collect(),
-        });
-        let Some(failover) = self.send_consume(request).await?.failover else {
-            return Ok(Vec::new());
-        };
-        let is_lost = |index: &usize| !keeps(&failover, (tokens[*index].shard, tokens[*index].sequence));
-        Ok((0..tokens.len()).filter(is_lost).collect())
     }
 }

@@ -53,7 +53,8 @@ pub(super) struct Session {
     ack_wait: Duration,
     /// Whether delivery is ordered, so that returning a buffered message would let later ones overtake it.
     keeps_order: bool,
-    is_keyed: bool,
+    /// Whether a nak withholds the later messages of its key. All messages of an exclusive consumer's shard have one key.
+    orders_by_key: bool,
     /// Whether the server redelivers all unacknowledged messages when the session ends.
     is_exclusive: bool,
     /// Whether acks may be delayed by [`ACK_FLUSH_INTERVAL`] so that they can be batched.
@@ -130,7 +131,7 @@ impl Session {
             retry_for,
             ack_wait: Duration::from_micros(ACK_WAIT_DEFAULT_US),
             keeps_order: false,
-            is_keyed: false,
+            orders_by_key: false,
             is_exclusive: false,
             may_hold_acks: false,
             last_acks: None,
@@ -191,9 +192,12 @@ impl Session {
         (self.consumer_id, self.reset_revision) = (consumer.id, consumer.reset_revision);
         let spec = consumer.spec.unwrap_or_default();
         self.spec = spec.clone();
-        self.is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
+        let is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
+        // Under ack policy `None`, a delivered message counts as done and is not redelivered when the session ends.
+        let is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive && spec.ack() != v1::AckPolicy::None;
+        self.orders_by_key = is_keyed || is_exclusive;
         self.keeps_order =
-            self.is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
+            is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
         self.ack_wait = if spec.ack() == v1::AckPolicy::None {
             // Under ack policy `None`, messages are never redelivered.
             Duration::MAX
@@ -208,7 +212,7 @@ impl Session {
             max => max.into(),
         };
         self.may_hold_acks =
-            !self.is_keyed && !spec.strict_order && pending_max.min(self.credit.messages) >= ACK_LINGER_WINDOW_MIN;
+            !is_keyed && !spec.strict_order && pending_max.min(self.credit.messages) >= ACK_LINGER_WINDOW_MIN;
         self.used = v1::ReadCredit::default();
         outbox.set_cumulative_acks(spec.ack() == v1::AckPolicy::All);
         self.session_id = opened.session;
@@ -230,14 +234,12 @@ impl Session {
         }
         self.transport = Some(transport);
         self.is_stopped = false;
-        // Under ack policy `None`, a delivered message counts as done and is not redelivered when the session ends.
-        self.is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive && spec.ack() != v1::AckPolicy::None;
+        self.is_exclusive = is_exclusive;
         Ok(())
     }
 
-    /// Returns whether the consumer preserves order per key.
-    pub(super) fn is_keyed(&self) -> bool {
-        self.is_keyed
+    pub(super) fn orders_by_key(&self) -> bool {
+        self.orders_by_key
     }
 
     /// Runs until the application closes or drops the consumer, or until reconnecting fails.
@@ -444,10 +446,10 @@ impl Session {
         }
     }
 
-    /// On a keyed consumer, resumes delivery from a shard after a nak. The shard's prefetched messages are returned to
+    /// On a keyed or exclusive consumer, resumes delivery from a shard after a nak. The shard's prefetched messages are returned to
     /// the server first, because they may have the same key as the nak'd message.
     fn finish_nak(&self, shard: u32, outbox: &Outbox) {
-        if !self.is_keyed {
+        if !self.orders_by_key {
             return;
         }
         for message in self.buffer.remove(|message| message.position().0 == shard) {
@@ -503,7 +505,7 @@ impl Session {
                 message: batch.to_owned_message(sequence, &record),
                 attempt,
                 backoff,
-                key: if self.is_keyed { keys.next() } else { None },
+                key: if self.orders_by_key { keys.next() } else { None },
                 key_guard: None,
                 size,
                 ack_deadline: None,

@@ -150,9 +150,6 @@ forward!(Client {
     async fn settle_dead_letters(
         &self, stream: &str, name: &str, letters: Vec<proto::MessagePosition> => letters.convert(), drop: bool
     ) -> Result<u64>;
-    async fn consume(
-        &self, stream: &str, name: &str, acks: Vec<proto::Ack> => acks.convert(), max_messages: u32, wait: Duration
-    ) -> Result<Vec<proto::Delivery>>;
     async fn pull(&self, stream: &str, name: &str, max_messages: u32, wait: Duration) -> Result<Vec<Pulled>>;
     async fn settle(&self, acks: &[proto::TokenAck] => &acks.to_vec().convert() as &Vec<_>) -> Result<Vec<usize>>;
     async fn increment(&self, stream: &str, subject: &str, by: i64) -> Result<i64>;

@@ -117,7 +117,8 @@ impl ConsumerConfig {
                 Sharing::Keyed => v1::ConsumerSharing::Keyed,
             });
         }
-        /// Makes an exclusive consumer keep its order across retries, by delivering one message per shard at a time.
+        /// Makes an exclusive consumer deliver one message per shard at a time, so that a new session never receives a
+        /// message whose ack wait is still running.
         "strict_order": fn strict_order(spec, enabled: bool) { spec.strict_order = enabled; }
         /// Delivers messages without their payloads.
         "headers_only": fn headers_only(spec, enabled: bool) { spec.headers_only = enabled; }

@@ -151,11 +151,12 @@ reasons! {
     NOT_GRANTED: NotFound, CannotWork, "The user or role does not have the grant or role that the request removes.";
     NOT_INITIALISED: Unavailable, DidNotHappen, "The cluster has not been bootstrapped yet.";
     NOT_LEADER: Unavailable, DidNotHappen, "No leader responded within 5 seconds, or no replica could serve the read. Retry.";
-    NOT_READY: Unavailable, DidNotHappen, "The catalog is not ready on this node. Retry.";
+    NOT_READY: Unavailable, DidNotHappen, "The catalog is not ready on this node, or a shard cannot serve a consumer yet. Retry.";
     NOT_RETAINED: OutOfRange, CannotWork, "The sequence is below the shard's first retained message, or beyond its \
         last message. The error text gives both bounds.";
     NOT_SETTLED: DeadlineExceeded, MayHaveHappened, "The change is committed but has not taken effect on every node yet. Check its state again.";
-    NOT_THIS_CLUSTER: Unavailable, DidNotHappen, "This node does not belong to the cluster named in `mainstem-cluster-id`. Use another address.";
+    NOT_THIS_CLUSTER: Unavailable, DidNotHappen, "This node does not belong to the cluster named in `mainstem-cluster-id`, or to a cluster in \
+        `mainstem-known-clusters` or linked to one. Use another address.";
     NO_MESSAGE: NotFound, CannotWork, "No matching message is retained.";
     NO_MESSAGES: InvalidArgument, CannotWork, "The publish request contains no messages.";
     NO_OPEN: InvalidArgument, CannotWork, "The first frame of a session must be `open`.";

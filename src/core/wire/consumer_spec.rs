@@ -7,7 +7,9 @@ use super::spec::{SpecError, check_name, check_pairs, editable_paths, namespace,
 use super::spec_details::{Bounded, Details, OutOfRange, differences, invalid, out_of_range};
 use super::v1::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy};
 use crate::model::Filter;
-use crate::model::limits::{ACK_WAIT_MIN_US, BACKOFF_MAX, DESCRIPTION_BYTES_MAX, READ_FILTERS_MAX};
+use crate::model::limits::{
+    ACK_WAIT_DEFAULT_US, ACK_WAIT_MIN_US, BACKOFF_MAX, DESCRIPTION_BYTES_MAX, READ_FILTERS_MAX,
+};
 
 /// Minimum inactivity timeout of a consumer. It must not be shorter, because active clients contact the server only
 /// every few seconds.
@@ -272,15 +274,22 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
     Err(mask_error(&fixed.join(", "), &why))
 }
 
-/// Decides how the backoff affects the ack wait of a new consumer, or after an edit of either setting.
+/// Returns the value of `independent_ack_wait` for a new consumer, or after an edit of the ack wait or the backoff.
 ///
 /// JetStream defines the ack wait as the first step of the backoff, so its consumers keep their meaning.
+pub fn needs_independent_ack_wait(spec: &ConsumerSpec, level: u32) -> bool {
+    let first_step = spec.backoff_us.first().copied();
+    if Feature::OrderedConsumers.is_active(level) {
+        let ack_wait = spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US);
+        spec.ack_wait_us != first_step && spec.backoff_us.iter().any(|step| *step < ack_wait)
+    } else {
+        Feature::IndependentAckWait.is_active(level) && first_step.is_some() && spec.ack_wait_us > first_step
+    }
+}
+
+/// Sets `independent_ack_wait`; see [`needs_independent_ack_wait`].
 pub fn with_ack_wait_rule(mut spec: ConsumerSpec, level: u32) -> ConsumerSpec {
-    let is_longer = spec
-        .backoff_us
-        .first()
-        .is_some_and(|step| spec.ack_wait_us > Some(*step));
-    spec.independent_ack_wait = is_longer && Feature::IndependentAckWait.is_active(level);
+    spec.independent_ack_wait = needs_independent_ack_wait(&spec, level);
     spec
 }
 
@@ -327,6 +336,24 @@ mod tests {
             ..spec()
         };
         assert!(normalise(&all).expect("valid").filters.is_empty());
+    }
+
+    #[test]
+    fn backoff_shortens_only_the_ack_wait_of_jetstream() {
+        let level = Feature::OrderedConsumers.version();
+        for (ack_wait_us, level, shortest) in [
+            (None, level, ACK_WAIT_DEFAULT_US),
+            (Some(4_000), level, 4_000),
+            (Some(5_000), level, 2_000),
+            (None, level - 1, 2_000),
+        ] {
+            let spec = ConsumerSpec {
+                ack_wait_us,
+                backoff_us: vec![5_000, 2_000],
+                ..spec()
+            };
+            assert_eq!(with_ack_wait_rule(spec, level).shortest_ack_wait_us(), shortest);
+        }
     }
 
     #[test]

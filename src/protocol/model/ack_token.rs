@@ -8,7 +8,7 @@ use prost::Message;
 /// Maximum number of acks in one `Settle` request.
 pub const SETTLE_ACKS_MAX: usize = 1_000;
 /// Maximum length of a token in a `Settle` request, which is decoded before authorization. The longest valid tokens are
-/// those that a client builds from an older server's resume token, which holds the writer epochs of every shard.
+/// those that a client builds from a session's resume token, which holds the writer epochs of every shard.
 pub const TOKEN_TEXT_BYTES_MAX: usize = 256 << 10;
 
 /// Identifies one delivery. It is not authenticated, because using it requires the right to consume.

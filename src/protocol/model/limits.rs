@@ -49,7 +49,7 @@ limits! {
     ENTRY_BYTES_MAX: usize = 12 * MIB, "entry_bytes_max", "Size of a Raft log entry. It holds at least one batch of \
         the maximum size and is replicated in one gRPC message.";
     GRPC_MESSAGE_BYTES_MAX: usize = 16 * MIB, "grpc_message_bytes_max", "Size of a gRPC message that a listener sends or accepts.";
-    REQUEST_VALUES_MAX: usize = 200_000, "request_values_max", "Fields and list items per request, apart from the acks of `Consume` and `ConsumeSession`. Bounds the memory for decoding.";
+    REQUEST_VALUES_MAX: usize = 200_000, "request_values_max", "Fields and list items per request, apart from the acks of `ConsumeSession`. Bounds the memory for decoding.";
     ENTRY_WORK_MAX: u32 = 24_576, "entry_work_max", "Estimated work at which a log entry stops accepting batches. A \
         unit is roughly a microsecond: a message ID counts 1, a subject 2, and a bucket key 10 plus its history.";
     IN_FLIGHT_WORK_MAX: u32 = 65_536, "in_flight_work_max", "Unapplied work at which a shard stops proposing \

@@ -29,6 +29,9 @@ pub mod v1 {
 
 /// The request header with the ID of the intended cluster. It is sent to addresses that the client discovered.
 pub const CLUSTER_ID_HEADER: &str = "mainstem-cluster-id";
+/// The request header with the comma-separated IDs and names of the clusters that the client has used. A node rejects the request
+/// unless its cluster is one of them, or is linked to one.
+pub const KNOWN_CLUSTERS_HEADER: &str = "mainstem-known-clusters";
 
 /// The request header that asks the node to forward the request to the named linked cluster.
 pub const CLUSTER_HEADER: &str = "mainstem-cluster";

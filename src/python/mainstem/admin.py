@@ -399,7 +399,7 @@ class ConsumerSettings(TypedDict, total=False):
     """A message is delivered if it matches any filter. Default: all messages. An update keeps the position."""
     headers_only: bool
     strict_order: bool
-    """An exclusive consumer keeps its order across retries, by delivering one message per shard at a time."""
+    """An exclusive consumer delivers one message per shard at a time, and a new session awaits its ack wait."""
 
 
 class NewConsumerSettings(ConsumerSettings, total=False):
@@ -412,7 +412,7 @@ class NewConsumerSettings(ConsumerSettings, total=False):
     sharing: Literal["shared", "exclusive", "keyed"]
     """How the sessions share the messages. See `exclusive` and `keyed`, which select the same modes."""
     exclusive: bool
-    """One session receives all messages in order. Later messages overtake a retry, unless `strict_order` is set."""
+    """One session receives all messages in order. A failed message is retried before the later ones of its shard."""
     keyed: bool
     """The sessions share the messages, but each subject or key goes to one session at a time, in order."""
     last_per_subject: bool

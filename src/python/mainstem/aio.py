@@ -625,6 +625,7 @@ class Client(Live):
             name=name,
             letters=[wire.MessagePosition(shard=m.shard, sequence=m.sequence) for m in letters or ()],
             drop=drop,
+            all=letters is None,
         )
         return (await self._connection.call(rpc.SETTLE_DEAD_LETTERS, request, repeat=Repeat.UNSAFE)).settled
 

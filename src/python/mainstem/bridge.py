@@ -19,7 +19,7 @@ from concurrent import futures
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from mainstem.connection import close_all
-from mainstem.tasks import EXIT_SECONDS, check_callback, check_result, holds_mutex
+from mainstem.tasks import EXIT_SECONDS, UnusableCallback, check_callback, check_result, holds_mutex
 
 if TYPE_CHECKING:
     from typing import Concatenate
@@ -195,7 +195,7 @@ def _run_job(future: futures.Future[object], call: Callable[[], object]) -> None
             if inspect.iscoroutine(result):
                 # Prevents a redundant warning that it was never awaited.
                 result.close()
-            raise TypeError(f"the callback returned an awaitable, but {_NEEDS_PLAIN_FUNCTION}")
+            raise UnusableCallback(f"the callback returned an awaitable, but {_NEEDS_PLAIN_FUNCTION}")
         check_result(result)
     except BaseException as error:
         # asyncio cannot carry StopIteration, and SystemExit would end the event loop of every client.

@@ -58,11 +58,11 @@ class Delivered(StoredMessage):
     retry_delay_us: int
     """The consumer's back-off for this attempt; 0 without a back-off."""
     ordering_key: Key
-    """Set for keyed consumers only."""
+    """Set for keyed and exclusive consumers only."""
     is_settled: bool
     """The application has called `ack`, `nak` or `term`."""
     _ack_token: str
-    """Set only by `fetch`. Empty if the server has no ack tokens."""
+    """Set only by `fetch`."""
     _tie: Tie
     _token: bytes
     """The resume token of the session or call that delivered it."""
@@ -90,7 +90,7 @@ class Buffer(Generic[D]):
         self.in_order = False
         """Order matters: the consumer is exclusive or keyed, or its acks are cumulative."""
         self.gate: KeyGate | None = None
-        """Present for a keyed consumer with acks."""
+        """Present for a keyed or exclusive consumer with acks."""
         # When the server was asked to extend the ack wait of these messages. They are stale until it confirms.
         self._extending: tuple[float, list[D]] | None = None
         # Unsettled messages that the application has taken, with their attempt and `stale_at`. Only if `in_order`.

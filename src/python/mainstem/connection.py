@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import replace
 from enum import Enum, auto
@@ -44,6 +45,7 @@ _PROBE_INTERVAL = 0.5
 # How long to wait for a connection if another server can be tried. The attempt continues in the background.
 _FAILOVER_CONNECT_TIMEOUT = 3.0
 _ADDRESSES_MAX = 256
+_KNOWN_CLUSTERS_MAX = 8
 # How long a first session waits at the user's quota. The server may still count a session that was just closed.
 _QUOTA_GRACE = 1.0
 _QUOTA_WARNING_INTERVAL = 60.0
@@ -55,7 +57,7 @@ _REDIRECTED_METHODS = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_
 _REDIRECTED_METHODS |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
 _REDIRECTED_METHODS |= {method.path for method in (rpc.PUT_KEY, rpc.ACQUIRE_LOCK, rpc.RENEW_LOCK, rpc.RELEASE_LOCK)}
 # These follow only a mirror's redirect. Another stream of the same name may be unrelated, and acks can delete messages.
-_CONSUMER_METHODS = {rpc.CONSUME.path, rpc.CONSUME_SESSION.path, rpc.PULL.path, rpc.SETTLE.path}
+_CONSUMER_METHODS = {rpc.CONSUME_SESSION.path, rpc.PULL.path, rpc.SETTLE.path}
 
 
 class Repeat(Enum):
@@ -88,6 +90,8 @@ class Connection(Live):
         self._leaders: dict[str, Address] = {}
         self._linked: dict[str, Connection] = {}
         self._cluster_id = ""
+        # The ID and name of each cluster that has served the client. Any cluster that is not linked to one rejects it.
+        self._known_clusters: deque[str] = deque(maxlen=_KNOWN_CLUSTERS_MAX)
         # The addresses at which a call has succeeded.
         self._accepted: set[str] = set()
         self._discovered_at = -_DISCOVERY_INTERVAL
@@ -219,6 +223,7 @@ class Connection(Live):
         linked = self._linked[cluster]
         # It calls the same nodes as this connection.
         linked._cluster_id, linked._accepted = self._cluster_id, self._accepted
+        linked._known_clusters = self._known_clusters
         known = {address.name: address for address in linked._addresses}
         for address in self._addresses:
             if address.name not in known:
@@ -272,6 +277,8 @@ class Connection(Live):
         if isinstance(error, AccessDenied):
             # The node works, and every other node would respond in the same way.
             return
+        if error.reason == "NOT_THIS_CLUSTER" and not address.has_failed:
+            _log.warning("skipping the server at %s: %s", address.name, error)
         if error.reason in _CONNECTION_FAILURES:
             address.failed_at = time.monotonic()
             self._discovered_at = min(self._discovered_at, time.monotonic() - _DISCOVERY_INTERVAL + 1)
@@ -296,12 +303,16 @@ class Connection(Live):
                 address.wanted = address.given or address.name in names
 
     async def _discover_nodes(self, address: Address) -> None:
-        if not self.config.learn or time.monotonic() - self._discovered_at < _DISCOVERY_INTERVAL:
+        """Refreshes the cluster's ID and the node list, unless they were requested recently."""
+        interval = _DISCOVERY_INTERVAL if self._known_clusters else _PROBE_TIMEOUT
+        if self._is_redirect or time.monotonic() - self._discovered_at < interval:
             return
         self._discovered_at = time.monotonic()
         info = await self._probe(address)
         if info and address.given:
             self._cluster_id = info.cluster_id
+            if info.cluster_id and (entry := f"{info.cluster_id},{info.cluster}") not in self._known_clusters:
+                self._known_clusters.append(entry)
         if info and info.cluster_id == self._cluster_id:
             self.take_nodes(info.nodes)
 
@@ -401,8 +412,10 @@ class Connection(Live):
         return link.channel
 
     def _metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
-        """Returns the request headers. A discovered address gets the cluster ID, so that other clusters reject it."""
+        """Returns the request headers. They name the intended clusters, so that other clusters reject the request."""
         headers = [self.config.key.header] if self.config.key else []
+        if self._known_clusters:
+            headers.append(("mainstem-known-clusters", ",".join(self._known_clusters)))
         if self.config.cluster and not here:
             headers.append(("mainstem-cluster", self.config.cluster))
         elif self._cluster_id and not address.given:

@@ -16,7 +16,7 @@ from mainstem.feed import ConsumerOptions
 from mainstem.messages import Span, seconds_of, span_us
 from mainstem.output import Output, check_window
 from mainstem.subscription import ErrorHandler, Subscription
-from mainstem.tasks import CLOSE_SECONDS, Live, check_callback, invoke
+from mainstem.tasks import CLOSE_SECONDS, Live, UnusableCallback, check_callback, invoke
 from mainstem.v1 import consumer_pb2 as wire
 
 __all__ = ["Consumer", "DeadLetter", "Delivered", "Delivery"]
@@ -167,7 +167,11 @@ class Consumer(Live, Generic[D]):
             raise
 
     async def next(self, timeout: Span | None = None) -> D | None:
-        """Waits for the next message. Returns None after the `timeout`, or if the consumer is stopped."""
+        """Waits for the next message. Returns None after the `timeout`, or if the consumer is stopped.
+
+        After the `timeout`, None requires that every shard has reported that it has no message. The call waits for an
+        unavailable shard, and raises `Unavailable` after the consumer's `retry_for`.
+        """
         return await self._next(timeout, asyncio.current_task())
 
     async def _next(self, timeout: Span | None, worker: object) -> D | None:
@@ -200,7 +204,7 @@ class Consumer(Live, Generic[D]):
         A running handler keeps its message beyond the ack wait, provided that it does not block the event loop.
 
         If the handler returns a future, the future's outcome counts. A result that has not run, such as a generator, or
-        an awaitable in the blocking client, counts as a `TypeError`.
+        an awaitable in the blocking client, ends the subscription with a `TypeError`, and the attempt does not count.
         """
         check_callback(handler)
 
@@ -209,6 +213,11 @@ class Consumer(Live, Generic[D]):
                 with self._feed.keeping(message):
                     await invoke(handler, message, waits_for_futures=True)
             except Exception as error:
+                if isinstance(error, UnusableCallback):
+                    await self._feed.fail(message, error)
+                if error is self._feed.failure:
+                    # The subscription reports it when it requests the next message.
+                    return
                 if not message.is_settled:
                     delay = None if message.retry_delay_us else _HANDLER_RETRY_DELAY
                     await nak(message, delay, reason=f"{type(error).__name__}: {error}")

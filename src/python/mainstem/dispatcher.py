@@ -11,15 +11,18 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from grpc import StatusCode
+
 from mainstem import rpc
-from mainstem.buffer import D, Delivered, is_common
+from mainstem.ack_token import ack_token
+from mainstem.buffer import D, Delivered
 from mainstem.connection import Connection, may_repeat
-from mainstem.errors import MainstemError, TimedOut, closed, invalid, lost, may_be_unknown_method, timed_out
-from mainstem.feed import IDLE_TIMEOUT, ConsumerOptions, Feed
-from mainstem.outbox import AckBatcher, AckRange, Verdict
+from mainstem.errors import MainstemError, Retry, TimedOut, Unavailable, closed, invalid, lost, timed_out
+from mainstem.feed import IDLE_TIMEOUT, ConsumerOptions, Feed, Idleness
+from mainstem.outbox import AckBatcher, Verdict
 from mainstem.tasks import CLOSE_SECONDS, Retries, call_in, keep, wait_for_event, within
 from mainstem.v1 import consumer_pb2 as wire
-from mainstem.v1.delivery_pb2 import PulledMessage, PullRequest, PullResponse, SettleRequest, TokenAck
+from mainstem.v1.delivery_pb2 import PullRequest, PullResponse, SettleRequest, TokenAck
 
 _log = logging.getLogger("mainstem.feed")
 
@@ -52,6 +55,8 @@ class Dispatcher(Feed[D]):
         self._fetch_token = b""
         self._fetches: set[asyncio.Task[list[D]]] = set()
         self._closing: asyncio.Task[None] | None = None
+        self.failure: Exception | None = None
+        """Why the application cannot process any message."""
         self._yielded_at = self._credit_checked_at = 0.0
         # Acks from other threads, which the event loop has not queued yet.
         self._posted: deque[Verdict] = deque()
@@ -86,7 +91,7 @@ class Dispatcher(Feed[D]):
         return message
 
     async def next(self, timeout: float | None, worker: object) -> D | None:
-        """Waits for a message. Returns None after the timeout, or if the consumer is stopped."""
+        """Waits for a message. Returns None if the consumer is stopped, or after the timeout once no shard has one."""
         self.check_loop()
         end = None if timeout is None else time.monotonic() + timeout
         self._waiting += 1
@@ -96,9 +101,12 @@ class Dispatcher(Feed[D]):
             if time.monotonic() - self._credit_checked_at >= _CREDIT_INTERVAL:
                 await self._yield_to_session()
             task = None
+            unanswered_since = None
             while True:
                 if self.is_closed:
                     raise closed("consumer")
+                if self.failure:
+                    raise self.failure
                 if self.is_stopped:
                     return None
                 if message := self.buffer.take(worker):
@@ -110,11 +118,29 @@ class Dispatcher(Feed[D]):
                 self._arrived.clear()
                 left = None if end is None else end - time.monotonic()
                 if left is not None and left <= 0:
-                    return None
+                    # Prefetched messages that wait for their key may use all credit, without which no shard is asked.
+                    if len(self.buffer) or (self._session and self._idleness is Idleness.IDLE):
+                        return None
+                    # Without a session, the background task decides how long to wait.
+                    unanswered_since = (unanswered_since or time.monotonic()) if self._session else None
+                    left = self._ask_shards(unanswered_since)
                 await wait_for_event(self._arrived, left)
                 self._yielded_at = self._credit_checked_at = time.monotonic()
         finally:
             self._waiting -= 1
+
+    def _ask_shards(self, since: float | None) -> float:
+        """Asks the server to report when no shard has a message. Returns how long to wait before checking again."""
+        if since and time.monotonic() - since >= max(self._retry_for, self._connection.config.timeout):
+            raise Unavailable(
+                f"{self._label} may have more messages, but a shard does not respond",
+                reason="NOT_READY",
+                retry=Retry.DID_NOT_HAPPEN,
+                code=StatusCode.UNAVAILABLE,
+            )
+        if self._idleness is Idleness.UNKNOWN:
+            self._idleness = Idleness.WANTED
+        return _RETRY_INTERVAL
 
     async def _yield_to_session(self) -> None:
         if self._session and self._is_credit_due:
@@ -131,6 +157,8 @@ class Dispatcher(Feed[D]):
             raise closed("consumer")
         if not 1 <= count <= 1_000:
             raise invalid(f"fetch returns 1-1000 messages at a time, not {count}")
+        if self.failure:
+            raise self.failure
         if self.is_stopped:
             return []
         # Use a separate task, so that `stop` and `close` can cancel it.
@@ -186,29 +214,7 @@ class Dispatcher(Feed[D]):
             request_id=secrets.randbits(64),
             resume_token=self._fetch_token,
         )
-        try:
-            return await self._connection.call(rpc.PULL, request, stream=self.options.stream, wait=wait)
-        except MainstemError as error:
-            if not may_be_unknown_method(error):
-                raise
-        response = await self._consume([], self._fetch_token, count, wait)
-        return PullResponse(
-            messages=[PulledMessage(delivery=delivery) for delivery in response.deliveries],
-            resume_token=response.resume_token,
-            failover=response.failover if response.HasField("failover") else None,
-        )
-
-    async def _consume(self, acks: list[wire.Ack], token: bytes, count: int, wait: float) -> wire.ConsumeResponse:
-        request = wire.ConsumeRequest(
-            namespace=self._connection.config.namespace,
-            stream=self.options.stream,
-            consumer=self.options.name,
-            acks=acks,
-            resume_token=token,
-            max_messages=count,
-            wait_us=round(wait * 1e6),
-        )
-        return await self._connection.call(rpc.CONSUME, request, stream=self.options.stream, wait=wait)
+        return await self._connection.call(rpc.PULL, request, stream=self.options.stream, wait=wait)
 
     # ---- acks
 
@@ -269,39 +275,20 @@ class Dispatcher(Feed[D]):
 
     async def _send_by_call(self, verdicts: list[Verdict], token: bytes) -> bool:
         """Returns false if an ack was stale."""
-        is_applied = await self._send_by_token(verdicts)
-        if is_applied is None:
-            is_applied = await self._send_by_position(verdicts, token)
-        if not is_applied:
-            _log.warning("%s: %s", self._label, _VOIDED)
-        return is_applied
-
-    async def _send_by_token(self, verdicts: list[Verdict]) -> bool | None:
-        """Returns None if the acks cannot be expressed by ack tokens."""
-        if any(one.earlier or one.message.session or not one.message._ack_token for one in verdicts):
-            return None
-        acks = [
-            TokenAck(token=one.message._ack_token, kind=one.kind, delay_us=one.delay_us, reason=one.reason)
-            for one in verdicts
-        ]
+        names = self._connection.config.namespace, self.options.stream, self.options.name
+        acks: list[TokenAck] = []
+        for one in verdicts:
+            acks += (TokenAck(token=ack_token(names, token, at), kind=wire.ACK_KIND_DONE) for at in one.earlier)
+            message = one.message
+            own = ack_token(names, token, message.at, message.attempt) if message.session else message._ack_token
+            acks.append(TokenAck(token=own, kind=one.kind, delay_us=one.delay_us, reason=one.reason))
         stale = 0
-        try:
-            for start in range(0, len(acks), _SETTLE_ACKS_MAX):
-                request = SettleRequest(acks=acks[start : start + _SETTLE_ACKS_MAX])
-                stale += len((await self._connection.call(rpc.SETTLE, request, stream=self.options.stream)).stale)
-        except MainstemError as error:
-            if not may_be_unknown_method(error):
-                raise
-            return None
-        return stale == 0
-
-    async def _send_by_position(self, verdicts: list[Verdict], token: bytes) -> bool:
-        acks: list[AckRange] = []
-        for verdict in verdicts:
-            verdict.add_to(acks)
-        response = await self._consume([ack.to_proto() for ack in acks], token, 0, 0.0)
-        common_below = response.failover.common_below
-        return not response.HasField("failover") or all(is_common(common_below, one.message.at) for one in verdicts)
+        for start in range(0, len(acks), _SETTLE_ACKS_MAX):
+            request = SettleRequest(acks=acks[start : start + _SETTLE_ACKS_MAX])
+            stale += len((await self._connection.call(rpc.SETTLE, request, stream=self.options.stream)).stale)
+        if stale:
+            _log.warning("%s: %s", self._label, _VOIDED)
+        return not stale
 
     def settle(self, message: Delivered, kind: Any, delay_us: int = 0, reason: str = "") -> Verdict:
         """Applies an ack to the buffer before it is sent. Can be called from any thread."""
@@ -312,7 +299,7 @@ class Dispatcher(Feed[D]):
         message.is_settled = True
         if self._is_valid(message):
             is_cumulative = kind == wire.ACK_KIND_DONE and self._spec.ack == wire.ACK_POLICY_ALL
-            is_done = kind != wire.ACK_KIND_RETURN
+            is_done = kind not in (wire.ACK_KIND_RETURN, wire.ACK_KIND_UNUSED)
             verdict.earlier = self.buffer.settled(message, is_done=is_done, with_earlier=is_cumulative)
         return verdict
 
@@ -380,6 +367,14 @@ class Dispatcher(Feed[D]):
         """Stops delivery. Takes no lock, so a signal handler may call it."""
         self.is_stopped = True
         call_in(self._loop, self._stop)
+
+    async def fail(self, message: Delivered, failure: Exception) -> None:
+        """Stops delivery because the application cannot process any message. The attempt of `message` does not count."""
+        self.failure = self.failure or failure
+        self.is_stopped = True
+        self._stop()
+        if not message.is_settled:
+            await self.answer([message], wire.ACK_KIND_UNUSED)
 
     def _stop(self) -> None:
         self._arrived.set()

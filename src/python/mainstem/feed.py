@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Generic
 
 from mainstem import rpc
@@ -35,6 +36,15 @@ _RETRY_FOR_DEFAULT = 60.0
 _CREDIT_BYTES = 8 << 20
 # The time that a message has to reach the application, even if its ack wait is shorter.
 _DELIVERY_TIME_MIN_US = 100_000
+
+
+class Idleness(Enum):
+    """Whether the server has reported, since the last delivery, that no shard has a message for the session."""
+
+    UNKNOWN = auto()
+    WANTED = auto()
+    REQUESTED = auto()
+    IDLE = auto()
 
 
 @dataclass(frozen=True)
@@ -82,6 +92,8 @@ class Feed(Generic[D]):
         self._retry_for = _RETRY_FOR_DEFAULT if options.retry_for is None else options.retry_for
         self._reconnects = Retries(self._retry_for)
         self._finishing = False
+        self._idleness = Idleness.UNKNOWN
+        self._reports_idle = False
         self._arrived, self._work, self._confirmed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         # Callers that wait for a message and, with a prefetch of 1, the messages requested for them.
         self._waiting = self._requested = 0
@@ -204,17 +216,18 @@ class Feed(Generic[D]):
         self._reset_revision = consumer.reset_revision
         self.buffer.ungranted(options.prefetch)
         self._requested = self._used_bytes = 0
+        self._idleness, self._reports_idle = Idleness.UNKNOWN, response.opened.reports_idle
         self._session_id = response.opened.session
         self._session_ids.add(self._session_id)
         spec = self._spec = consumer.spec
         if spec.ack != wire.ACK_POLICY_NONE:
             shortest_us = min(spec.backoff_us or [spec.ack_wait_us or ACK_WAIT_US])
             if spec.independent_ack_wait:
-                shortest_us = max(shortest_us, spec.ack_wait_us)
+                shortest_us = max(shortest_us, spec.ack_wait_us or ACK_WAIT_US)
             self.buffer.ack_wait = max(shortest_us, _DELIVERY_TIME_MIN_US) / 1e6
             ordered = (wire.CONSUMER_SHARING_EXCLUSIVE, wire.CONSUMER_SHARING_KEYED)
             self.buffer.in_order = spec.sharing in ordered or spec.ack == wire.ACK_POLICY_ALL
-            if spec.sharing == wire.CONSUMER_SHARING_KEYED:
+            if spec.sharing in ordered:
                 self.buffer.gate = self.buffer.gate or KeyGate()
         return session
 
@@ -275,6 +288,11 @@ class Feed(Generic[D]):
                 return
             if self._is_credit_due and not self.is_stopped and not self._leaving:
                 await session.send(wire.ConsumeSessionRequest(credit=self._credit()))
+            if self._idleness is Idleness.WANTED and self._reports_idle:
+                self._idleness = Idleness.REQUESTED
+                await session.send(wire.ConsumeSessionRequest(await_idle=wire.ConsumeAwaitIdle()))
+            elif self._idleness is Idleness.WANTED:
+                self._become_idle()
             stale_at = self.buffer.stale_at
             if self._work.is_set() or stale_at is None or stale_at == math.inf:
                 await self._work.wait()
@@ -329,18 +347,26 @@ class Feed(Generic[D]):
             self._receive_batch(response.batch)
         elif kind == "acked":
             self._receive_confirmation(response.acked)
+        elif kind == "heartbeat" and response.heartbeat.is_idle:
+            self._become_idle()
         elif kind == "nodes":
             self._connection.take_nodes(response.nodes.nodes)
         elif kind == "go_away":
             self._leave(session, away(response))
 
+    def _become_idle(self) -> None:
+        self._idleness = Idleness.IDLE
+        self._arrived.set()
+
     def _receive_batch(self, batch: wire.ConsumeBatch) -> None:
+        if self._idleness is Idleness.IDLE:
+            self._idleness = Idleness.UNKNOWN
         messages = messages_of(batch.batch, self._kind)
         self._requested = max(self._requested - len(messages), 0)
         self._used_bytes += len(batch.batch.batch)
         self._label_deliveries(messages, batch, self._session_id, self._token)
         if self.buffer.gate:
-            # An older server reports no keys. All messages of a shard then count as one key.
+            # An exclusive consumer has no keys. All messages of a shard then count as one key.
             for message, key in zip(messages, batch.keys or [0] * len(messages), strict=True):
                 message.ordering_key = (message.shard, key)
         self._outbox.redelivered(messages)

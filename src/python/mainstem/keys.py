@@ -1,4 +1,4 @@
-"""Keeps the messages of each key of a keyed consumer in order."""
+"""Keeps the messages of each key of a keyed consumer in order. Each shard of an exclusive consumer is one key."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from mainstem.admin import ACK_WAIT_US
 from mainstem.buffer import Delivered
 from mainstem.combiner import acks_of, call_publish
 from mainstem.connection import Connection
-from mainstem.errors import invalid
+from mainstem.errors import AccessDenied, MainstemError, StreamNotFound, invalid
 from mainstem.messages import Ack, Message
 from mainstem.tasks import Live
 from mainstem.v1 import admin_pb2, consumer_pb2, publish_pb2
@@ -56,6 +56,9 @@ class Output(Live):
 
         The ID of each result is replaced with one that is derived from `message` and the result's position. After a
         redelivery, pass results with the same subjects and keys in the same order. Those that were stored are skipped.
+
+        If the stream is missing, sealed or forbidden, no message can succeed. The attempt then does not count, and the
+        consumer fails with the same error.
         """
         if not isinstance(message, Delivered) or message._tie is not self._tie:
             raise invalid("the message does not belong to this output's consumer")
@@ -68,8 +71,13 @@ class Output(Live):
             result.message_id = f"{prefix}-{number}"
         acks: list[Ack] = []
         if request.messages:
-            with self._tie.feed.keeping(message):
-                acks = acks_of(await call_publish(self._connection, request))
+            try:
+                with self._tie.feed.keeping(message):
+                    acks = acks_of(await call_publish(self._connection, request))
+            except MainstemError as error:
+                if isinstance(error, (StreamNotFound, AccessDenied)) or error.reason == "STREAM_SEALED":
+                    await self._tie.feed.fail(message, error)
+                raise
         await self._tie.feed.answer([message], consumer_pb2.ACK_KIND_DONE)
         return acks
 

@@ -91,7 +91,6 @@ LIST_DEAD_LETTERS = Unary(
 SETTLE_DEAD_LETTERS = Unary(
     _CONSUMERS + "SettleDeadLetters", consumer.SettleDeadLettersRequest, consumer.SettleDeadLettersResponse
 )
-CONSUME = Unary(_CONSUMERS + "Consume", consumer.ConsumeRequest, consumer.ConsumeResponse)
 PULL = Unary(_V1 + "DeliveryService/Pull", delivery.PullRequest, delivery.PullResponse)
 SETTLE = Unary(_V1 + "DeliveryService/Settle", delivery.SettleRequest, delivery.SettleResponse)
 CONSUME_SESSION = Streaming(
@@ -102,7 +101,7 @@ CONSUME_SESSION = Streaming(
 def limit_wait(request: Message, remaining: float) -> float:
     """Sets the wait of a long poll to the remaining seconds, and returns them. Other requests are unchanged."""
     remaining = max(remaining, 0.0)
-    if isinstance(request, delivery.PullRequest | consumer.ConsumeRequest):
+    if isinstance(request, delivery.PullRequest):
         request.wait_us = round(remaining * 1e6)
     elif isinstance(request, kv.AcquireLockRequest):
         # A retry keeps its place among the waiters.

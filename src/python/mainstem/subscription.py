@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from mainstem.connection import Connection, may_repeat
 from mainstem.errors import Closed, MainstemError, Truncated, invalid
 from mainstem.messages import Span, span_us
-from mainstem.tasks import CLOSE_SECONDS, Live, invoke, keep
+from mainstem.tasks import CLOSE_SECONDS, Live, UnusableCallback, invoke, keep
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class Subscription(Live):
         self._source = source
         self._handle = handle
         self._on_error = on_error
-        self._failure: MainstemError | None = None
+        self._failure: Exception | None = None
         self._workers = [keep(asyncio.create_task(self._work())) for _ in range(concurrency)]
         connection.subscriptions.add(self)
 
@@ -64,8 +64,8 @@ class Subscription(Live):
                 message = await self._source.next()
             except Closed:
                 return
-            except MainstemError as error:
-                if not isinstance(error, Truncated) and not may_repeat(error):
+            except (MainstemError, UnusableCallback) as error:
+                if isinstance(error, UnusableCallback) or not (isinstance(error, Truncated) or may_repeat(error)):
                     if self._failure is None:
                         self._failure = error
                         self.stop()

@@ -48,16 +48,27 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
         await within(event.wait(), seconds)
 
 
+class UnusableCallback(TypeError):
+    """A callback cannot do its work, whichever argument it gets."""
+
+
 def check_callback(callback: Callable[..., object]) -> None:
-    """Rejects a callback whose body would not run when it is called."""
+    """Rejects a callback that cannot be called with one argument, or whose body would not run when it is called."""
     if inspect.isgeneratorfunction(callback) or inspect.isasyncgenfunction(callback):
-        raise TypeError("a callback cannot be a generator function, because calling it does not run it")
+        raise UnusableCallback("a callback cannot be a generator function, because calling it does not run it")
+    try:
+        inspect.signature(callback, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        raise UnusableCallback(f"a callback must be callable with one argument: {error}") from None
+    except ValueError:
+        # Some built-in functions have no signature.
+        pass
 
 
 def check_result(result: object) -> None:
     """Rejects the result of a callback if it shows that the callback's work has not run."""
     if isinstance(result, _LAZY_RESULTS):
-        raise TypeError(
+        raise UnusableCallback(
             f"the callback returned an object of type {type(result).__name__}, whose code the client does not run: "
             "finish the work in the callback"
         )

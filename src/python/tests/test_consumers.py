@@ -299,8 +299,9 @@ def test_a_confirmed_ack_discards_an_early_redelivery(client: Client, server: Se
             client.publish(stream, str(n))
             message = consumer.next(timeout=30)
             assert message and (int(message.payload), message.attempt) == (n, 1)
-            nak = wire.Ack(sequence=message.sequence, kind=wire.ACK_KIND_RETURN)
-            stub.Consume(wire.ConsumeRequest(stream=stream, consumer="c", acks=[nak]))
+            nak = wire.ConsumeAcks(acks=[wire.Ack(sequence=message.sequence, count=1, kind=wire.ACK_KIND_RETURN)])
+            opening = wire.ConsumeSessionRequest(open=wire.ConsumeOpen(stream=stream, consumer="c"))
+            list(stub.ConsumeSession(iter([opening, wire.ConsumeSessionRequest(acks=nak)])))
             # Vary the delay, so that the second copy is sometimes prefetched and sometimes still in flight.
             time.sleep(n % 10 / 1000)
             message.ack(confirm=n % 3 > 0)

@@ -31,7 +31,7 @@ def consume_calls(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     requests, call = [], Connection.call
 
     async def record(self: Connection, method: Any, request: Any, **options: Any) -> Any:
-        if method in (rpc.CONSUME, rpc.PULL, rpc.SETTLE):
+        if method in (rpc.PULL, rpc.SETTLE):
             requests.append(request)
         return await call(self, method, request, **options)
 

@@ -61,13 +61,18 @@ def job(client, stream):
     return stream
 
 
+def assert_unused(client, stream):
+    with client.consumer(stream, "c") as consumer:
+        assert [message.attempt for message in consumer.fetch(wait=0)] == [1]
+
+
 @pytest.mark.parametrize("handle", [coroutine, Awaitable, *LAZY])
 def test_blocking_client_rejects_a_result_that_has_not_run(client, job, handle):
     errors = queue.SimpleQueue()
     for source in (client.read(job), client.consumer(job, "c")):
         with source.subscribe(lambda message: handle(message), on_error=errors.put):
             assert isinstance(errors.get(timeout=2), TypeError)
-    until(lambda: client.dead_letters(job, "c"))
+    assert_unused(client, job)
 
 
 @pytest.mark.parametrize("handle", [returns_generator, *LAZY])
@@ -80,7 +85,16 @@ def test_asyncio_client_rejects_a_result_that_has_not_run(server, client, job, h
                     assert isinstance(await asyncio.wait_for(errors.get(), 2), TypeError)
 
     asyncio.run(main())
-    until(lambda: client.dead_letters(job, "c"))
+    assert_unused(client, job)
+
+
+def test_unusable_handler_ends_its_subscription(client, job):
+    with client.consumer(job, "c").subscribe(lambda message: generator(message)) as subscription:
+        with pytest.raises(TypeError, match="generator"):
+            subscription.wait()
+    with client.consumer(job, "c") as consumer, pytest.raises(TypeError, match="one argument"):
+        consumer.subscribe(lambda: None)
+    assert_unused(client, job)
 
 
 @pytest.mark.parametrize("handler", [generator, async_generator])

@@ -4,7 +4,7 @@ import hashlib
 
 import pytest
 
-from mainstem import Client, InvalidArgument, MainstemError, Message
+from mainstem import Client, InvalidArgument, MainstemError, Message, StreamNotFound
 
 
 @pytest.fixture
@@ -80,3 +80,18 @@ def test_output_that_could_store_duplicates_is_rejected(shop, settings, within, 
     shop.create_consumer("carts", "other", **settings)
     with shop.consumer("carts", "other") as consumer, pytest.raises(InvalidArgument, match=error):
         consumer.output("bills", within=within)
+
+
+def test_missing_output_stops_the_worker_and_costs_no_attempt(client, stream):
+    client.create_stream(stream)
+    client.create_stream(f"{stream}-out", duplicate_window=7_200)
+    client.create_consumer(stream, "c", max_deliver=1)
+    client.publish_many(stream, [Message(stream), Message(stream)])
+    consumer = client.consumer(stream, "c")
+    output = consumer.output(f"{stream}-out")
+    client.delete_stream(f"{stream}-out")
+    with consumer.subscribe(lambda job: output.publish_and_ack(job, [Message(f"{stream}-out")])) as subscription:
+        with pytest.raises(StreamNotFound):
+            subscription.wait()
+    with client.consumer(stream, "c") as consumer:
+        assert [message.attempt for message in consumer.fetch(2, wait=0)] == [1, 1]

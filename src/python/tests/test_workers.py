@@ -24,15 +24,14 @@ def jobs(server):
         client.delete_stream("jobs", grace=0)
 
 
-def test_backoff_does_not_shorten_an_explicit_ack_wait(jobs):
+def test_backoff_does_not_shorten_the_ack_wait(jobs):
     for _ in range(2):
         jobs.create_consumer("jobs", "both", ack_wait=300, backoff=[0.2])
     jobs.create_consumer("jobs", "backoff", backoff=[0.2])
     jobs.publish("jobs.a", "1")
     with jobs.consumer("jobs", "both") as both, jobs.consumer("jobs", "backoff") as backoff:
         [held], [_] = both.fetch(wait=60), backoff.fetch(wait=60)
-        assert backoff.fetch(wait=60)
-        time.sleep(0.2)
+        assert not backoff.fetch(wait=0.5)
         assert not both.fetch(wait=0)
         held.nak()
         assert both.fetch(wait=60)[0].attempt == 2
@@ -59,7 +58,7 @@ def test_dead_letter_has_the_last_error(jobs):
 
 
 def test_running_handler_keeps_its_message(jobs):
-    jobs.create_consumer("jobs", "w", keyed=True, backoff=[2])
+    jobs.create_consumer("jobs", "w", keyed=True, ack_wait=2)
     calls = []
 
     def handle(message):
@@ -75,9 +74,10 @@ def test_running_handler_keeps_its_message(jobs):
 
 
 @pytest.mark.parametrize("filters", [[], ["jobs.a"]])
-def test_strict_order_holds_across_retries(jobs, filters):
+@pytest.mark.parametrize("strict", [False, True])
+def test_exclusive_order_holds_across_retries(jobs, filters, strict):
     settings = {"ack_wait": 300, "backoff": [0.2], "max_deliver": 3}
-    jobs.create_consumer("jobs", "w", exclusive=True, strict_order=True, filters=filters, **settings)
+    jobs.create_consumer("jobs", "w", exclusive=True, strict_order=strict, filters=filters, **settings)
     for number in "12345":
         jobs.publish("jobs.a", number)
         if filters:

@@ -23,7 +23,7 @@ use crate::base::retry::cause;
 use crate::base::{boxed, error_chain, metric_names as names, reason};
 use crate::service::{Credentials, Permission, RequestContext, Service, ServiceError, drained};
 use crate::wire::v1::AccessMode;
-use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER};
+use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, KNOWN_CLUSTERS_HEADER};
 
 /// Only the public protocol is forwarded. The internal gateway service runs with the authority of the link.
 const PUBLIC_PATH_PREFIX: &str = "/mainstem.v1.";
@@ -105,9 +105,7 @@ fn not_responding(cluster: &str) -> ServiceError {
 async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) -> Result<Response, ServiceError> {
     let Forwarder { gateway, service } = forwarder;
     // A client that has reached the wrong cluster must not receive an error about its key.
-    if let Some(expected) = request.headers().get(CLUSTER_ID_HEADER) {
-        service.check_cluster_id(expected.as_bytes())?;
-    }
+    service.check_cluster_id(request.headers())?;
     let credentials = Credentials::from_http(request.headers(), request.extensions());
     let context = service.authenticate(credentials).await?;
     context.hold(Permission::Connect)?;
@@ -142,6 +140,7 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
     headers.remove(CLUSTER_HEADER);
     // The header holds this cluster's id, which the other cluster would reject.
     headers.remove(CLUSTER_ID_HEADER);
+    headers.remove(KNOWN_CLUSTERS_HEADER);
     headers.remove(AUTHORIZATION);
     headers.remove(COOKIE);
     caller::write(headers, &gateway.local.cluster_name, &caller);

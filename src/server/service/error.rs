@@ -77,7 +77,8 @@ impl ServiceError {
     /// The client expected this address to belong to another cluster.
     pub fn other_cluster(own: &str) -> Self {
         let message = format!(
-            "the address was announced by another cluster; this is a node of cluster {own:?}. Nothing was done: use another address"
+            "this is a node of cluster {own:?}, but the client has used another cluster. Nothing was done: use another \
+             address, or restart the client if its cluster was replaced"
         );
         Self::new(reason::NOT_THIS_CLUSTER, message)
     }

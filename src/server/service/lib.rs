@@ -310,12 +310,16 @@ impl Service {
         })
     }
 
-    /// Rejects a request if the client expects a different cluster ID than this node's. A node that has not joined a
-    /// cluster yet accepts the request, and the operation then fails with its own error.
-    pub fn check_cluster_id(&self, expected: &[u8]) -> Result<(), ServiceError> {
-        match self.broker.view().cluster() {
-            Some(own) if own.cluster_id.as_bytes() != expected => Err(ServiceError::other_cluster(&own.cluster_name)),
-            Some(_) | None => Ok(()),
+    /// Rejects a request that is meant for another cluster. A node that has not joined a cluster yet accepts the request,
+    /// and the operation then fails with its own error.
+    pub fn check_cluster_id(&self, headers: &http::HeaderMap) -> Result<(), ServiceError> {
+        use crate::wire::{CLUSTER_ID_HEADER, KNOWN_CLUSTERS_HEADER};
+
+        let [expected, known] =
+            [CLUSTER_ID_HEADER, KNOWN_CLUSTERS_HEADER].map(|name| Some(headers.get(name)?.as_bytes()));
+        match self.broker.view().name_if_unintended(expected, known) {
+            Some(own) => Err(ServiceError::other_cluster(&own)),
+            None => Ok(()),
         }
     }
 }

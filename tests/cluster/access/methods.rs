@@ -247,7 +247,6 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
             "consume manage",
             request!(SettleDeadLettersRequest, stream: stream, name: "worker"),
         ),
-        "Consume" => ("consume", request!(ConsumeRequest, stream: stream, consumer: "worker")),
         "Pull" => ("consume", encode(json!({"stream": stream, "consumer": "worker"}))),
         "Settle" => ("consume", encode(json!({"acks": [{"token": ack_token(stream)}]}))),
         "Work" => (

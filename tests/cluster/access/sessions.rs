@@ -54,20 +54,15 @@ async fn open_all(node: &Node, api: &Api) -> Vec<BoxFuture<'static, Failure>> {
         wait_us,
         ..Default::default()
     };
-    let poll = v1::ConsumeRequest {
-        stream: "orders".into(),
-        consumer: "worker".into(),
-        max_messages: 1,
-        wait_us,
-        ..Default::default()
-    };
-    let (mut reader, mut consumers) = (api.reader(), api.consumers());
+    let mut poll = mainstem::client::proto::PullRequest::default();
+    (poll.stream, poll.consumer, poll.wait_us) = ("orders".into(), "worker".into(), wait_us);
+    let (mut reader, mut deliveries) = (api.reader(), api.deliveries());
     let fetch = tokio::spawn(async move { failure(reader.fetch(fetch).await) });
-    let poll = tokio::spawn(async move { failure(consumers.consume(poll).await) });
+    let poll = tokio::spawn(async move { failure(deliveries.pull(poll).await) });
     until("the long polls are waiting", async || {
         let page = node.monitor("/metrics").await;
         let is_open = |method: &str| page.contains(&format!("api_open_requests{{method=\"{method}\"}} 1"));
-        is_open("ReadService/Fetch") && is_open("ConsumerService/Consume")
+        is_open("ReadService/Fetch") && is_open("DeliveryService/Pull")
     })
     .await;
     vec![

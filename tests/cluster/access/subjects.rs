@@ -9,9 +9,9 @@ use mainstem_client::{BucketSettings, Client};
 use super::{
     DENIED, closed, consume_session, consumer_spec, create_consumer, failure, fetch, message, reason, spec, strings,
 };
+use crate::harness::Api;
 use crate::harness::access::{grant, user};
 use crate::harness::batch::{Codec, Record, encode};
-use crate::harness::{Api, Failure};
 
 fn with_headers(subject: &str, headers: &[(&str, &'static str)]) -> Vec<v1::Message> {
     let headers = headers.iter().map(|(name, value)| v1::Header {
@@ -188,17 +188,6 @@ async fn partial_reader_sees_only_its_subjects() {
     }
 }
 
-async fn consume(api: &Api, consumer: &str, acks: Vec<v1::Ack>) -> Result<usize, Failure> {
-    let request = v1::ConsumeRequest {
-        stream: "orders".into(),
-        consumer: consumer.into(),
-        max_messages: 10,
-        acks,
-        ..Default::default()
-    };
-    Ok(api.consumers().consume(request).await?.into_inner().deliveries.len())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn consumer_filters_must_lie_within_the_grant() {
     let (_cluster, admin) = closed().await;
@@ -216,8 +205,9 @@ async fn consumer_filters_must_lie_within_the_grant() {
     create_consumer(&eu, consumer_spec("orders", "own", &["orders.eu.>"]))
         .await
         .unwrap();
-    assert_eq!(consume(&eu, "own", Vec::new()).await.unwrap(), 1);
-    assert_eq!(reason(consume(&eu, "a", Vec::new()).await), DENIED);
+    let own = eu.pull("orders", "own", 10).await.unwrap();
+    assert_eq!(own.len(), 1);
+    assert_eq!(reason(eu.pull("orders", "a", 10).await), DENIED);
     assert_eq!(reason(consume_session(&eu, "orders", "a").await), DENIED);
     let list = v1::ListConsumersRequest {
         stream: "orders".into(),
@@ -228,14 +218,9 @@ async fn consumer_filters_must_lie_within_the_grant() {
     let names: Vec<_> = page.consumers.into_iter().map(|c| c.spec.unwrap().name).collect();
     assert_eq!((names, &*page.next), (strings(&["own"]), "own"));
 
-    let dead = v1::Ack {
-        sequence: 1,
-        count: 2,
-        kind: v1::AckKind::Dead.into(),
-        ..Default::default()
-    };
-    assert_eq!(reason(consume(&eu, "a", vec![dead.clone()]).await), DENIED);
-    consume(&eu, "own", vec![dead]).await.unwrap();
+    let foreign = admin.pull("orders", "a", 1).await.unwrap();
+    assert_eq!(reason(eu.terminate(&foreign, "").await), DENIED);
+    eu.terminate(&own, "").await.unwrap();
     let dead_letters = async |name: &str| {
         let request = v1::ListDeadLettersRequest {
             stream: "orders".into(),
@@ -256,7 +241,7 @@ async fn consumer_filters_must_lie_within_the_grant() {
         };
         assert_eq!(reason(eu.consumers().settle_dead_letters(request).await), expected);
     }
-    assert_eq!(consume(&eu, "own", Vec::new()).await.unwrap(), 1);
+    assert_eq!(eu.pull("orders", "own", 10).await.unwrap().len(), 1);
 
     let manager = admin.as_new_user("manager", &["manage orders orders.eu.>"]).await;
     let delete = async |name: &str| {

@@ -32,12 +32,7 @@ async fn reported_grants_allow_the_workload_after_closing() {
         create_consumer(&billing, consumer_spec("orders", "worker", &["orders.eu.>"]))
             .await
             .unwrap();
-        let poll = v1::ConsumeRequest {
-            stream: "orders".into(),
-            consumer: "worker".into(),
-            ..Default::default()
-        };
-        billing.consumers().consume(poll).await.unwrap();
+        billing.pull("orders", "worker", 1).await.unwrap();
     };
     workload().await;
     let open = v1::ReadOpen {

@@ -163,14 +163,8 @@ async fn raw_cumulative_ack_covers_only_its_session() {
         .await
         .unwrap();
     let (stream, consumer) = ("jobs".to_owned(), "billing".to_owned());
-    let of_another = v1::ConsumeRequest {
-        stream: stream.clone(),
-        consumer: consumer.clone(),
-        max_messages: 2,
-        ..v1::ConsumeRequest::default()
-    };
     assert_eq!(
-        calls.consume(of_another).await.unwrap().into_inner().deliveries.len(),
+        client.pull(&stream, &consumer, 2, Duration::ZERO).await.unwrap().len(),
         2
     );
     let (requests, frames) = tokio::sync::mpsc::channel(2);
@@ -329,7 +323,8 @@ async fn tiny_rate_limit_still_delivers() {
 /// Each such ack would make every replica scan all of the consumer's pending messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_overlapping_range_acks_are_rejected() {
-    use mainstem::client::proto::{Ack, AckKind, ConsumeRequest};
+    use mainstem::client::proto::consume_session_request::Frame;
+    use mainstem::client::proto::{Ack, AckKind, ConsumeAcks, ConsumeOpen, ConsumeSessionRequest};
     let node = Node::start(Options::plain()).await;
     client_of(vec![node.client_addr()])
         .create_stream(stream(1, 1))
@@ -345,12 +340,25 @@ async fn many_overlapping_range_acks_are_rejected() {
         ..Ack::default()
     };
     for (times, is_taken) in [(1, true), (1_000, false)] {
-        let request = ConsumeRequest {
+        let open = ConsumeOpen {
             stream: "jobs".into(),
             consumer: "billing".into(),
-            acks: vec![everything.clone(); times],
-            ..ConsumeRequest::default()
+            ..ConsumeOpen::default()
         };
-        assert_eq!(calls.consume(request).await.is_ok(), is_taken, "{times}");
+        let acks = ConsumeAcks {
+            acks: vec![everything.clone(); times],
+            ..ConsumeAcks::default()
+        };
+        let frames = [Frame::Open(open), Frame::Acks(acks)].map(|frame| ConsumeSessionRequest { frame: Some(frame) });
+        let mut responses = calls
+            .consume_session(tokio_stream::iter(frames))
+            .await
+            .unwrap()
+            .into_inner();
+        let mut end = responses.message().await;
+        while matches!(end, Ok(Some(_))) {
+            end = responses.message().await;
+        }
+        assert_eq!(end.is_ok(), is_taken, "{times}");
     }
 }

@@ -283,3 +283,35 @@ async fn sessions_are_forwarded_and_follow_a_region_failover() {
     until("eu follows the new writer", async || is_served(&eu).await).await;
     assert_eq!(Worker::open(&eu.node, "c").await.settle(AckKind::Done).await.0, 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ack_without_its_shard_is_rejected() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(jobs(2, 1)).await.unwrap();
+    client.create_consumer("jobs", long_ack_wait("c")).await.unwrap();
+    publish(&client, 0..7).await;
+    let pulled = client.pull("jobs", "c", 7, TIMEOUT).await.unwrap();
+    let own = pulled
+        .iter()
+        .find(|one| (one.message.shard, one.message.sequence) == (1, 1));
+    let release = mainstem::client::proto::TokenAck::new(&own.unwrap().ack_token, AckKind::Unused);
+    client.settle(&[release]).await.unwrap();
+
+    let mut worker = Worker::open(&node, "c").await;
+    worker.wait_for(|response| response.deliveries.len() == 1).await;
+    let ack = v1::Ack {
+        sequence: 1,
+        ..Default::default()
+    };
+    worker.send(Frame::Acks(v1::ConsumeAcks {
+        acks: vec![ack],
+        number: 1,
+        stop: false,
+    }));
+    assert_eq!(failure(&mut worker.responses).await.reason, "BAD_REQUEST");
+    assert_eq!(
+        client.get_consumer("jobs", "c").await.unwrap().shards[0].acknowledged,
+        0
+    );
+}

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use mainstem::client::proto::{Ack, AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
-use mainstem::client::{Client, Consumer, Delivered, Message};
+use mainstem::client::proto::{AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
+use mainstem::client::{Client, Consumer, Delivered, Message, current};
 
 use super::{client_of, number, publish, spec, stream};
 use crate::harness::{Node, Options, until};
@@ -83,12 +83,9 @@ async fn nak_without_delay_uses_the_backoff() {
     take(&mut consumer).await.retry();
     consumer.close().await.unwrap();
     publish(&client, 1..2).await;
-    let fetched = client
-        .consume("jobs", "c", Vec::new(), 10, Duration::ZERO)
-        .await
-        .unwrap();
-    let fetched: Vec<_> = fetched.iter().map(|one| (one.attempt, one.retry_delay_us)).collect();
-    assert_eq!(fetched, [(1, Some(300_000_000))], "only the new message is ready");
+    let fetched = client.pull("jobs", "c", 10, Duration::ZERO).await.unwrap();
+    let fetched: Vec<_> = fetched.iter().map(|one| (one.attempt, one.retry_delay)).collect();
+    assert_eq!(fetched, [(1, steps[0])], "only the new message is ready");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,16 +181,18 @@ async fn confirmed_ack_discards_an_early_redelivery() {
     let (_node, client) = node_with_stream().await;
     client.create_consumer("jobs", long_ack_wait("c")).await.unwrap();
     let mut consumer = client.consumer("jobs", "c").prefetch(4).open().await.unwrap();
+    let operator = current::Client::from(client.clone());
+    let described = operator.get_consumer("jobs", "c").await.unwrap();
     for n in 0..50 {
         publish(&client, n..n + 1).await;
         let message = take(&mut consumer).await;
         assert_eq!((number(&message.payload), message.attempt()), (n, 1));
-        let nak = vec![Ack {
+        let nak = current::proto::Ack {
             sequence: message.sequence,
             kind: AckKind::Return.into(),
-            ..Ack::default()
-        }];
-        client.consume("jobs", "c", nak, 0, Duration::ZERO).await.unwrap();
+            ..Default::default()
+        };
+        operator.settle_pending(&described, nak).await.unwrap();
         // Vary the delay, so that the second copy is sometimes prefetched and sometimes still in flight.
         tokio::time::sleep(Duration::from_millis(n % 10)).await;
         message.ack_confirmed().await.unwrap();
@@ -222,4 +221,41 @@ async fn singly_published_backlog_without_acks_takes_few_entries() {
     }
     let entries = node.metric("mainstem_raft_proposals_total").await - before;
     assert!(entries < 30.0, "{entries} entries");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exclusive_consumer_retries_a_message_before_later_ones() {
+    let node = Node::start(Options::plain()).await;
+    let client = current::Client::connect(&node.client_addr()).await.unwrap();
+    node.cli_output("stream create jobs --shards 2");
+    node.cli_output("consumer create jobs c --sharing exclusive --backoff 50ms --max-deliver 3");
+    publish(&client.clone().into(), 0..60).await;
+    let mut consumer = client.consumer("jobs", "c").prefetch(16).open().await.unwrap();
+    let calls = parking_lot::Mutex::new(Vec::new());
+    // Every fifth message fails once, and every seventh becomes a dead letter.
+    let attempts = |sequence: u64| {
+        if sequence.is_multiple_of(7) {
+            3
+        } else {
+            1 + u32::from(sequence.is_multiple_of(5))
+        }
+    };
+    let work = consumer.run(4, async |message| {
+        tokio::task::yield_now().await;
+        calls.lock().push((message.shard, message.sequence, message.attempt()));
+        let fails = message.sequence.is_multiple_of(7) || message.attempt() < attempts(message.sequence);
+        if fails { Err("failed") } else { Ok(()) }
+    });
+    let shards = client.get_consumer("jobs", "c").await.unwrap().shards;
+    let expected = Vec::from_iter(shards.iter().flat_map(|shard| {
+        let tries = move |sequence| (1..=attempts(sequence)).map(move |attempt| (shard.index, sequence, attempt));
+        (1..shard.tail).flat_map(tries)
+    }));
+    tokio::select! {
+        end = work => panic!("{end:?}"),
+        () = until("all attempts have run", async || calls.lock().len() >= expected.len()) => {}
+    }
+    let mut calls = calls.lock().clone();
+    calls.sort_by_key(|(shard, ..)| *shard);
+    assert_eq!(calls, expected);
 }

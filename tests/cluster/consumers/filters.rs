@@ -121,7 +121,7 @@ async fn the_backlog_counts_only_undelivered_matching_messages() {
     assert_backlogs([700, 100, 100, 200]).await;
 
     // The call claims all 700 sequences, and returns those after the third match.
-    let taken = client.consume("jobs", "one", Vec::new(), 3, Duration::ZERO).await;
+    let taken = client.pull("jobs", "one", 3, Duration::ZERO).await;
     assert_eq!(taken.unwrap().len(), 3);
     assert_backlogs([700, 97, 100, 200]).await;
 
@@ -167,7 +167,7 @@ async fn messages_deleted_before_delivery_are_reported_as_skipped() {
     assert_eq!(shard(&client, "w").await.skipped, 3);
 
     client.delete_message("jobs", 0, 5).await.unwrap();
-    let taken = client.consume("jobs", "w", Vec::new(), 10, Duration::ZERO).await;
+    let taken = client.pull("jobs", "w", 10, Duration::ZERO).await;
     assert_eq!(taken.unwrap().len(), 3);
     node.kill9().await;
     node.restart().await;

@@ -13,7 +13,7 @@ async fn slow_handler_keeps_its_message_and_its_error_is_stored() {
     let node = Node::start(Options::plain()).await;
     for line in [
         "stream create s",
-        "consumer create s w --sharing keyed --backoff 2s --max-deliver 1",
+        "consumer create s w --sharing keyed --ack-wait 2s --max-deliver 1",
         "pub s a",
         "pub s b",
     ] {
@@ -73,4 +73,28 @@ async fn output_stores_the_results_of_a_redelivered_message_once() {
         let stored = node.cli_output("stream get t 1 --format json");
         assert!(stored.contains(&format!("{prefix:032x}-0")), "{stored}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_output_stops_the_worker_and_costs_no_attempt() {
+    let node = Node::start(Options::plain()).await;
+    for line in [
+        "stream create s",
+        "stream create t --duplicate-window 1h",
+        "consumer create s w --max-deliver 1",
+        "pub s a",
+        "pub s b",
+    ] {
+        node.cli_output(line);
+    }
+    let client = Client::connect(&node.client_addr()).await.unwrap();
+    let mut consumer = client.consumer("s", "w").open().await.unwrap();
+    let output = consumer.output("t", Duration::from_secs(60)).await.unwrap();
+    node.cli_output("stream rm t --yes");
+    let input = consumer.next().await.unwrap().unwrap();
+    let error = output.publish_and_ack(input, vec![Message::new("t", "x")]).await;
+    assert_eq!(consumer.next().await.unwrap_err().reason, error.unwrap_err().reason);
+    consumer.close().await.unwrap();
+    let again = client.pull("s", "w", 2, Duration::ZERO).await.unwrap();
+    assert_eq!(Vec::from_iter(again.iter().map(|one| one.attempt)), [1, 1]);
 }

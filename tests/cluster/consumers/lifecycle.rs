@@ -44,18 +44,15 @@ async fn consumer_in_use_is_not_inactive() {
         };
         client.create_consumer("jobs", ephemeral).await.unwrap();
     }
-    let fetch = async |name, acks, max| client.consume("jobs", name, acks, max, Duration::ZERO).await.unwrap();
-    fetch("working", Vec::new(), 1).await;
-    fetch("delayed", Vec::new(), 1).await;
-    let nak = Ack {
-        sequence: 1,
-        kind: AckKind::Return.into(),
-        delay_us: 600_000_000,
-        ..Ack::default()
-    };
-    fetch("delayed", vec![nak], 0).await;
+    let fetch = async |name| client.pull("jobs", name, 1, Duration::ZERO).await.unwrap().remove(0);
+    fetch("working").await;
+    let nak = proto::TokenAck::new(fetch("delayed").await.ack_token, AckKind::Return);
+    client
+        .settle(&[nak.with_delay(Duration::from_secs(600))])
+        .await
+        .unwrap();
     says(&node, "consumer pause jobs paused");
-    fetch("abandoned", Vec::new(), 1).await;
+    fetch("abandoned").await;
     until("the consumer that was used last is deleted", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
         client.get_consumer("jobs", "abandoned").await.is_err()

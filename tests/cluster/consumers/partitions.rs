@@ -132,7 +132,7 @@ async fn offline_shard_applies_missed_consumer_update() {
     until("all shards are paused", async || {
         publish(&client, 0..70).await;
         let wait = Duration::from_millis(200);
-        let given = client.consume("jobs", "c", Vec::new(), 1_000, wait).await.unwrap();
+        let given = client.pull("jobs", "c", 1_000, wait).await.unwrap();
         given.is_empty()
     })
     .await;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mainstem::client::Client;
-use mainstem::client::proto::{Ack, AckKind, ConsumerSharing, ConsumerSpec};
+use mainstem::client::proto::{ConsumerSharing, ConsumerSpec};
 
 use super::{client_of, number, publish, spec, stream};
 use crate::harness::{Node, Options, until};
@@ -110,20 +110,11 @@ async fn poison_message_does_not_dead_letter_its_batch() {
     publish(&client, 0..10).await;
     let mut done = BTreeSet::new();
     while !is_finished(&client, "c").await {
-        let batch = client.consume("jobs", "c", Vec::new(), 10, Duration::from_millis(200));
-        let messages = batch
-            .await
-            .unwrap()
-            .into_iter()
-            .map(|delivery| delivery.message.unwrap());
-        let messages = messages.map(|stored| (stored.sequence, number(&stored.message.unwrap().payload)));
-        for (sequence, n) in messages.take_while(|(_, n)| *n != POISON) {
-            let ack = Ack {
-                sequence,
-                kind: AckKind::Done.into(),
-                ..Ack::default()
-            };
-            client.consume("jobs", "c", vec![ack], 0, Duration::ZERO).await.unwrap();
+        let batch = client.pull("jobs", "c", 10, Duration::from_millis(200));
+        let messages = batch.await.unwrap().into_iter();
+        let messages = messages.map(|pulled| (pulled.to_ack(), number(&pulled.message.payload)));
+        for (ack, n) in messages.take_while(|(_, n)| *n != POISON) {
+            client.settle(&[ack]).await.unwrap();
             done.insert(n);
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use mainstem::client::proto::get_request::By;
 use mainstem::client::proto::{ConsumerSpec, GetBySequence};
-use mainstem::client::{Client, ClientError, StoredMessage};
+use mainstem::client::{Client, ClientError};
 use serde_json::Value;
 
 use crate::consumers::{client_of, number, publish, spec, stream};
@@ -67,13 +67,8 @@ async fn headers_only_consumer_receives_no_payloads() {
         ..spec("headers")
     };
     client.create_consumer("jobs", headers).await.unwrap();
-    let fetched = client.consume("jobs", "headers", Vec::new(), 2, Duration::ZERO);
-    let fetched = fetched
-        .await
-        .unwrap()
-        .into_iter()
-        .filter_map(|one| one.message)
-        .map(StoredMessage::from);
+    let fetched = client.pull("jobs", "headers", 2, Duration::ZERO);
+    let fetched = fetched.await.unwrap().into_iter().map(|one| one.message);
     let fetched: Vec<_> = fetched
         .map(|message| (message.subject, message.payload.len()))
         .collect();

@@ -153,3 +153,27 @@ async fn repeated_pull_returns_the_same_messages() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn absent_value_neither_acknowledges_nor_discards() {
+    let (node, client) = node_with_job().await;
+    let token = pull(&client).await.ack_token;
+    let nak = TokenAck::new(&token, AckKind::Unspecified).with_delay(Duration::from_secs(1));
+    assert_eq!(client.settle(&[nak]).await.unwrap_err().reason, "BAD_REQUEST");
+    assert_eq!(pending(&client).await, 1);
+
+    client.settle(&[TokenAck::new(token, AckKind::Dead)]).await.unwrap();
+    assert_eq!(
+        client.settle_dead_letters("jobs", "c", Vec::new(), true).await.unwrap(),
+        0
+    );
+    let request = mainstem::client::proto::SettleDeadLettersRequest {
+        stream: "jobs".into(),
+        name: "c".into(),
+        drop: true,
+        ..Default::default()
+    };
+    let rejected = node.api().await.consumers().settle_dead_letters(request).await;
+    assert_eq!(rejected.unwrap_err().code(), tonic::Code::InvalidArgument);
+    assert!(says(&node, "consumer dlq rm jobs c --yes").contains("dropped 1"));
+}

@@ -43,10 +43,10 @@ impl Worker {
         job.id
     }
 
-    async fn finish(&self, id: u64, error: &str) {
+    async fn finish(&self, id: u64, error: Option<&str>) {
         let result = Some(v1::JobResult {
             id,
-            error: error.into(),
+            error: error.map(str::to_owned),
             dead: false,
         });
         self.requests
@@ -80,18 +80,18 @@ async fn slow_and_failing_jobs_keep_the_order_of_their_key() {
     let node = start("--sharing keyed --ack-wait 3s --max-deliver 2").await;
     let mut worker = Worker::open(&node).await;
     let (first, other_key) = (worker.expect((1, 1)).await, worker.expect((3, 1)).await);
-    worker.finish(other_key, "").await;
+    worker.finish(other_key, None).await;
     node.cli_output("consumer edit s w --description edited");
     assert!(timeout(Duration::from_secs(5), worker.jobs.message()).await.is_err());
-    worker.finish(first, "busy").await;
+    worker.finish(first, Some("busy")).await;
     let retry = worker.expect((1, 2)).await;
-    worker.finish(retry, "bank is down").await;
+    worker.finish(retry, Some("bank is down")).await;
     worker.expect((2, 1)).await;
     worker.close().await;
     assert!(node.cli_output("consumer dlq ls s w").contains("bank is down"));
     let mut next = Worker::open(&node).await;
     let id = next.expect((2, 1)).await;
-    next.finish(id + 1, "").await;
+    next.finish(id + 1, None).await;
     assert_eq!(
         next.jobs.message().await.unwrap_err().code(),
         tonic::Code::InvalidArgument
@@ -104,6 +104,18 @@ async fn result_from_before_a_reset_acknowledges_nothing() {
     let mut worker = Worker::open(&node).await;
     let id = worker.expect((1, 1)).await;
     node.cli_output("consumer reset s w --yes");
-    worker.finish(id, "").await;
+    worker.finish(id, None).await;
     worker.expect((1, 1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failure_without_a_text_is_retried() {
+    let node = start("--sharing exclusive --backoff 10ms").await;
+    let mut worker = Worker::open(&node).await;
+    let id = worker.expect((1, 1)).await;
+    worker.finish(id, Some("")).await;
+    let id = worker.expect((1, 2)).await;
+    worker.finish(id, None).await;
+    worker.expect((2, 1)).await;
+    worker.close().await;
 }

@@ -77,7 +77,7 @@ async fn values_match_a_known_workload() {
     until_sums(&[&node], "{stream_namespace=\"default\",stream=\"jobs\"", &expected).await;
 
     node.cli_output("consume jobs all --ack --count 20");
-    let held = client.consume("jobs", "all", Vec::new(), 5, Duration::ZERO).await;
+    let held = client.pull("jobs", "all", 5, Duration::ZERO).await;
     assert_eq!(held.unwrap().len(), 5);
     let expected = [
         (BACKLOG, 45.0),

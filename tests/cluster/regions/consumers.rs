@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mainstem::wire::v1::{Ack, Delivery, MirrorRole};
+use mainstem::wire::v1::MirrorRole;
 use serde_json::Value;
 
 use super::multi_node::{region, wait_until_linked};
@@ -38,15 +38,6 @@ async fn wait_for_acks(region: &Region, acks: u64) {
     wait_for("the acks are mirrored", count, |count| *count == Some(acks)).await;
 }
 
-fn ack_of(delivery: &Delivery) -> Ack {
-    let message = delivery.message.as_ref().unwrap();
-    Ack {
-        shard: message.shard,
-        sequence: message.sequence,
-        ..Ack::default()
-    }
-}
-
 fn names(payloads: &[&str]) -> BTreeSet<String> {
     payloads.iter().map(|payload| (*payload).to_owned()).collect()
 }
@@ -65,9 +56,12 @@ async fn planned_promotion_redelivers_no_confirmed_ack() {
         done.extend(work(writer, 10).await);
         let promoted = next.client().promote_mirror(JOBS, false).await.unwrap();
         assert_eq!(promoted.role(), MirrorRole::Writer);
-        let client = writer.client();
-        let rejected = client.consume(JOBS, "w", Vec::new(), 1, Duration::ZERO).await;
-        assert_eq!(rejected.unwrap_err().reason, "STREAM_IS_MIRROR");
+        let redirected = writer.client().consumer(JOBS, "w").open().await;
+        redirected
+            .expect("the former writer redirects the session")
+            .close()
+            .await
+            .unwrap();
     }
     done.extend(work(&eu, 10).await);
     assert_eq!(done.len(), 30);
@@ -82,23 +76,22 @@ async fn planned_promotion_under_load_keeps_every_confirmed_ack() {
     create_mirror(&us.node, JOBS, "eu").await;
     us.wait_for_messages(JOBS, 20_000).await;
 
-    let (client, acks) = (eu.client(), std::cell::Cell::new(0));
+    let (client, acks, is_promoted) = (eu.client(), std::cell::Cell::new(0), std::cell::Cell::new(false));
     let ack_until_sealed = async {
-        let (mut unconfirmed, mut confirmed) = (Vec::new(), 0);
-        loop {
-            let sent = std::mem::take(&mut unconfirmed);
-            let count = sent.len() as u64;
-            let Ok(deliveries) = client.consume(JOBS, "w", sent, 1, Duration::ZERO).await else {
-                return confirmed;
-            };
-            confirmed += count;
-            acks.set(confirmed);
-            unconfirmed = deliveries.iter().map(ack_of).collect();
+        // The former writer forwards these calls after the promotion.
+        while !is_promoted.get()
+            && let Ok(pulled) = client.pull(JOBS, "w", 1, Duration::ZERO).await
+            && let [one] = &pulled[..]
+            && client.settle(&[one.to_ack()]).await.is_ok_and(|stale| stale.is_empty())
+        {
+            acks.set(acks.get() + 1);
         }
+        acks.get()
     };
     let promote = async {
         wait_for("the worker runs", async || acks.get(), |acks| *acks > 0).await;
         us.client().promote_mirror(JOBS, false).await.unwrap();
+        is_promoted.set(true);
     };
     let (confirmed, ()) = tokio::join!(ack_until_sealed, promote);
     let consumer = us.client().get_consumer(JOBS, "w").await.unwrap();

@@ -1,7 +1,5 @@
 //! Reads, consumers and health checks in a region whose stream is fenced or whose origin is unreachable.
 
-use std::time::Duration;
-
 use mainstem::client::proto::Consistency;
 use mainstem::wire::v1::{self, MirrorRole};
 
@@ -112,16 +110,17 @@ async fn consumers_in_a_fenced_region_are_redirected() {
     wait_for("the ack is mirrored", mirrored, is_acknowledged)
         .await
         .unwrap();
-    let poll = || client.consume(ORDERS, "worker", Vec::new(), 1, Duration::from_secs(20));
+    let api = eu.node.api().await;
+    let mut request = mainstem::client::proto::PullRequest::default();
+    (request.stream, request.consumer, request.wait_us) = (ORDERS.into(), "worker".into(), 20_000_000);
 
-    let (polled, ()) = tokio::join!(poll(), take_over(&eu, &us));
-    for error in [polled.err(), poll().await.err()] {
-        let error = error.expect("the call must be rejected");
-        assert_eq!(
-            (error.reason.as_str(), error.cluster()),
-            ("STREAM_IS_MIRROR", Some("us"))
-        );
-    }
+    let mut deliveries = api.deliveries();
+    let (polled, ()) = tokio::join!(deliveries.pull(request), take_over(&eu, &us));
+    let error = crate::harness::Failure::from(polled.expect_err("the waiting call must be rejected"));
+    assert_eq!(
+        (&*error.reason, &*error.metadata["cluster"]),
+        ("STREAM_IS_MIRROR", "us")
+    );
     us.says("pub orders new");
     let followed = tokio::time::timeout(TIMEOUT, worker.next()).await.unwrap();
     assert_eq!(followed.unwrap().unwrap().payload, "new");

@@ -117,12 +117,6 @@ async fn standby_consumer_redirects_clients_to_the_writer() {
     let spec = us.client().get_consumer(ORDERS, "w").await.unwrap().spec;
     let create = v1::CreateConsumerRequest { spec: spec.clone() };
     assert!(service.create_consumer(create).await.unwrap().into_inner().existed);
-    let consume = v1::ConsumeRequest {
-        stream: stream.clone(),
-        consumer: name.clone(),
-        max_messages: 1,
-        ..Default::default()
-    };
     let update = v1::UpdateConsumerRequest {
         spec,
         paths: vec!["max_deliver".into()],
@@ -138,8 +132,7 @@ async fn standby_consumer_redirects_clients_to_the_writer() {
         name,
         ..Default::default()
     };
-    let failures: [Failure; 5] = [
-        service.consume(consume).await.unwrap_err().into(),
+    let failures: [Failure; 4] = [
         service.update_consumer(update).await.unwrap_err().into(),
         service.reset_consumer(reset).await.unwrap_err().into(),
         service.delete_consumer(delete).await.unwrap_err().into(),

@@ -269,3 +269,19 @@ def test_edits_wait_for_the_upgrade_of_a_mirror(older: Server, tmp_path: Path) -
                 client.update_stream("mirrored", **{name: value})
         cli(older.address, "cluster", "upgrade", "--finish")
         client.update_stream("mirrored", **edits)
+
+
+def test_upgrade_separates_the_ack_wait_of_native_consumers(older: Server) -> None:
+    with Client(older.address) as client:
+        client.create_stream("retried")
+        client.create_consumer("retried", "native", backoff=[2, 1])
+        # JetStream's ack wait is the first step.
+        client.create_consumer("retried", "jetstream", ack_wait=2, backoff=[2, 1])
+
+        def independent() -> list[str]:
+            return [one.name for one in client.consumers("retried") if one.proto.spec.independent_ack_wait]
+
+        assert not independent()
+        cli(older.address, "cluster", "upgrade", "--finish")
+        until(independent)
+        assert independent() == ["native"]

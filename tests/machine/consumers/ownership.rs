@@ -395,3 +395,33 @@ fn repeated_sessionless_return_does_not_affect_session() {
     );
     assert_eq!(runs(&replica.consume(consume(vec![unused()], claim(8, 1, 0)))), []);
 }
+
+#[test]
+fn exclusive_consumer_retries_before_later_messages() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    replica.set(1, 1, 1, consumer(ConsumerSharing::Exclusive));
+    replica.publish(3, 1_000);
+    assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 1, 0)))), [(1, 3, 1)]);
+    replica.publish(2, 1_000);
+    let mut number = 1;
+    let mut claim_at = |time_us, settlements| {
+        number += 1;
+        let entry = consume(settlements, claim(7, number, 0));
+        runs(&replica.consume(pb::Consume { time_us, ..entry }))
+    };
+    let nak = |sequence, delay_us| pb::Settled {
+        delay_us,
+        ..settled(SettledKind::Returned, (sequence, 1))
+    };
+    assert_eq!(claim_at(1_000, vec![nak(1, 0)]), []);
+    assert_eq!(claim_at(1_000, vec![]), [], "the client still holds later messages");
+    assert_eq!(claim_at(1_000, vec![settled(SettledKind::Unused, (2, 2))]), []);
+    assert_eq!(claim_at(1_000, vec![]), [(1, 1, 2), (2, 4, 1)]);
+
+    assert_eq!(
+        claim_at(1_000, vec![nak(1, 500), settled(SettledKind::Unused, (2, 4))]),
+        []
+    );
+    assert_eq!(claim_at(1_499, vec![]), [], "the first message awaits its retry");
+    assert_eq!(claim_at(1_500, vec![]), [(1, 1, 3), (2, 4, 1)]);
+}

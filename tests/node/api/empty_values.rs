@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use mainstem::wire::v1::consumer_service_client::ConsumerServiceClient;
+use mainstem::wire::v1::delivery_service_client::DeliveryServiceClient;
 use mainstem::wire::{DESCRIPTOR_SET, v1};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
@@ -88,28 +88,29 @@ async fn waiting_compressed_requests_share_a_budget() {
         let output = harness::cli(&node.client_addr(), node.place(), line).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
-    let client = ConsumerServiceClient::connect(format!("http://{}", node.client_addr())).await;
+    let client = DeliveryServiceClient::connect(format!("http://{}", node.client_addr())).await;
     let client = client.unwrap().send_compressed(CompressionEncoding::Gzip);
+    let mut request = v1::PullRequest::default();
+    (request.stream, request.consumer) = ("s".into(), "c".into());
+    let token = client
+        .clone()
+        .pull(request.clone())
+        .await
+        .unwrap()
+        .into_inner()
+        .resume_token;
     // Each request is 8 KB on the wire.
-    let consume = async |max_messages| {
-        let ack = v1::Ack {
-            sequence: 1,
-            reason: "x".repeat(8 << 20),
-            ..Default::default()
-        };
-        let request = v1::ConsumeRequest {
-            stream: "s".into(),
-            consumer: "c".into(),
-            acks: vec![ack],
-            max_messages,
-            wait_us: 30_000_000,
-            ..Default::default()
-        };
-        client.clone().consume(request).await.map(drop).map_err(Failure::from)
+    let pull = async |wait_us| {
+        // The token stays valid, because the added field is unknown.
+        let mut resume_token = token.to_vec();
+        prost::encoding::bytes::encode(100, &vec![0_u8; 8 << 20], &mut resume_token);
+        let mut request = request.clone();
+        (request.resume_token, request.wait_us) = (resume_token.into(), wait_us);
+        client.clone().pull(request).await.map(drop).map_err(Failure::from)
     };
-    let mut waiting = FuturesUnordered::from_iter((0..17).map(|_| consume(1)));
+    let mut waiting = FuturesUnordered::from_iter((0..17).map(|_| pull(30_000_000)));
     let refusal = waiting.next().await.unwrap().unwrap_err();
     assert_eq!((&*refusal.reason, &*refusal.retry), ("OVERLOADED", "did_not_happen"));
     drop(waiting);
-    harness::until("the budget is released", async || consume(0).await.is_ok()).await;
+    harness::until("the budget is released", async || pull(0).await.is_ok()).await;
 }

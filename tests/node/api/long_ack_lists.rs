@@ -29,28 +29,6 @@ fn long_list(step: usize) -> Vec<v1::Ack> {
     padding.chain(last).collect()
 }
 
-fn request(acks: Vec<v1::Ack>) -> v1::ConsumeRequest {
-    v1::ConsumeRequest {
-        stream: "s".into(),
-        consumer: "c".into(),
-        acks,
-        max_messages: 10,
-        wait_us: 30_000_000,
-        ..Default::default()
-    }
-}
-
-/// Sends acks, and returns the number of messages in the response.
-async fn consume(client: &mut ConsumerServiceClient<Channel>, acks: Vec<v1::Ack>) -> usize {
-    client
-        .consume(request(acks))
-        .await
-        .unwrap()
-        .into_inner()
-        .deliveries
-        .len()
-}
-
 async fn ack_pending(client: &mut ConsumerServiceClient<Channel>) -> u64 {
     let request = v1::GetConsumerRequest {
         stream: "s".into(),
@@ -68,24 +46,16 @@ async fn with_five_pending() -> (Node, ConsumerServiceClient<Channel>) {
         let output = harness::cli(&node.client_addr(), node.place(), line).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
-    let mut client = ConsumerServiceClient::connect(format!("http://{}", node.client_addr()))
+    let client = ConsumerServiceClient::connect(format!("http://{}", node.client_addr()))
         .await
         .unwrap();
-    assert_eq!(consume(&mut client, Vec::new()).await, 5);
+    assert_eq!(node.api().await.pull("s", "c", 10).await.unwrap().len(), 5);
     (node, client)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn request_applies_every_ack() {
-    let (_node, mut client) = with_five_pending().await;
-    assert_eq!(consume(&mut client, long_list(2)).await, 1);
-    assert_eq!(ack_pending(&mut client).await, 2);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn session_applies_and_confirms_every_ack() {
+/// Sends acks in a new session, and waits for their confirmation.
+async fn send(client: &mut ConsumerServiceClient<Channel>, acks: Vec<v1::Ack>) -> Result<(), tonic::Status> {
     use consume_session_request::Frame;
-    let (_node, mut client) = with_five_pending().await;
     let open = v1::ConsumeOpen {
         stream: "s".into(),
         consumer: "c".into(),
@@ -93,7 +63,7 @@ async fn session_applies_and_confirms_every_ack() {
         ..Default::default()
     };
     let acks = v1::ConsumeAcks {
-        acks: long_list(1),
+        acks,
         number: 7,
         stop: false,
     };
@@ -101,20 +71,28 @@ async fn session_applies_and_confirms_every_ack() {
     let frames = stream::iter(frames).chain(stream::pending());
     let mut responses = client.consume_session(frames).await.unwrap().into_inner();
     loop {
-        let frame = responses.message().await.unwrap().unwrap().frame;
+        let frame = responses.message().await?.unwrap().frame;
         if let Some(consume_session_response::Frame::Acked(acked)) = frame {
             assert_eq!(acked.through, 7);
-            break;
+            return Ok(());
         }
     }
-    assert_eq!(ack_pending(&mut client).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_applies_and_confirms_every_ack() {
+    for step in [1, 2] {
+        let (_node, mut client) = with_five_pending().await;
+        send(&mut client, long_list(step)).await.unwrap();
+        assert_eq!(ack_pending(&mut client).await, 2);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_ack_is_named_and_no_ack_is_applied() {
     let (_node, mut client) = with_five_pending().await;
     let acks = [long_list(1), vec![v1::Ack::default()]].concat();
-    let status = client.consume(request(acks)).await.unwrap_err();
+    let status = send(&mut client, acks).await.unwrap_err();
     assert!(status.message().contains("there is no message 0"), "{status}");
     assert_eq!(ack_pending(&mut client).await, 5);
 }

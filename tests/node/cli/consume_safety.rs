@@ -49,3 +49,45 @@ async fn empty_name_matches_no_consumer() {
     assert!(!cli.run(&["consumer", "rm", "s", "", "--yes"]).status.success());
     assert_eq!(cli.text(&["consume", "s", "c", "--raw"]), "a\n");
 }
+
+/// Returns the attempt of each remaining message, and acknowledges them.
+fn remaining_attempts(cli: &Cli<'_>) -> Vec<u64> {
+    let lines = cli.text(&["consume", "s", "c", "--jsonl", "--ack"]);
+    let attempt = |line: &str| serde_json::from_str::<serde_json::Value>(line).unwrap()["attempt"].as_u64();
+    lines.lines().filter_map(attempt).collect()
+}
+
+#[tokio::test]
+async fn unread_output_is_not_acknowledged() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.ok(&["stream", "create", "s"]);
+    cli.ok(&["consumer", "create", "s", "c", "--max-deliver", "1"]);
+    for mode in ["--quiet", "--follow"] {
+        cli.piped(&["pub", "s", "-q"], b"a\nb\nc\nd\ne\n");
+        let mut command = cli.command(&["consume", "s", "c", "--raw", "--ack", mode]);
+        let mut consuming = command.stdout(Stdio::piped()).spawn().unwrap();
+        // Like `head`, this reads whatever is in the pipe, and closes it after two lines.
+        let lines = BufReader::new(consuming.stdout.take().unwrap()).lines();
+        assert_eq!(Vec::from_iter(lines.take(2).map(Result::unwrap)), ["a", "b"]);
+        assert_eq!(consuming.wait().unwrap().code(), Some(1));
+        assert_eq!(remaining_attempts(&cli), [1, 1, 1]);
+    }
+}
+
+#[tokio::test]
+async fn command_that_cannot_run_costs_no_attempt() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.ok(&["stream", "create", "s"]);
+    cli.ok(&["consumer", "create", "s", "c", "--max-deliver", "1"]);
+    cli.piped(&["pub", "s", "-q"], b"a\nb\n");
+    let not_executable = cli.write("job", b"true\n");
+    for command in ["./no-such-program", &not_executable] {
+        for mode in ["--quiet", "--follow"] {
+            let stderr = cli.fails(1, &["consume", "s", "c", mode, "--exec", command]);
+            assert!(stderr.contains("cannot run the command"), "{stderr}");
+        }
+    }
+    assert_eq!(remaining_attempts(&cli), [1, 1]);
+}

@@ -162,23 +162,9 @@ async fn create_consumer(api: &Api, stream: &str, consumer: &str, description: &
 /// Creates a consumer, and turns the first `count` messages of a single-shard stream into its dead letters.
 async fn create_dead_letters(api: &Api, stream: &str, consumer: &str, count: u32, reason: &str) {
     create_consumer(api, stream, consumer, reason).await;
-    let consume = |max_messages, acks| v1::ConsumeRequest {
-        stream: stream.into(),
-        consumer: consumer.into(),
-        max_messages,
-        acks,
-        ..Default::default()
-    };
-    let delivered = api.consumers().consume(consume(count, Vec::new())).await.unwrap();
-    assert_eq!(delivered.into_inner().deliveries.len(), count as usize);
-    let reject = v1::Ack {
-        sequence: 1,
-        count: count.into(),
-        kind: v1::AckKind::Dead.into(),
-        reason: reason.into(),
-        ..Default::default()
-    };
-    api.consumers().consume(consume(0, vec![reject])).await.unwrap();
+    let delivered = api.pull(stream, consumer, count).await.unwrap();
+    assert_eq!(delivered.len(), count as usize);
+    api.terminate(&delivered, reason).await.unwrap();
 }
 
 async fn dead_letter_count(api: &Api, stream: &str, consumer: &str) -> usize {

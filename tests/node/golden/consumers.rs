@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use mainstem::client::proto::{Ack, AckKind, ConsumerSharing, ConsumerSpec, RetentionPolicy, StreamSpec};
-use mainstem::client::{BucketSettings, Client, ClientConfig, Message};
+use mainstem::client::proto::{AckKind, ConsumerSharing, ConsumerSpec, RetentionPolicy, StreamSpec};
+use mainstem::client::{BucketSettings, Client, ClientConfig, Message, Pulled};
 
 use super::data::{pack, served, unpack, with_flushed};
 use crate::harness::{Node, Options};
@@ -68,14 +68,6 @@ async fn create(client: &Client) {
     client.create_bucket("golden", settings).await.unwrap();
 }
 
-fn ack(sequence: u64, kind: AckKind) -> Ack {
-    Ack {
-        sequence,
-        kind: kind.into(),
-        ..Ack::default()
-    }
-}
-
 /// Publishes messages. Each consumer then receives ten and acknowledges every third.
 async fn fill(client: &Client, round: u64) {
     for (stream, consumers) in CONSUMERS {
@@ -85,14 +77,13 @@ async fn fill(client: &Client, round: u64) {
         }
         for consumer in consumers {
             let wait = Duration::from_secs(5);
-            let found = client.consume(stream, consumer, Vec::new(), 10, wait).await.unwrap();
+            let found = client.pull(stream, consumer, 10, wait).await.unwrap();
             assert_eq!(found.len(), 10, "{consumer}");
-            let sequences = found.iter().map(|delivery| delivery.message.as_ref().unwrap().sequence);
-            let mut acks: Vec<_> = sequences.step_by(3).map(|at| ack(at, AckKind::Done)).collect();
+            let mut acks: Vec<_> = found.iter().step_by(3).map(Pulled::to_ack).collect();
             if *consumer == "workers" {
                 acks[1].kind = AckKind::Dead.into();
             }
-            client.consume(stream, consumer, acks, 0, Duration::ZERO).await.unwrap();
+            client.settle(&acks).await.unwrap();
         }
     }
     let mut keyed = client.consumer("orders", "keyed").prefetch(5).open().await.unwrap();
@@ -167,19 +158,19 @@ async fn consume_remaining(client: &Client, stream: &str, consumer: &str) -> Vec
     // That time precedes the last deliveries, so their ack waits take longer than usual.
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut all = Vec::new();
-    let mut acks = Vec::new();
     loop {
         let wait = Duration::from_millis(100);
-        let found = client.consume(stream, consumer, acks, 100, wait).await.unwrap();
+        let found = client.pull(stream, consumer, 100, wait).await.unwrap();
         let state = client.get_consumer(stream, consumer).await.unwrap().shards.remove(0);
         if found.is_empty() && state.pending == 0 && state.backlog == Some(0) {
             return all;
         }
         assert!(Instant::now() < deadline, "{consumer}: {state:?}");
-        let sequences = found.iter().map(|delivery| delivery.message.as_ref().unwrap().sequence);
-        let sequences: Vec<_> = sequences.collect();
-        acks = sequences.iter().map(|at| ack(*at, AckKind::Done)).collect();
-        all.extend(sequences);
+        client
+            .settle(&Vec::from_iter(found.iter().map(Pulled::to_ack)))
+            .await
+            .unwrap();
+        all.extend(found.iter().map(|pulled| pulled.message.sequence));
     }
 }
 

@@ -82,11 +82,6 @@ async fn request_is_not_given_another_meaning() {
     );
     assert_eq!(events.open("GET", &path, "").await.unwrap().status, 400);
     assert_error(&http.post(&format!("{PUBLISH}&id_header=x"), "x").await, 400, "`?`");
-    let request = json!({"stream": "orders", "consumer": "billing", "maxMessages": 0});
-    assert_eq!(
-        http.call("ConsumerService/Consume", &request).await.ok()["deliveries"],
-        json!([])
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

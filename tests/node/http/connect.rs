@@ -36,15 +36,9 @@ async fn methods_take_json_and_protobuf_over_both_http_versions() {
         .await
         .ok();
 
-    // `Consume` takes one message by default, unless the request only acknowledges.
-    let mut consume = json!({"stream": "orders", "consumer": "billing"});
-    let taken = http.call("ConsumerService/Consume", &consume).await.ok();
-    assert_eq!(taken["deliveries"].as_array().unwrap().len(), 1);
-    consume["acks"] = json!([{"sequence": 1}]);
-    assert_eq!(
-        http.call("ConsumerService/Consume", &consume).await.ok()["deliveries"],
-        json!([])
-    );
+    let pull = json!({"stream": "orders", "consumer": "billing"});
+    let taken = http.call("DeliveryService/Pull", &pull).await.ok();
+    assert_eq!(taken["messages"].as_array().unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,6 +13,7 @@ use tonic_types::StatusExt as _;
 use v1::access_service_client::AccessServiceClient;
 use v1::cluster_service_client::ClusterServiceClient;
 use v1::consumer_service_client::ConsumerServiceClient;
+use v1::delivery_service_client::DeliveryServiceClient;
 use v1::gateway_service_client::GatewayServiceClient;
 use v1::link_policy_service_client::LinkPolicyServiceClient;
 use v1::publish_service_client::PublishServiceClient;
@@ -93,7 +94,8 @@ pub struct Api {
     channels: Arc<Mutex<[Vec<Channel>; 2]>>,
     history: Arc<Mutex<History>>,
     rng: Arc<Mutex<Rng>>,
-    is_routed: bool,
+    /// Whether each call names its region, which keeps the node from forwarding it.
+    selects_region: bool,
     key: Option<ApiKey>,
 }
 
@@ -125,7 +127,7 @@ impl Api {
             channels: Arc::new(Mutex::new(channels)),
             history: Arc::new(Mutex::new(History::new(scenario))),
             rng: Arc::new(Mutex::new(Rng::new(seed, 3))),
-            is_routed: false,
+            selects_region: scenario.shared,
             key: None,
         }
     }
@@ -133,7 +135,7 @@ impl Api {
     /// Returns a client whose calls the server may forward to a stream's writer. Other calls stay in their region.
     pub fn routed(&self) -> Self {
         Self {
-            is_routed: true,
+            selects_region: false,
             ..self.clone()
         }
     }
@@ -145,10 +147,18 @@ impl Api {
         }
     }
 
+    /// Returns clients whose calls stay in their region. A mirror forwards `Pull` and `Settle` over any link.
+    pub fn local(self) -> Self {
+        Self {
+            selects_region: true,
+            ..self
+        }
+    }
+
     fn request<T>(&self, region: Region, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         let metadata = request.metadata_mut();
-        if self.scenario.shared && !self.is_routed {
+        if self.selects_region {
             metadata.insert("mainstem-cluster", region.to_string().parse().unwrap());
         }
         if let Some(key) = &self.key {
@@ -205,7 +215,8 @@ impl Api {
         ConsumerServiceClient.create_consumer: CreateConsumerRequest -> CreateConsumerResponse;
         ConsumerServiceClient.get_consumer: GetConsumerRequest -> GetConsumerResponse;
         ConsumerServiceClient.reset_consumer: ResetConsumerRequest -> ResetConsumerResponse;
-        ConsumerServiceClient.consume: ConsumeRequest -> ConsumeResponse;
+        DeliveryServiceClient.pull: PullRequest -> PullResponse;
+        DeliveryServiceClient.settle: SettleRequest -> SettleResponse;
         ConsumerServiceClient.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
         GatewayServiceClient.set_remote: SetRemoteRequest -> SetRemoteResponse;
         GatewayServiceClient.create_mirror: CreateMirrorRequest -> CreateMirrorResponse;

@@ -138,27 +138,26 @@ fn record_ack(api: &Api, region: Region, token: Token, ack: &v1::MessageAck) {
 
 /// Consumes in one region, whether or not that region is the writer. Leaves some deliveries unacknowledged.
 async fn work(api: Api, stream: &'static str, region: Region) {
-    let request = |max_messages, acks| v1::ConsumeRequest {
+    let api = api.local();
+    let request = v1::PullRequest {
         stream: stream.to_owned(),
         consumer: CONSUMER.to_owned(),
-        acks,
-        max_messages,
-        wait_us: if max_messages == 0 { 0 } else { 1_000_000 },
-        ..v1::ConsumeRequest::default()
+        max_messages: 10,
+        wait_us: 1_000_000,
+        ..v1::PullRequest::default()
     };
     loop {
         api.pause(600).await;
         let requested = host::now();
-        let Ok(response) = api.consume(region, request(10, Vec::new())).await else {
+        let Ok(response) = api.pull(region, request.clone()).await else {
             api.pause(1_000).await;
             continue;
         };
         let (mut tokens, mut acks) = (Vec::new(), Vec::new());
-        for stored in response
-            .deliveries
-            .iter()
-            .filter_map(|delivery| delivery.message.as_ref())
-        {
+        for pulled in response.messages {
+            let Some(stored) = &pulled.delivery.unwrap_or_default().message else {
+                continue;
+            };
             let (token, position) = identify(stored);
             api.history().delivered(region, token, position, requested);
             if api.random(6) == 0 && !api.is_quiet() {
@@ -172,20 +171,18 @@ async fn work(api: Api, stream: &'static str, region: Region) {
             };
             api.history().message(token).is_processed = true;
             tokens.push((token, position));
-            acks.push(v1::Ack {
-                shard: stored.shard,
-                sequence: stored.sequence,
-                kind: kind.into(),
-                ..v1::Ack::default()
-            });
+            acks.push(v1::TokenAck::new(pulled.ack_token, kind));
         }
         if acks.is_empty() {
             continue;
         }
         api.pause(100).await;
         let sent_at = host::now();
-        match api.consume(region, request(0, acks)).await {
-            Ok(_) => {
+        match api.settle(region, v1::SettleRequest { acks }).await {
+            Ok(response) => {
+                for stale in response.stale.into_iter().rev() {
+                    tokens.remove(stale as usize);
+                }
                 api.note(format!("{region} confirmed the acks of {stream} {tokens:?}"));
                 for (token, position) in tokens {
                     api.history().message(token).confirmed = Some(ConfirmedAck {

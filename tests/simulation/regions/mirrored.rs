@@ -109,7 +109,8 @@ async fn publish(api: Api, stream: &'static str, region: watch::Receiver<Region>
 
 /// Reads and consumes. A message that a client has seen must survive like an acknowledged one.
 async fn observe(api: Api, region: watch::Receiver<Region>) {
-    let request = v1::ConsumeRequest {
+    let local = api.clone().local();
+    let request = v1::PullRequest {
         stream: ORDERS.to_owned(),
         consumer: CONSUMER.to_owned(),
         max_messages: 1_000,
@@ -128,14 +129,10 @@ async fn observe(api: Api, region: watch::Receiver<Region>) {
                 .into_iter()
                 .for_each(|(position, token)| record((token, position)));
         } else {
-            let deliveries = api
-                .consume(region, request.clone())
-                .await
-                .unwrap_or_default()
-                .deliveries;
-            deliveries
+            let pulled = local.pull(region, request.clone()).await.unwrap_or_default().messages;
+            pulled
                 .iter()
-                .flat_map(|delivery| &delivery.message)
+                .filter_map(|pulled| pulled.delivery.as_ref()?.message.as_ref())
                 .map(identify)
                 .for_each(record);
         }

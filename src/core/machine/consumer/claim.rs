@@ -45,6 +45,8 @@ impl ConsumerState {
             self.claim_by_key(claim)
         } else if self.spec().strict_order {
             self.claim_first(claim, tail)
+        } else if self.is_withdrawing {
+            Vec::new()
         } else {
             self.claim_in_turn(claim, tail)
         };
@@ -208,8 +210,20 @@ impl ConsumerState {
     /// crashing its clients, because that message must be delivered alone.
     fn claim_waiting(&mut self, claim: &pb::Claim, only_new: bool, claimed: &mut Vec<Claimed>) -> ControlFlow<()> {
         let (mut left, mut room) = (claim.max - total(claimed), self.claimable());
+        let (is_ordered, mut assigned_below) = (self.withdraws_on_failure(), 0);
+        if is_ordered && self.first_held().is_none() {
+            // Later messages that await a retry may use all capacity, but cannot be delivered before the first one.
+            room = room.max(1);
+        }
         while left > 0 {
-            let ready = if !only_new {
+            let ready = if is_ordered {
+                let next = self.runs.next_waiting(assigned_below);
+                let is_delayed = |run: Run| matches!(run.state, RunState::Waiting { from } if from > self.time);
+                if next.is_some_and(|(_, run)| is_delayed(run) || (run.is_new() && room == 0)) {
+                    return ControlFlow::Break(());
+                }
+                next
+            } else if !only_new {
                 self.runs.ready(self.time, room > 0)
             } else if room > 0 {
                 self.runs.ready_new(self.time)
@@ -233,20 +247,11 @@ impl ConsumerState {
                 return ControlFlow::Break(());
             }
             left -= count;
+            assigned_below = first + count;
             let attempt = self.assign(claim, first, (run, count));
             push_merged(claimed, first, count, attempt);
         }
         ControlFlow::Continue(())
-    }
-
-    /// Returns the pending messages that must be settled before any other is delivered.
-    pub(super) fn blocking_run(&self) -> Option<(u64, Run)> {
-        if !self.spec().strict_order {
-            return None;
-        }
-        // A replayed dead letter precedes the message that is being processed.
-        let held = self.runs.overdue(TimeUs::new(u64::MAX));
-        held.or_else(|| self.runs.from(self.runs.first_pending()?).next())
     }
 
     /// Assigns the first unsettled message, if it is ready. With filters, it assigns a range, from which the node that

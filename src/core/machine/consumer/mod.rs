@@ -17,6 +17,7 @@ mod keys;
 mod lost;
 mod offsets;
 mod oldest;
+mod order;
 mod reasons;
 mod runs;
 mod settle;
@@ -177,6 +178,8 @@ pub struct ConsumerState {
     level: u32,
     /// Whether new messages are currently served before redeliveries. See [`pass_turn`](Self::pass_turn).
     new_first: bool,
+    /// Whether claims wait for the client to return its prefetched messages. See [`order`].
+    is_withdrawing: bool,
     deferred: Deferred,
     standby: bool,
     imported: ImportProgress,
@@ -212,6 +215,7 @@ impl ConsumerState {
             last_errors: LastErrors::default(),
             level: 0,
             new_first: false,
+            is_withdrawing: false,
             deferred: Deferred::default(),
             standby: false,
             imported: ImportProgress::default(),
@@ -263,6 +267,7 @@ impl ConsumerState {
                 last_errors: LastErrors::default(),
                 level: state.level,
                 new_first: state.new_first,
+                is_withdrawing: state.is_withdrawing,
                 deferred: Deferred::load(&state.deferred, state.retained_from),
                 standby: state.standby,
                 imported: ImportProgress {
@@ -312,6 +317,7 @@ impl ConsumerState {
             advanced_us: self.advanced.get(),
             level: self.level,
             new_first: self.new_first,
+            is_withdrawing: self.is_withdrawing,
             deferred: self.deferred.to_numbers(),
             retained_from: self.deferred.retained_from().unwrap_or(0),
             standby: self.standby,
@@ -605,6 +611,7 @@ impl ConsumerState {
         let next = self.next;
         self.deferred.trim(floor.get());
         self.return_overdue(&consume.silent_sessions);
+        self.end_withdrawal();
         let settled = consume
             .settled
             .iter()

@@ -250,6 +250,13 @@ impl Runs {
         Some((first, self.by_sequence[&first]))
     }
 
+    /// Returns the first unassigned message range that starts at or after `sequence`. Always `None` for a keyed consumer.
+    pub fn next_waiting(&self, sequence: u64) -> Option<(u64, Run)> {
+        self.waiting.first()?;
+        self.from(sequence)
+            .find(|(_, run)| matches!(run.state, RunState::Waiting { .. }))
+    }
+
     /// Returns the next message range that is ready for its first delivery.
     pub fn ready_new(&self, now: TimeUs) -> Option<(u64, Run)> {
         let (.., first) = self.first_waiting().1.filter(|(_, from, _)| *from <= now)?;

@@ -32,6 +32,10 @@ impl ConsumerState {
         if (1..self.consumer.reset_revision).contains(&settled.revision) {
             return 0;
         }
+        if kind == SettledKind::Returned {
+            // The client returns its prefetched messages even if the nak is outdated.
+            self.begin_withdrawal();
+        }
         let mut count = 0;
         for &[first, length] in settled.ranges.as_chunks().0 {
             let range = first..first.saturating_add(length);
@@ -206,6 +210,7 @@ impl ConsumerState {
         if self.runs.overdue(self.time).is_none() {
             return;
         }
+        self.begin_withdrawal();
         let (max_deliver, has_filters) = (self.deliveries_max(), self.has_filters());
         let (seen, limit) = (self.seen_below(), self.spec().max_deliver);
         let tracks_losses = self.tracks_losses();

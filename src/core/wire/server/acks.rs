@@ -1,4 +1,4 @@
-//! Decodes requests with a list of acks, which may be far longer than the limit on a request's values.
+//! Decodes session frames with a list of acks, which may be far longer than the limit on a request's values.
 //!
 //! Such a list is decoded one ack at a time. Consecutive acks become one range, and the number of ranges is limited.
 
@@ -9,29 +9,15 @@ use tonic::{Code, Status};
 use crate::model::limits::REQUEST_VALUES_MAX;
 use crate::wire::codec::{self, TOO_MANY_VALUES, malformed};
 use crate::wire::v1::consume_session_request::Frame;
-use crate::wire::v1::{Ack, ConsumeAcks, ConsumeRequest, ConsumeSessionRequest};
+use crate::wire::v1::{Ack, ConsumeAcks, ConsumeSessionRequest};
 
 /// Maximum number of ranges in a list. That many acks fill the largest request, and take 144 MiB in memory.
 const RANGES_MAX: usize = 1 << 21;
 
-/// The number of the field `acks` in `ConsumeRequest`.
-const REQUEST_FIELD: u32 = 4;
 /// The number of the field `acks` in `ConsumeSessionRequest`.
 const FRAME_FIELD: u32 = 3;
 /// The number of the field `acks` in `ConsumeAcks`.
 const LIST_FIELD: u32 = 1;
-
-pub(super) fn decode_request(encoded: Bytes) -> Result<ConsumeRequest, Status> {
-    match codec::decode_limited(encoded.clone()) {
-        Err(status) if status.code() == Code::OutOfRange => {}
-        result => return result,
-    }
-    let (acks, rest) = split_acks(encoded, REQUEST_FIELD)?;
-    Ok(ConsumeRequest {
-        acks,
-        ..codec::decode_limited(rest)?
-    })
-}
 
 pub(super) fn decode_frame(encoded: Bytes) -> Result<ConsumeSessionRequest, Status> {
     match codec::decode_limited(encoded.clone()) {
@@ -47,7 +33,7 @@ pub(super) fn decode_frame(encoded: Bytes) -> Result<ConsumeSessionRequest, Stat
     if codec::decode_limited::<ConsumeSessionRequest>(rest)?.frame.is_some() {
         return Err(codec::too_many_values());
     }
-    let (acks, rest) = split_acks(frame.into(), LIST_FIELD)?;
+    let (acks, rest) = split_acks(frame.into())?;
     let frame = Frame::Acks(ConsumeAcks {
         acks,
         ..codec::decode_limited(rest)?
@@ -55,12 +41,12 @@ pub(super) fn decode_frame(encoded: Bytes) -> Result<ConsumeSessionRequest, Stat
     Ok(ConsumeSessionRequest { frame: Some(frame) })
 }
 
-/// Returns the acks in a field of a message, and the message without that field.
-fn split_acks(message: Bytes, field: u32) -> Result<(Vec<Ack>, Bytes), Status> {
+/// Returns the acks of a `ConsumeAcks`, and the message without them.
+fn split_acks(message: Bytes) -> Result<(Vec<Ack>, Bytes), Status> {
     // Growing the list would need several times its size. Capacity that stays unused is never paged in.
     let mut ranges: Vec<Ack> = Vec::with_capacity(RANGES_MAX.min(message.len() / 2));
     let mut without_sequence = 0;
-    let rest = split_field(message, field, |encoded| {
+    let rest = split_field(message, LIST_FIELD, |encoded| {
         let ack: Ack = codec::decode(encoded)?;
         // An empty ack takes only two bytes, and is invalid. It is not exempt from the limit on values.
         without_sequence += usize::from(ack.sequence == 0);

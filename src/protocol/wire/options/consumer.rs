@@ -73,11 +73,11 @@ pub const CONSUMER: &[Row] = &[
         .lines(&[line(InfoFeatures, 2, "replay", "at the original pace")]),
     option!(independent_ack_wait).since(Feature::IndependentAckWait).without_json(),
     option!(strict_order).since(Feature::StrictOrder).editable().flag("strict-order")
-        .help("With --sharing exclusive, keep the order across retries by delivering one message per shard at a time")
+        .help("With --sharing exclusive, deliver one message per shard at a time, and await its ack wait after a lost session")
         .form(10, "Strict order", "Only for an exclusive consumer")
         .lines(&[
-            line(InfoFeatures, 5, "order", "kept across retries"),
-            line(ConsoleDelivery, 9, "Order", "kept across retries"),
+            line(InfoFeatures, 5, "order", "one message per shard at a time"),
+            line(ConsoleDelivery, 9, "Order", "one message per shard at a time"),
         ]),
     // Set by the Kafka listener.
     option!(kafka_group, |s| Value::Text(&s.kafka_group)).since(Feature::Kafka).lines(&[

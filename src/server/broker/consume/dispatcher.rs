@@ -113,6 +113,8 @@ pub(super) struct Dispatcher {
     /// Sessions whose request for messages is proposed but not yet applied. A retry of the request must wait, so that
     /// it receives the same messages.
     pub claiming: HashSet<u64>,
+    /// Whether the shard awaited the first shard's consumers when the latest [`Supply`] was computed.
+    pub was_awaiting_consumers: bool,
 }
 
 /// Requests from sessions that were proposed together as one log entry.
@@ -469,6 +471,7 @@ impl Dispatcher {
             has_ranks: self.priorities.has_priorities(),
             revision: status.consumer.revision,
             filter_revision: status.consumer.filter_revision,
+            awaits_consumers: self.was_awaiting_consumers,
             ..pb::RelayConsumed::default()
         }
     }

@@ -515,6 +515,7 @@ impl Consumers {
             holder: 0,
             publishes_at_last_claim: 0,
             claiming: HashSet::new(),
+            was_awaiting_consumers: false,
         };
         self.tasks.spawn(name, dispatcher.run());
         open.insert(key, sender.clone());

@@ -110,6 +110,7 @@ impl Dispatcher {
         RateLimiter::set_limit(&mut self.pace.rate, limit, now);
         // After a forced promotion, the shard may have missed an edit. Its outdated filters would skip messages.
         let awaits_consumers = self.shared.awaits_consumers().is_some();
+        self.was_awaiting_consumers = awaits_consumers;
         let pause = if awaits_consumers {
             Some(ADOPTION_POLL_INTERVAL)
         } else {

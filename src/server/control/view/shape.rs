@@ -22,6 +22,24 @@ impl Inner {
 }
 
 impl View {
+    /// Returns the cluster's name if a client means another cluster. `expected` is the only acceptable cluster ID. `known`
+    /// lists the IDs and names of the clusters that the client has used, to which this cluster may also be linked.
+    pub fn name_if_unintended(&self, expected: Option<&[u8]>, known: Option<&[u8]>) -> Option<String> {
+        let inner = self.inner.read();
+        let own = inner.cluster.as_ref()?;
+        // A link that only accepts calls never learns the other cluster's ID.
+        let linked = own.remotes.iter().map(|remote| match remote.cluster_id.as_str() {
+            "" => remote.name.as_str(),
+            id => id,
+        });
+        let mut related = std::iter::once(own.cluster_id.as_str()).chain(linked);
+        let is_related = known.is_none_or(|known| {
+            related.any(|cluster| known.split(|byte| *byte == b',').any(|one| one == cluster.as_bytes()))
+        });
+        let is_expected = expected.is_none_or(|id| id == own.cluster_id.as_bytes());
+        (!is_related || !is_expected).then(|| own.cluster_name.clone())
+    }
+
     /// Returns the placement planner's model of the cluster, with every node marked live. Returns `None` before the
     /// cluster is initialised.
     pub fn shape(&self) -> Option<ClusterShape> {

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions, Value};
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 
 use super::{ApiError, Call};
 use crate::base::{RetryClass, reason};
@@ -146,19 +146,9 @@ fn from_json(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Bytes, ApiEr
         descriptor.clone(),
         serde_path_to_error::Deserializer::new(&mut parser, &mut track),
     );
-    let mut message = parsed.map_err(|error| invalid(&serde_path_to_error::Error::new(track.path(), error)))?;
+    let message = parsed.map_err(|error| invalid(&serde_path_to_error::Error::new(track.path(), error)))?;
     parser.end().map_err(|error| invalid(&error))?;
-    // Without acks and without a limit, the call would do nothing and look like an empty queue.
-    if name == "ConsumeRequest" && !message.has_field_by_name("acks") && !has_limit(json) {
-        message.set_field_by_name("max_messages", Value::U32(1));
-    }
     Ok(message.encode_to_vec().into())
-}
-
-/// Returns whether a request sets `max_messages`. Protobuf cannot tell an explicit 0 from an absent field.
-fn has_limit(json: &str) -> bool {
-    let request = serde_json::from_str::<serde_json::Value>(json).unwrap_or_default();
-    !request["maxMessages"].is_null() || !request["max_messages"].is_null()
 }
 
 /// Fields with default values are included, so that a script sees `"shard": 0` and `"messages": []`.

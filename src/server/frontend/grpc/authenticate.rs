@@ -9,7 +9,6 @@ use tonic::body::Body;
 use tonic::{Request, Status};
 
 use crate::service::{Credentials, Permission, RequestContext, Service, ServiceError};
-use crate::wire::CLUSTER_ID_HEADER;
 use crate::wire::server::Server;
 
 /// The only method that a closed cluster serves without a credential.
@@ -28,11 +27,9 @@ async fn admit(
     headers: &HeaderMap,
     extensions: &Extensions,
 ) -> Result<RequestContext, ServiceError> {
-    // A client that discovered this node's address through a cluster sends that cluster's ID, because the address may
-    // lead to a different server in the client's network. Such a client must not be told that its key is invalid.
-    if let Some(expected) = headers.get(CLUSTER_ID_HEADER) {
-        service.check_cluster_id(expected.as_bytes())?;
-    }
+    // An address can lead to another cluster than the client expects. Such a client must not be told that its key is
+    // invalid.
+    service.check_cluster_id(headers)?;
     let context = match extensions.get::<RequestContext>() {
         // The HTTP API has authenticated its own call.
         Some(context) => context.clone(),

@@ -427,12 +427,6 @@ grpc!(ConsumerService {
     #[routed] dead_letters.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
     #[routed] dead_letters.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
 }
-    async fn consume(&self, request: Request<v1::ConsumeRequest>) -> Result<Response<v1::ConsumeResponse>, Status> {
-        routed!(self.0, request);
-        let (response, memory) = self.0.delivery.consume(&context_of(&request)?, request.into_inner()).await?;
-        Ok(response_with_permit(response, memory))
-    }
-
     type ConsumeSessionStream = Frames<v1::ConsumeSessionResponse>;
 
     async fn consume_session(

@@ -337,13 +337,6 @@ routable! {
             named(namespace, stream, Usage::Tokens(consumer))
         };
 
-    // Without a resume token, an ack for the writer could reach another message once the mirror is promoted.
-    ConsumerServiceClient.consume: ConsumeRequest -> ConsumeResponse,
-        |r, _| {
-            let usage = if r.resume_token.is_some() { Usage::Consumer(&r.consumer) } else { Usage::AnyCopy };
-            named(&r.namespace, &r.stream, usage)
-        },
-        |response, service, _| Some(service.reserve_response(&*response)?);
     ConsumerServiceClient.create_consumer: CreateConsumerRequest -> CreateConsumerResponse,
         |r, _| r.spec.as_ref().and_then(|spec| named(&spec.namespace, &spec.stream, Usage::FindConsumer(&spec.name)));
     ConsumerServiceClient.get_consumer: GetConsumerRequest -> GetConsumerResponse,

@@ -189,6 +189,10 @@ impl DeadLetterHandler {
         if request.drop {
             context.require_manage(&resolved.stream, resolved.filters())?;
             let detail = match request.letters.len() {
+                0 if !request.all => {
+                    let why = "`letters` is empty; to discard every dead letter, set `all`, or upgrade the client";
+                    return Err(ServiceError::new(reason::BAD_REQUEST, why));
+                }
                 0 => "all dead letters".to_owned(),
                 count => format!("{count} selected dead letters"),
             };

@@ -139,6 +139,17 @@ impl Confirmations {
         }
     }
 
+    /// Returns the separate confirmation of a shard's acks through the client's frame `number`, unless all shards have
+    /// committed that frame.
+    pub fn if_ahead(&self, shard: u32, number: u64) -> Option<ConsumeAcked> {
+        let through = self.frames.lock().through;
+        (number > through).then_some(ConsumeAcked {
+            through,
+            shard,
+            shard_through: number,
+        })
+    }
+
     /// Waits until some shard has committed more acks than the others, and then waits for `delay`. Returns a separate
     /// confirmation for each shard that is still ahead.
     pub async fn held_back(&self, delay: Duration) -> Vec<ConsumeAcked> {

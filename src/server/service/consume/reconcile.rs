@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use mainstem_protocol::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use super::{query_by_name, unexpected};
@@ -15,6 +16,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
+use crate::wire::consumer_spec::{needs_independent_ack_wait, with_ack_wait_rule};
 use crate::wire::internal as pb;
 
 /// Interval between checks for inactive ephemeral consumers.
@@ -92,10 +94,39 @@ impl ConsumerReconciler {
             for shard in earlier.difference(&standby) {
                 self.reconcile_consumers(*shard).await;
             }
+            self.convert_ack_waits().await;
             checks += 1;
             if checks % CHECKS_PER_RECONCILE == 0 {
                 for shard in self.broker.consumers().shards_with_consumers(|_| true) {
                     self.reconcile_consumers(shard).await;
+                }
+            }
+        }
+    }
+
+    /// Edits the consumers from before cluster version 7 whose backoff shortens their ack wait. Restores and promotions can
+    /// bring such consumers at any time.
+    async fn convert_ack_waits(&self) {
+        let (view, consumers) = (self.broker.view(), self.broker.consumers());
+        let level = view.feature_level();
+        if !Feature::OrderedConsumers.is_active(level) {
+            return;
+        }
+        let is_outdated = |record: &pb::ConsumerRecord| {
+            let spec = record.spec.as_ref();
+            spec.is_some_and(|spec| !spec.independent_ack_wait && needs_independent_ack_wait(spec, level))
+        };
+        for shard in consumers.shards_with_consumers(is_outdated) {
+            let stream = view.stream_of_first_shard(shard);
+            let Some(Ok(shards)) = stream.map(|stream| self.broker.shards_of(&stream, &[])) else {
+                continue;
+            };
+            for mut record in consumers.consumers_of(shard).into_iter().filter(is_outdated) {
+                record.spec = record.spec.map(|spec| with_ack_wait_rule(spec, level));
+                self.directory.next_revision(&mut record);
+                // The first shard rejects the record after a concurrent change. The next round continues after a failure.
+                if self.directory.set_consumer(&shards, &record).await.is_err() {
+                    break;
                 }
             }
         }

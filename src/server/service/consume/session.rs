@@ -5,6 +5,8 @@
 
 mod decoded;
 mod deliver;
+mod delivered;
+mod idle;
 mod isolation;
 mod open;
 pub(super) mod resume;
@@ -17,6 +19,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, mpsc, watch};
 
+use self::idle::Idleness;
 use self::isolation::Isolation;
 use self::shard_state::ShardState;
 use super::DeliveryHandler;
@@ -105,6 +108,7 @@ struct Session {
     /// Delivers messages that may crash the client one at a time. Set only for a consumer with `max_deliver` and acks.
     isolation: Option<Isolation>,
     held: Arc<HeldMessages>,
+    idleness: Idleness,
     /// Set to a reason to ask the client to disconnect. The client's acks are still processed.
     go_away: watch::Sender<Option<&'static str>>,
     /// The consumer has changed since the session opened. If the change was a reset, this session's acks are ignored,
@@ -192,6 +196,7 @@ async fn run(
         shard_states: resolved.shards.iter().map(|_| ShardState::default()).collect(),
         isolation: Isolation::of(&resolved.spec(), held.clone()),
         held,
+        idleness: Idleness::new(resolved.shards.len()),
         go_away: watch::Sender::new(None),
         is_outdated: AtomicBool::new(false),
         handler,
@@ -238,6 +243,7 @@ impl Session {
                         return error.into();
                     }
                 }
+                Some(In::AwaitIdle(_)) => self.idleness.requested.notify_one(),
                 Some(In::Open(_)) => {
                     let what = "a session is opened once, by its first frame";
                     return ServiceError::new(reason::ALREADY_OPEN, what).into();
@@ -256,6 +262,7 @@ impl Session {
         acks: v1::ConsumeAcks,
         senders: &[mpsc::Sender<ShardAcks>],
     ) -> Result<(), ServiceError> {
+        self.check_delivered(&acks.acks)?;
         if acks.stop {
             self.credit.stop();
             // Wait for sends in progress, so that no message follows the confirmation of `stop`.
@@ -284,6 +291,31 @@ impl Session {
         Ok(())
     }
 
+    /// Rejects an ack that omits its shard, or that is left over from another session, whose stream may have been replaced.
+    ///
+    /// A client with a resume token is told which earlier deliveries are still valid. An ack with a count or with another
+    /// session's ID also refers to other deliveries on purpose.
+    fn check_delivered(&self, acks: &[v1::Ack]) -> Result<(), ServiceError> {
+        let is_undelivered = |ack: &&v1::Ack| {
+            let state = self.shard_states.get(ack.shard as usize);
+            ack.count == 0
+                && ack.sequence > 0
+                && [0, self.id].contains(&ack.session)
+                && state.is_some_and(|state| !state.delivered.lock().contains(ack.sequence))
+        };
+        if self.previous_token.is_empty()
+            && let Some(ack) = acks.iter().find(is_undelivered)
+        {
+            let why = format!(
+                "this session has not delivered message {} of shard {}; copy `shard` and `sequence` from the delivery, \
+                 and open the session with `resume_token` to resend the acks of an earlier one",
+                ack.sequence, ack.shard
+            );
+            return Err(ServiceError::new(reason::BAD_REQUEST, why));
+        }
+        Ok(())
+    }
+
     /// With the ack policy `all`, precedes each ack with acks for the earlier messages that it covers.
     fn expand_cumulative(&self, acks: Vec<v1::Ack>) -> Vec<v1::Ack> {
         if self.spec.ack() != AckPolicy::All {
@@ -299,9 +331,14 @@ impl Session {
         all
     }
 
+    /// Returns whether `settled` has a nak after which the client returns its later messages.
+    fn withdraws(&self, settled: &[pb::Settled]) -> bool {
+        matches!(self.spec.sharing(), ConsumerSharing::Keyed | ConsumerSharing::Exclusive)
+            && settled.iter().any(|one| one.kind() == pb::SettledKind::Returned)
+    }
+
     fn mark_returned(&self, shard: usize, settled: &[pb::Settled]) {
-        let is_returned = |settled: &pb::Settled| settled.kind() == pb::SettledKind::Returned;
-        if self.spec.sharing() == ConsumerSharing::Keyed && settled.iter().any(is_returned) {
+        if self.withdraws(settled) {
             self.shard_states[shard].has_new_nak.store(true, Ordering::Relaxed);
         }
     }
@@ -378,11 +415,17 @@ impl Session {
                         }
                         drop(unused);
                         let sending = self.shard_states[shard].sending.lock().await;
-                        // When a nak is confirmed, the client of a keyed consumer gives back the later messages that it
+                        // When a nak is confirmed, the client of an ordered consumer gives back the later messages that it
                         // holds. The remaining assigned messages must not be sent after that confirmation.
                         self.mark_returned(shard, &consume.settled);
                         drop(sending);
                         self.confirm_frames(&tickets).await;
+                        // The redelivery must follow the confirmation, so that cannot wait for the other shards.
+                        if self.withdraws(&consume.settled)
+                            && let Some(acked) = self.confirmations.if_ahead(access.place.index, number)
+                        {
+                            break self.send_acked(acked).await;
+                        }
                         break self.confirmations.confirm_shard(access.place.index, number);
                     }
                     Ok(_) => {
@@ -413,6 +456,7 @@ impl Session {
             let frame = tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => Out::Heartbeat(v1::ConsumeHeartbeat {
                     time_us: self.handler.broker.clock().now_us(),
+                    is_idle: false,
                 }),
                 Ok(()) = addresses.changed() => Out::Nodes(v1::ServerNodes {
                     nodes: self.handler.topology.nodes(),
@@ -427,6 +471,20 @@ impl Session {
                 self.output.clear();
                 let seconds = outgoing::STALL_TIMEOUT.as_secs();
                 return ServiceError::from(ReadError::NotReading { seconds }).into();
+            }
+        }
+    }
+
+    /// Responds to the client's `await_idle` frames.
+    async fn report_idleness(&self) -> End {
+        loop {
+            self.idleness.wait().await;
+            let frame = Out::Heartbeat(v1::ConsumeHeartbeat {
+                time_us: self.handler.broker.clock().now_us(),
+                is_idle: true,
+            });
+            if self.output.send(Ok(response(frame)), None).await.is_err() {
+                return End::Disconnected;
             }
         }
     }

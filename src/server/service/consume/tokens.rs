@@ -66,39 +66,24 @@ impl DeliveryHandler {
             retry: request.retry,
             token_bytes: TOKEN_BYTES_MAX + 2 * names,
         };
+        let (mut response, memory) = self.serve_call(context, &request, call).await?;
+        let origin = resume::decode(&response.resume_token)?.unwrap_or_default();
         let mut token = AckToken {
-            namespace: request.namespace.clone(),
-            stream: request.stream.clone(),
-            consumer: request.consumer.clone(),
-            request: call.id,
-            ..AckToken::default()
-        };
-        let consume = v1::ConsumeRequest {
             namespace: request.namespace,
             stream: request.stream,
             consumer: request.consumer,
-            acks: Vec::new(),
-            max_messages: request.max_messages.max(1),
-            max_bytes: request.max_bytes,
-            wait_us: request.wait_us,
-            resume_token: Some(request.resume_token),
+            request: call.id,
+            ..AckToken::default()
         };
-        let (consumed, memory) = self.serve_call(context, consume, call).await?;
-        let origin = resume::decode(&consumed.resume_token)?.unwrap_or_default();
-        let mut response = v1::PullResponse::default();
-        for delivery in consumed.deliveries {
+        for pulled in &mut response.messages {
+            let Some(delivery) = &pulled.delivery else { continue };
             let Some(message) = &delivery.message else { continue };
             if token.resume_token.is_empty() || token.shard != message.shard {
                 token.resume_token = origin.for_shard(message.shard as usize).encode_to_vec().into();
             }
             (token.shard, token.sequence, token.attempt) = (message.shard, message.sequence, delivery.attempt);
-            let mut pulled = v1::PulledMessage::default();
-            (pulled.delivery, pulled.ack_token) = (Some(delivery), token.to_text());
-            response.messages.push(pulled);
+            pulled.ack_token = token.to_text();
         }
-        response.behind = consumed.behind;
-        response.resume_token = consumed.resume_token;
-        response.failover = consumed.failover;
         Ok((response, memory))
     }
 

@@ -1,4 +1,4 @@
-//! Submits acks and returns messages without a session. This is the `Consume` request, on which `Pull` is built.
+//! Commits acks and claims messages without a session, for `Settle` and `Pull`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,6 @@ use super::claimer::{ClaimError, ClaimedBatch, Claimer, Page, ack_wait, ranges_o
 use super::session::resume;
 use super::{ResolvedConsumer, not_found};
 use crate::access::Rate;
-use crate::base::boxed;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::base::tasks::Tasks;
@@ -38,6 +37,10 @@ const DEFAULT_BYTES: usize = 1 << 20;
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 /// Duration of one long poll to a leader.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a request without messages waits for a shard that cannot tell yet whether it has any.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which such a shard is asked again.
+const SHARD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Size of a response without its messages.
 const OVERHEAD: usize = 1 << 10;
 
@@ -50,6 +53,9 @@ pub(super) fn acks_by_shard(
     for ack in acks {
         let bad = |why: String| Err(ServiceError::new(reason::BAD_REQUEST, why));
         let kind = match AckKind::try_from(ack.kind) {
+            Ok(AckKind::Unspecified) if ack.delay_us > 0 || !ack.reason.is_empty() => {
+                return bad("an ack with a delay or a reason needs a `kind`, such as ACK_KIND_RETURN".to_owned());
+            }
             Ok(AckKind::Unspecified | AckKind::Done) => SettledKind::Done,
             Ok(AckKind::Return) => SettledKind::Returned,
             Ok(AckKind::InProgress) => SettledKind::InProgress,
@@ -148,16 +154,25 @@ impl ResolvedConsumer {
 /// Time that a request keeps collecting messages after it has received its first message.
 const FILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The parameters that `Pull` adds to a `Consume` request.
+/// The identity of a `Pull` request, and the size of its tokens.
 #[derive(Clone, Copy)]
 pub(super) struct Call {
     pub id: u64,
     pub retry: u32,
-    /// Space to reserve for each message's ack token, or 0 if the messages get no tokens.
+    /// Space to reserve for each message's ack token.
     pub token_bytes: usize,
 }
 
-/// A `Consume` response under construction.
+/// What a shard has told a request about its messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    /// The page has every message that fits and that the shard can deliver.
+    Complete,
+    /// The shard may have further messages. It is not ready, or its scan for the filters is unfinished.
+    Pending,
+}
+
+/// A `Pull` response under construction.
 struct Response<'a> {
     spec: &'a v1::ConsumerSpec,
     /// Whether the page takes only the messages of the request's earlier retries.
@@ -227,7 +242,7 @@ impl Page for Response<'_> {
     }
 }
 
-/// The per-shard state of one `Consume` request. Dropping it gives the unsent assigned messages back to the leaders,
+/// The per-shard state of one `Pull` request. Dropping it gives the unsent assigned messages back to the leaders,
 /// even if the client cancelled the request.
 struct Claimers<'a> {
     all: Vec<Claimer>,
@@ -256,10 +271,6 @@ impl DeliveryHandler {
         let revision = resolved.record.revision;
         let calls = settled.into_iter().filter_map(|(shard, mut settled)| {
             settled.iter_mut().for_each(|one| one.revision = revision);
-            // Give back only messages that were assigned to unary requests. A retry could otherwise take the messages
-            // from a session that has since received them with the same delivery count.
-            let unused = settled.iter_mut().filter(|one| one.kind() == SettledKind::Unused);
-            unused.for_each(|one| one.of_calls = one.session == 0);
             let access = resolved.shards.get(shard as usize)?;
             let consume = pb::RelayConsume {
                 consumer: resolved.record.id,
@@ -295,55 +306,30 @@ impl DeliveryHandler {
         Ok(Some(next))
     }
 
-    /// Commits the request's acks and returns the next messages. Hold the returned permit until the response has been
-    /// sent.
-    #[boxed]
-    pub async fn consume(
-        &self,
-        context: &RequestContext,
-        request: v1::ConsumeRequest,
-    ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
-        let call = Call {
-            id: rand::random(),
-            retry: 0,
-            token_bytes: 0,
-        };
-        self.serve_call(context, request, call).await
-    }
-
+    /// Returns the next messages, still without their ack tokens.
     pub(super) async fn serve_call(
         &self,
         context: &RequestContext,
-        mut request: v1::ConsumeRequest,
+        request: &v1::PullRequest,
         call: Call,
-    ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), ServiceError> {
+    ) -> Result<(v1::PullResponse, Option<BytePermit>), ServiceError> {
         let permission = context.consumer_lookup(&request.namespace, &request.stream);
         self.admission.ensure_accepting(context, permission)?;
         if request.max_messages > MESSAGES_MAX {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let resolved = resume::resolve_call(self, &request).await?;
+        let resolved = resume::resolve_call(self, request).await?;
         context.require(resolved.consume_permission())?;
         let spec = resolved.spec();
-        let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
-        if request.max_messages > 0 && is_for_sessions {
+        if matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed) {
             let what = "an exclusive or keyed consumer delivers to sessions only; use a shared consumer, a \
                         client library or DecodedService.ConsumeSession";
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        // Only a copy that serves the consumer may filter or confirm acks. Any other copy would drop the acks of
-        // messages that it does not have, and report success without a redirect to the writer.
         self.resolver.check_current(&resolved.stream)?;
         self.directory.check_delivers(&resolved)?;
-        let mut resumed = resume::prepare_call(self, &resolved, &mut request).await;
-        let settled = acks_by_shard(request.acks, resolved.shards.len())?;
-        if self.commit_acks(&resolved, settled).await?.is_none() {
-            resumed.failover = Some(resume::nothing_in_common(&resolved));
-        }
-        if request.max_messages == 0 {
-            return Ok((resumed, None));
-        }
+        let mut response = resume::empty_response(self, &resolved, &request.resume_token).await;
         context.check_rate(Rate::Read)?;
         let shards = resolved.shards.len();
         let claimer = |access: &ShardAccess| {
@@ -369,11 +355,9 @@ impl DeliveryHandler {
             bytes => bytes as usize,
         };
         // After a failover, a token also takes up to three characters for each shard.
-        let token_bytes = match call.token_bytes {
-            0 => 0,
-            bytes => bytes + 3 * shards,
-        };
-        let tokens_max = token_bytes * request.max_messages as usize;
+        let token_bytes = call.token_bytes + 3 * shards;
+        let messages_max = request.max_messages.max(1) as usize;
+        let tokens_max = token_bytes * messages_max;
         let mut page = Response {
             spec: &spec,
             claim: (Instant::now(), 0),
@@ -382,24 +366,28 @@ impl DeliveryHandler {
             deliveries: Vec::new(),
             fill_timeout: FILL_TIMEOUT.min(ack_wait(&spec) / 4),
             claimed_at: None,
-            messages_max: request.max_messages as usize,
+            messages_max,
             bytes_left: bytes_max.min(RESPONSE_BYTES_MAX.saturating_sub(OVERHEAD + tokens_max)),
             is_full: false,
         };
         let ack_wait = ack_wait(&spec);
+        let pending_until = until.max(Instant::now() + SHARD_TIMEOUT);
+        // The tail of each shard when it first assigned messages. A scan is complete there, even if the shard keeps growing.
+        let mut tails = vec![None; shards];
         let mut memory;
         loop {
             // Reserve memory before claiming messages. If the reservation failed afterwards and the messages could not
             // be given back, they would count as delivered.
             memory = Some(self.admission.reserve_memory(page.bytes_left)?);
-            let mut failed = None;
-            for claimer in claimers.iter_mut() {
+            let (mut failed, mut pending) = (None, None);
+            for (claimer, tail) in claimers.iter_mut().zip(&mut tails) {
                 // A leaderless shard must not use up the ack wait of messages from other shards.
                 let used = page.claimed_at.map(|at| at.elapsed());
                 let left = used.map(|used| (ack_wait / 2).saturating_sub(used));
-                let filling = self.fill(&mut page, claimer, &resolved);
+                let filling = self.fill(&mut page, claimer, &resolved, tail);
                 match tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
-                    Ok(Ok(())) => {}
+                    Ok(Ok(Answer::Complete)) => {}
+                    Ok(Ok(Answer::Pending)) => pending = Some(claimer.access.place.index),
                     Ok(Err(error)) => {
                         // If this fails too, the messages are redelivered after the ack wait.
                         let _ = claimer.give_back().await;
@@ -424,10 +412,20 @@ impl DeliveryHandler {
             let left = until.saturating_duration_since(Instant::now());
             let mut draining = self.admission.draining.clone();
             let is_stale = claimers.iter().any(|claimer| resolved.has_stale_filters(claimer));
-            if !page.deliveries.is_empty() || left.is_zero() || is_stale || *draining.borrow() {
+            let must_return = is_stale || *draining.borrow();
+            if !page.deliveries.is_empty() || (pending.is_none() && (left.is_zero() || must_return)) {
                 break;
             }
             drop(memory.take());
+            if let Some(shard) = pending {
+                if must_return || Instant::now() >= pending_until {
+                    let why = format!("shard {shard} cannot tell yet whether it has messages for the consumer");
+                    return Err(ServiceError::new(reason::NOT_READY, why));
+                }
+                tokio::time::sleep(SHARD_POLL_INTERVAL).await;
+                context.require(resolved.consume_permission())?;
+                continue;
+            }
             let waits = claimers.iter_mut().map(|claimer| {
                 let (resolved, shard) = (&resolved, claimer.access.place.index);
                 Box::pin(
@@ -446,27 +444,28 @@ impl DeliveryHandler {
             }
         }
         if page.claimed_at.is_some_and(|at| at.elapsed() >= ack_wait) {
-            // The ack wait has expired, so another client may have received and acknowledged these messages.
-            return Ok((resumed, None));
+            // Another client may have received and acknowledged these messages.
+            let why = "the consumer's ack wait expired while its messages were being read";
+            return Err(ServiceError::new(reason::NOT_READY, why));
         }
         // The consumer may have been reset during the wait.
-        if let Some((mut token, revision)) = resume::decode(&resumed.resume_token)?.zip(page.revision) {
+        if let Some((mut token, revision)) = resume::decode(&response.resume_token)?.zip(page.revision) {
             token.revision = revision;
-            resumed.resume_token = token.encode_to_vec().into();
+            response.resume_token = token.encode_to_vec().into();
         }
-        let response = v1::ConsumeResponse {
-            behind: claimers
-                .iter()
-                .map(|claimer| claimer.last_response.tail.saturating_sub(claimer.last_response.next))
-                .sum(),
-            deliveries: page.deliveries,
-            ..resumed
-        };
+        response.behind = claimers
+            .iter()
+            .map(|claimer| claimer.last_response.tail.saturating_sub(claimer.last_response.next))
+            .sum();
+        response.messages = Vec::from_iter(page.deliveries.into_iter().map(|delivery| v1::PulledMessage {
+            delivery: Some(delivery),
+            ack_token: String::new(),
+        }));
         if let Some(memory) = &mut memory {
             let bytes = response.encoded_len();
             if let Err(error) = self
                 .admission
-                .resize_permit(memory, bytes + token_bytes * response.deliveries.len())
+                .resize_permit(memory, bytes + token_bytes * response.messages.len())
             {
                 for claimer in claimers.iter_mut() {
                     claimer.end_page(0);
@@ -477,7 +476,7 @@ impl DeliveryHandler {
             }
             self.broker
                 .metrics()
-                .record_read(response.deliveries.len() as u64, bytes as u64);
+                .record_read(response.messages.len() as u64, bytes as u64);
             context.charge(Rate::Read, bytes as u64);
         }
         // Acknowledge last, because the request must not fail afterwards.
@@ -491,29 +490,28 @@ impl DeliveryHandler {
         Ok((response, memory))
     }
 
-    /// Adds the messages of one shard to the page.
+    /// Adds the messages of one shard to the page. `first_tail` keeps the shard's tail between the calls of a request.
     async fn fill(
         &self,
         page: &mut Response<'_>,
         claimer: &mut Claimer,
         resolved: &ResolvedConsumer,
-    ) -> Result<(), ClaimError> {
+        first_tail: &mut Option<u64>,
+    ) -> Result<Answer, ClaimError> {
         if page.is_recovering && !claimer.recover().await? {
-            return Ok(());
+            return Ok(Answer::Pending);
         }
-        // Limit the time, so that a busy shard without matches does not starve the others.
-        let started = Instant::now();
+        let (started, mut answer) = (Instant::now(), Answer::Complete);
         while page.left() > 0
-            && started.elapsed() < FILL_TIMEOUT
             && !claimer.is_spent()
             && (!page.is_recovering || claimer.has_any())
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
-            if resolved.has_stale_filters(claimer) {
+            let tail = *first_tail.get_or_insert(claimer.last_response.tail);
+            let is_backlog = claimer.last_response.claimed.first().is_some_and(|first| *first < tail);
+            if resolved.has_stale_filters(claimer) || claimer.is_behind(&resolved.record) {
+                answer = Answer::Pending;
                 break;
-            }
-            if claimer.is_behind(&resolved.record) {
-                return Err(ClaimError::NoConsumer);
             }
             // One token covers the page, so a reset must not lie between its messages.
             let is_changed = |revision: u64| {
@@ -526,7 +524,19 @@ impl DeliveryHandler {
             if !claimer.fill(page).await? {
                 break;
             }
+            // Limit the time, so that a busy shard without matches does not starve the others.
+            if started.elapsed() >= FILL_TIMEOUT {
+                if is_backlog {
+                    answer = Answer::Pending;
+                }
+                break;
+            }
         }
-        claimer.give_back().await
+        claimer.give_back().await?;
+        Ok(if claimer.is_ready(&resolved.record) {
+            answer
+        } else {
+            Answer::Pending
+        })
     }
 }

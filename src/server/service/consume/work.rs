@@ -252,10 +252,10 @@ impl Worker {
         let Some(mut ack) = self.open.remove(&result.id).ok_or_else(unknown)? else {
             return Ok(());
         };
-        ack.reason = result.error.chars().take(DEAD_REASON_BYTES_MAX).collect();
+        ack.reason = result.error().chars().take(DEAD_REASON_BYTES_MAX).collect();
         if result.dead {
             ack.set_kind(AckKind::Dead);
-        } else if result.error.is_empty() {
+        } else if result.error.is_none() {
             (ack.kind, ack.session) = (AckKind::Done.into(), NO_SESSION);
         } else {
             ack.set_kind(AckKind::Return);

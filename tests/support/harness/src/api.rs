@@ -8,6 +8,7 @@ use mainstem_client::proto as v1;
 use mainstem_client::proto::access_service_client::AccessServiceClient;
 use mainstem_client::proto::cluster_service_client::ClusterServiceClient;
 use mainstem_client::proto::consumer_service_client::ConsumerServiceClient;
+use mainstem_client::proto::delivery_service_client::DeliveryServiceClient;
 use mainstem_client::proto::gateway_service_client::GatewayServiceClient;
 use mainstem_client::proto::publish_service_client::PublishServiceClient;
 use mainstem_client::proto::read_service_client::ReadServiceClient;
@@ -141,6 +142,34 @@ impl Api {
 
     pub fn consumers(&self) -> ConsumerServiceClient<Transport> {
         ConsumerServiceClient::new(self.transport()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    pub fn deliveries(&self) -> DeliveryServiceClient<Transport> {
+        DeliveryServiceClient::new(self.transport()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// Returns up to `max_messages` messages of a consumer.
+    pub async fn pull(
+        &self,
+        stream: &str,
+        consumer: &str,
+        max_messages: u32,
+    ) -> Result<Vec<v1::PulledMessage>, Failure> {
+        let mut request = v1::PullRequest::default();
+        (request.stream, request.consumer, request.max_messages) = (stream.into(), consumer.into(), max_messages);
+        Ok(self.deliveries().pull(request).await?.into_inner().messages)
+    }
+
+    /// Makes pulled messages dead letters.
+    pub async fn terminate(&self, messages: &[v1::PulledMessage], reason: &str) -> Result<(), Failure> {
+        let mut request = v1::SettleRequest::default();
+        for message in messages {
+            let mut ack = v1::TokenAck::new(&message.ack_token, v1::AckKind::Dead);
+            ack.reason = reason.into();
+            request.acks.push(ack);
+        }
+        self.deliveries().settle(request).await?;
+        Ok(())
     }
 
     pub fn streams(&self) -> StreamServiceClient<Transport> {

@@ -255,7 +255,7 @@ pub async fn replay(call: &Call) -> Outcome {
         stream: selected.spec().name.clone(),
         name: call.params.get("consumer").to_owned(),
         letters: Vec::from_iter(letter.map(|(shard, sequence)| v1::MessagePosition { shard, sequence })),
-        drop: false,
+        ..Default::default()
     };
     let replayed = call
         .service()

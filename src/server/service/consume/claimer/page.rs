@@ -42,6 +42,11 @@ impl Claimer {
         self.last_response.revision < consumer.reset_revision.max(consumer.filter_revision)
     }
 
+    /// Returns whether an empty response of the shard means that it has no message to deliver.
+    pub fn is_ready(&self, consumer: &pb::ConsumerRecord) -> bool {
+        !self.last_response.awaits_consumers && !self.is_behind(consumer)
+    }
+
     /// Adds assigned messages to a page. Returns whether the page could take those of a further claim.
     pub async fn fill<P: Page>(&mut self, page: &mut P) -> Result<bool, ClaimError> {
         // A suspected poison message is delivered in a page of its own.

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use prost::Message;
 use tokio::sync::Mutex;
 
@@ -97,6 +98,7 @@ impl Session {
             let mut credit = v1::ReadCredit::default();
             let end = self.deliver_from(shard, &mut claimer, &mut credit).await;
             self.grant_back(credit.messages);
+            self.idleness.set(shard, false);
             match end {
                 Ok(end) => return end,
                 Err(ClaimError::Read(error)) if error.is_standby() => return End::Rejected(error.into()),
@@ -131,7 +133,8 @@ impl Session {
         let shards = self.consumer.shards.len() as u64;
         let (mut has_none, mut isolate) = (false, false);
         loop {
-            let may_wait = shards == 1 && claimer.can_withdraw() && !claimer.last_response.has_ranks;
+            // A claim waits only after an empty one, which shows that the shard is idle.
+            let may_wait = has_none && shards == 1 && claimer.can_withdraw() && !claimer.last_response.has_ranks;
             let wait = if may_wait { claim_wait(&self.spec) } else { None };
             if has_none {
                 claimer.drop_read_ahead();
@@ -143,12 +146,14 @@ impl Session {
                 if let Some(end) = self.end_reason(claimer) {
                     return Ok(end);
                 }
+                self.idleness.set(shard, !has_any && self.is_ready(claimer));
                 if !has_any {
                     continue;
                 }
             }
             let generation = if is_exclusive && shard > 0 {
-                self.wait_for_generation().await
+                // Until then, the first shard responds for this one.
+                self.while_idle(shard, self.wait_for_generation()).await
             } else {
                 0
             };
@@ -166,7 +171,10 @@ impl Session {
                 Err(end) => return Ok(end),
             };
             let permit = match &self.isolation {
-                Some(isolation) => match self.keep_alive(claimer, isolation.permit(isolate)).await? {
+                Some(isolation) => match self
+                    .keep_alive(claimer, self.while_idle(shard, isolation.permit(isolate)))
+                    .await?
+                {
                     Ok(permit) => Some(permit),
                     Err(end) => return Ok(end),
                 },
@@ -192,6 +200,7 @@ impl Session {
             if let Some(end) = self.end_reason(claimer) {
                 return Ok(end);
             }
+            self.idleness.set(shard, !has_some && self.is_ready(claimer));
             if self.is_behind(claimer) {
                 claimer.give_back().await?;
                 drop(permit);
@@ -201,8 +210,10 @@ impl Session {
             }
             if is_exclusive && shard == 0 {
                 let is_ours = claimer.last_response.holder == self.id;
-                self.generation
-                    .send_replace(if is_ours { claimer.last_response.generation } else { 0 });
+                let held = if is_ours { claimer.last_response.generation } else { 0 };
+                if self.generation.send_replace(held) == 0 && is_ours {
+                    (1..self.consumer.shards.len()).for_each(|other| self.idleness.set(other, false));
+                }
                 if !is_ours {
                     claimer.forget();
                     drop(permit);
@@ -232,7 +243,9 @@ impl Session {
             }
             self.grant_back(std::mem::take(credit).messages);
             if let Some(permit) = permit.filter(|permit| isolate && permit.is_exclusive())
-                && let Err(end) = self.keep_alive(claimer, permit.release_when_settled()).await?
+                && let Err(end) = self
+                    .keep_alive(claimer, self.while_idle(shard, permit.release_when_settled()))
+                    .await?
             {
                 return Ok(end);
             }
@@ -245,6 +258,23 @@ impl Session {
         let (consumer, clock) = (&self.consumer.record, self.handler.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
         claimer.is_behind(consumer) || (is_paused && claimer.last_response.revision < consumer.revision)
+    }
+
+    /// Returns whether an empty response of the shard means that it has no message to deliver.
+    fn is_ready(&self, claimer: &Claimer) -> bool {
+        claimer.is_ready(&self.consumer.record) && !self.is_behind(claimer)
+    }
+
+    /// Counts a shard as idle while it waits for something that the session's client or another client must do first.
+    async fn while_idle<T>(&self, shard: usize, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        if let Some(output) = (&mut future).now_or_never() {
+            return output;
+        }
+        self.idleness.set(shard, true);
+        let output = future.await;
+        self.idleness.set(shard, false);
+        output
     }
 
     /// Returns the ordering key of each message, for a keyed consumer.
@@ -372,14 +402,15 @@ impl Session {
             let sent = claimer.end_page(u64::MAX);
             for run in &sent {
                 let range = [(run.first, run.first.plus(run.count))];
+                let sequences = run.first.get()..run.first.get() + run.count;
                 if self.spec.ack() == AckPolicy::All {
                     state.sent.lock().add(&range);
                 }
                 if self.spec.ack() != AckPolicy::None {
                     let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, run.attempt));
-                    let sequences = run.first.get()..run.first.get() + run.count;
-                    self.held.sent(claimer.access.place.index, sequences, ack_wait);
+                    self.held.sent(claimer.access.place.index, sequences.clone(), ack_wait);
                 }
+                state.delivered.lock().add(sequences);
             }
             let frames = page.frames.into_iter();
             let frames =

@@ -93,7 +93,7 @@ impl Token {
 }
 
 /// Tells a client that none of its earlier deliveries can be acknowledged.
-pub(in crate::consume) fn nothing_in_common(consumer: &ResolvedConsumer) -> v1::ConsumeFailover {
+fn nothing_in_common(consumer: &ResolvedConsumer) -> v1::ConsumeFailover {
     v1::ConsumeFailover {
         common_below: vec![0; consumer.shards.len()],
     }
@@ -126,49 +126,32 @@ pub(super) async fn resolve(
     .await
 }
 
-/// Looks up the consumer of a unary request.
+/// Looks up the consumer of a `Pull` request.
 pub(in crate::consume) async fn resolve_call(
     handler: &DeliveryHandler,
-    request: &v1::ConsumeRequest,
+    request: &v1::PullRequest,
 ) -> Result<ResolvedConsumer, ServiceError> {
-    let token = request.resume_token.clone().unwrap_or_default();
     find(
         handler,
         (&request.namespace, &request.stream, &request.consumer),
-        &token,
+        &request.resume_token,
     )
     .await
 }
 
-/// Drops the stale acks of a unary request. Returns the fields of the response that report them, and the next token.
-pub(in crate::consume) async fn prepare_call(
+/// Returns a response without messages. It has the next token, and reports whether the `previous` one is outdated.
+pub(in crate::consume) async fn empty_response(
     handler: &DeliveryHandler,
     consumer: &ResolvedConsumer,
-    request: &mut v1::ConsumeRequest,
-) -> v1::ConsumeResponse {
-    let Some(previous) = &request.resume_token else {
-        return v1::ConsumeResponse::default();
-    };
-    let (resume_token, mut failover) = exchange(handler, consumer, previous).await;
+    previous: &Bytes,
+) -> v1::PullResponse {
+    let mut response = v1::PullResponse::default();
+    (response.resume_token, response.failover) = exchange(handler, consumer, previous).await;
     let previous = decode(previous).ok().flatten();
     if previous.is_some_and(|token| token.is_consumer_replaced(consumer)) {
-        failover = Some(nothing_in_common(consumer));
+        response.failover = Some(nothing_in_common(consumer));
     }
-    if let Some(failover) = &failover {
-        request.acks.retain_mut(|ack| {
-            // An ack for an unknown shard is kept, so that the request is rejected.
-            let Some(common_below) = failover.common_below.get(ack.shard as usize) else {
-                return true;
-            };
-            ack.count = ack.count.max(1).min(common_below.saturating_sub(ack.sequence));
-            ack.count > 0
-        });
-    }
-    v1::ConsumeResponse {
-        resume_token,
-        failover,
-        ..v1::ConsumeResponse::default()
-    }
+    response
 }
 
 /// Looks up a consumer. A client that comes from another copy of the stream gets only the consumer that it used there.

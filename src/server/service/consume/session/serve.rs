@@ -11,6 +11,7 @@ use super::{CHANGED, ConsumerResponse, End, Out, QUEUED_ACKS_MAX, Session, UNRES
 use crate::broker::error::ReadError;
 use crate::consume::claimer::{ClaimError, Claimer};
 use crate::model::micros;
+use crate::read::decode::Format;
 use crate::wire::internal::{self as pb, SettledKind};
 use crate::wire::v1::{self, ConsumerSharing};
 use crate::{ClientConnection, Input, drained};
@@ -64,6 +65,7 @@ impl Session {
             stream_id: self.consumer.stream.id.to_string(),
             consumer: Some(self.handler.directory.report_consumer(&self.consumer, false).await),
             session: self.id,
+            reports_idle: matches!(self.format, Format::Batches(_)),
         };
         self.output.send(Ok(response(Out::Opened(opened))), None).await.ok()?;
         let mut acks = Box::pin(self.serve_acks(input));
@@ -99,6 +101,7 @@ impl Session {
         tokio::select! {
             (end, ..) = select_all(delivering) => end,
             end = self.send_heartbeats() => end,
+            end = self.report_idleness() => end,
             end = self.watch_consumer() => end,
             Some(reason) = sent_away => End::GoAway(reason),
             () = ClientConnection::frozen(self.context.connection()) => End::GoAway(UNRESPONSIVE),
