@@ -1,4 +1,4 @@
-"""Builds the ack token of a delivery that has none of its own, such as a session's message after the session has ended."""
+"""Builds the ack token of a delivery that has none of its own, such as a message of a closed session."""
 
 from __future__ import annotations
 

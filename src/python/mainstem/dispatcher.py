@@ -369,7 +369,7 @@ class Dispatcher(Feed[D]):
         call_in(self._loop, self._stop)
 
     async def fail(self, message: Delivered, failure: Exception) -> None:
-        """Stops delivery because the application cannot process any message. The attempt of `message` does not count."""
+        """Stops delivery because no message can be processed. The attempt of `message` does not count."""
         self.failure = self.failure or failure
         self.is_stopped = True
         self._stop()

@@ -89,9 +89,9 @@ def test_asyncio_client_rejects_a_result_that_has_not_run(server, client, job, h
 
 
 def test_unusable_handler_ends_its_subscription(client, job):
-    with client.consumer(job, "c").subscribe(lambda message: generator(message)) as subscription:
-        with pytest.raises(TypeError, match="generator"):
-            subscription.wait()
+    subscription = client.consumer(job, "c").subscribe(lambda message: generator(message))
+    with subscription, pytest.raises(TypeError, match="generator"):
+        subscription.wait()
     with client.consumer(job, "c") as consumer, pytest.raises(TypeError, match="one argument"):
         consumer.subscribe(lambda: None)
     assert_unused(client, job)

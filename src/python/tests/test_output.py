@@ -90,8 +90,8 @@ def test_missing_output_stops_the_worker_and_costs_no_attempt(client, stream):
     consumer = client.consumer(stream, "c")
     output = consumer.output(f"{stream}-out")
     client.delete_stream(f"{stream}-out")
-    with consumer.subscribe(lambda job: output.publish_and_ack(job, [Message(f"{stream}-out")])) as subscription:
-        with pytest.raises(StreamNotFound):
-            subscription.wait()
+    subscription = consumer.subscribe(lambda job: output.publish_and_ack(job, [Message(f"{stream}-out")]))
+    with subscription, pytest.raises(StreamNotFound):
+        subscription.wait()
     with client.consumer(stream, "c") as consumer:
         assert [message.attempt for message in consumer.fetch(2, wait=0)] == [1, 1]

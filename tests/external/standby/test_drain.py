@@ -1,21 +1,32 @@
 """A consumer reports that it has no more messages only after every shard has responded."""
 
-import pytest
+import json
+from concurrent.futures import ThreadPoolExecutor
 
 from deployment import create_stream, eventually
 from mainstem import Client
-from servers import cli, leaders
+from servers import leaders
 
 JOBS = [str(number) for number in range(12)]
 
 
-def drain_with_command(client, address):
-    return cli(address, "consume", "orders", "worker", "--ack", "--raw").split()
-
-
-def drain_with_next(client, address):
+def drain_with_pull(region):
+    """Repeats failed calls immediately, so that it reaches the shards as soon as they are promoted."""
     jobs = []
-    with client.consumer("orders", "worker") as worker:
+
+    def is_drained():
+        status, body = region.http("POST", "/v1/streams/orders/consumers/worker/next?limit=100")
+        pulled = json.loads(body)["messages"] if status == 200 else None
+        jobs.extend(job["payload"] for job in pulled or ())
+        return pulled == []
+
+    eventually(is_drained, interval=0.01)
+    return jobs
+
+
+def drain_with_next(client, consumer, prefetch):
+    jobs = []
+    with client.consumer("orders", consumer, prefetch=prefetch) as worker:
         while job := worker.next(timeout=0.05):
             jobs.append(job.payload.decode())
             job.ack()
@@ -27,15 +38,19 @@ def fill(client):
     assert len({client.publish(f"orders.{job}", job).shard for job in JOBS}) == 3
 
 
-@pytest.mark.parametrize("drain", [drain_with_command, drain_with_next])
-def test_drain_after_a_forced_promotion(deployment, regions, drain):
+def test_drain_during_a_forced_promotion(deployment, regions):
     eu, us = regions
     create_stream(eu, us, "orders", shards=3)
+    eu.client.create_consumer("orders", "sessions")
     fill(eu.client)
-    eventually(lambda: len(us.client.consumers("orders")) == 1)
+    eventually(lambda: len(us.client.consumers("orders")) == 2)
     deployment.lose(eu)
-    us.client.promote_mirror("orders", force=True)
-    assert sorted(drain(us.client, us.address), key=int) == JOBS
+    with ThreadPoolExecutor() as pool:
+        pulled = pool.submit(drain_with_pull, us)
+        us.client.promote_mirror("orders", force=True)
+        received = drain_with_next(us.client, "sessions", prefetch=100)
+        assert sorted(pulled.result(), key=int) == JOBS
+        assert sorted(received, key=int) == JOBS
 
 
 def test_drain_during_the_failover_of_a_shard(deployment):
@@ -48,4 +63,4 @@ def test_drain_during_the_failover_of_a_shard(deployment):
     survivor = eu.nodes[victim % 3]
     eu.nodes[victim - 1].kill()
     with Client(survivor.address) as client:
-        assert sorted(drain_with_next(client, survivor.address), key=int) == JOBS
+        assert sorted(drain_with_next(client, "worker", prefetch=1), key=int) == JOBS
